@@ -54,11 +54,11 @@ export RUSTFLAGS="--remap-path-prefix=$root=/kinfold --remap-path-prefix=$cargo_
 # Without this, the dependencies of yrs import a random number generator from JavaScript.
 RUSTFLAGS+=' --cfg getrandom_backend="unsupported"'
 
-# compile PACKAGE: builds the package's core module in the target directory.
+# compile PACKAGE [RUSTC_FLAG...]: builds the package's core module in the target directory.
 compile() {
     # Build only the cdylib, because also building an rlib disables LTO.
     "${build[@]}" rustc --quiet "${jobs[@]}" --locked --release --target "$target" "${std[@]}" \
-        --package "$1" --lib --crate-type cdylib
+        --package "$1" --lib --crate-type cdylib -- "${@:2}"
 }
 core() {
     echo "$built/$target/release/${1//-/_}.wasm"
@@ -70,7 +70,11 @@ encode() {
 
 for dir in built-in/*; do
     name=$(basename "$dir")
-    compile "kinfold-$name"
+    case $name in
+    list | text | yjs) compile "kinfold-$name" ;;
+    # These recurse at most 64 levels deep. The rest of the default 1 MiB stack goes to their arena.
+    *) compile "kinfold-$name" -Clink-arg=-zstack-size=65536 ;;
+    esac
     encode "$(core "kinfold-$name")" "$output/$name.wasm"
 done
 compile kinfold-misbehave

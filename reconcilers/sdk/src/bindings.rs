@@ -1,4 +1,4 @@
-//! Generated Rust bindings for the WIT worlds. They contain all of a module's unsafe code.
+//! Generated Rust bindings for the WIT worlds.
 
 #[rustfmt::skip]
 pub mod data_type;

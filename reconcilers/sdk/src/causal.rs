@@ -4,6 +4,8 @@
 //! input that [`Causal::encode`] cannot produce. [`Causal::join`] is commutative, associative,
 //! idempotent and closed over valid states.
 //!
+//! [`Causal`] decodes a state for random access. [`encoded`] works on the bytes and is much faster.
+//!
 //! # No tombstones
 //!
 //! This is the optimized OR-set (Bieniusa et al., 2012). Each write to a key is identified by its
@@ -29,6 +31,8 @@
 //! writes: │ count │, then for each actor that has one, ascending:
 //!         │ actor index │ actor's newest counter minus the write's │ content │
 //! ```
+
+pub mod encoded;
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -86,15 +90,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
     /// Adds an operation's dot to the version vector. Fails if the dot is already covered, because
     /// other replicas would treat its writes as removed.
     pub fn see(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
-        let newest = self.seen.entry(actor).or_default();
-        if counter <= *newest {
-            return Err(format!(
-                "an operation needs a fresh dot: counter {counter} is not above its actor's \
-                 latest, {newest}"
-            ));
-        }
-        *newest = counter;
-        Ok(())
+        advance(self.seen.entry(actor).or_default(), counter)
     }
 
     /// Replaces all observed writes to `key`. The dot must have been passed to [`Causal::see`].
@@ -254,6 +250,18 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         reader.end()?;
         Ok(state)
     }
+}
+
+/// Raises an actor's newest counter to that of a new operation. Fails if it is not greater.
+fn advance(newest: &mut u64, counter: u64) -> Result<(), String> {
+    if counter <= *newest {
+        return Err(format!(
+            "an operation needs a fresh dot: counter {counter} is not above its actor's \
+             latest, {newest}"
+        ));
+    }
+    *newest = counter;
+    Ok(())
 }
 
 /// Returns whether `key` is greater than every key in `map`.

@@ -18,7 +18,8 @@
 //! accepts or rejects writes, and needs no merge.
 //!
 //! For an observed-remove [`DataType`], [`causal`] provides the state, [`operation`] parses
-//! operations, and [`json::text`] canonicalizes JSON.
+//! operations, and [`json::text`] canonicalizes JSON. [`causal::encoded`], [`sorted_map`], [`bytes`]
+//! and [`use_arena_allocator!`] reduce the cost of a call.
 //!
 //! ```
 //! use kinfold_reconciler::{JsonMerge, SampleRng};
@@ -52,15 +53,19 @@
 //! The SDK cannot guarantee that a merge is commutative, associative and idempotent. [`testing`]
 //! searches for a counterexample, and a node does the same before it accepts a module.
 
+#[doc(hidden)]
+pub mod arena;
 #[cfg(target_arch = "wasm32")]
 #[doc(hidden)]
 pub mod bindings;
+pub mod bytes;
 pub mod causal;
 pub mod dice;
 mod export;
 pub mod json;
 pub mod names;
 pub mod operation;
+pub mod sorted_map;
 pub mod strict;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;

@@ -4,7 +4,8 @@
 //! Each actor has a list of the operations that it applied recently. A record holds the operation
 //! id (its *name*, shared by all retries), the dot of its write and the amount added. A record is
 //! retained until the actor has applied [`MAX_NAMES`] later operations or a day has passed.
-//! Duplicates are retained until they are resolved. A join keeps the newer of an actor's two lists.
+//! Duplicates are retained until they are resolved, and do not count towards that limit. A join
+//! keeps the newer of an actor's two lists.
 //!
 //! # Encoding
 //!
@@ -18,13 +19,20 @@
 //! │ actor │ then for each operation: id (8 bytes) │ counter │ amount │ time delta │
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+mod list;
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::mem;
 
+use self::list::{Eviction, RecordList};
+use crate::bytes::{common_prefix, compare};
+use crate::sorted_map::SortedMap;
 use crate::varint::{self, Fault, Reader};
 
-/// The maximum number of operation ids retained per actor. This covers about eight seconds at 100
-/// operations per second across three nodes. Each id adds eleven bytes to every write of the item.
+/// The maximum number of operation ids retained per actor, besides unresolved duplicates. This
+/// covers about eight seconds at 100 operations per second across three nodes. Each id adds eleven
+/// bytes to every write of the item.
 pub const MAX_NAMES: usize = 256;
 
 /// How long operation ids are retained, in microseconds (one day). Without a limit, a rarely
@@ -47,10 +55,8 @@ pub struct Named {
     applied_at: u64,
 }
 
-impl Named {
-    fn is_expired(&self, now: u64) -> bool {
-        self.applied_at.saturating_add(KEPT_US / TICK_US) < now / TICK_US
-    }
+fn is_expired(applied_at: u64, now_us: u64) -> bool {
+    applied_at.saturating_add(KEPT_US / TICK_US) < now_us / TICK_US
 }
 
 /// Operations applied by more than one actor, keyed by operation id and sorted by actor.
@@ -61,16 +67,16 @@ pub use Duplicates as Twins;
 
 /// The deduplication records of all actors. No actor has an empty list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DedupRecords<'a>(BTreeMap<&'a [u8], Vec<Named>>);
+pub struct DedupRecords<'a>(SortedMap<&'a [u8], RecordList<'a>>);
 
 /// An alias of [`DedupRecords`], which had this name up to release 0.4.
 pub use DedupRecords as Names;
 
 impl<'a> DedupRecords<'a> {
     /// Returns whether any actor has applied the operation with this id.
+    #[inline]
     pub fn contains(&self, name: u64) -> bool {
-        let mut records = self.0.values().flatten();
-        records.any(|record| record.name == name)
+        self.0.values().any(|list| list.ids().contains(&name))
     }
 
     /// Returns the number of actors with records.
@@ -84,26 +90,40 @@ impl<'a> DedupRecords<'a> {
     }
 
     /// Returns the operations that more than one actor applied.
+    #[inline]
     pub fn duplicates(&self) -> Duplicates<'a> {
         let mut duplicates = Duplicates::new();
         if self.0.len() < 2 {
             return duplicates;
         }
-        let mut seen_ids = BTreeSet::new();
-        for record in self.0.values().flatten() {
-            if !seen_ids.insert(record.name) {
-                duplicates.insert(record.name, Vec::new());
-            }
-        }
-        if !duplicates.is_empty() {
-            for (actor, list) in &self.0 {
-                for record in list {
-                    if let Some(group) = duplicates.get_mut(&record.name) {
-                        group.push((*actor, *record));
-                    }
+
+        // Find the ids that may repeat. Usually there are none.
+        let mut seen = IdFilter::new(self.0.values().map(|list| list.ids().len()).sum());
+        let mut suspects = Vec::new();
+        for list in self.0.values() {
+            for id in list.ids() {
+                if seen.insert(*id) {
+                    suspects.push(*id);
                 }
             }
         }
+        if suspects.is_empty() {
+            return duplicates;
+        }
+
+        // Group the records of those ids, and discard the false positives.
+        let mut filter = IdFilter::new(suspects.len());
+        for id in suspects {
+            filter.insert(id);
+        }
+        let mut groups = Duplicates::new();
+        for (actor, list) in self.0.iter() {
+            let end = list.ids().iter().rposition(|id| filter.contains(*id)).map_or(0, |at| at + 1);
+            for record in list.records().take(end).filter(|record| filter.contains(record.name)) {
+                groups.entry(record.name).or_default().push((*actor, record));
+            }
+        }
+        duplicates.extend(groups.into_iter().filter(|(_, group)| group.len() > 1));
         duplicates
     }
 
@@ -122,23 +142,30 @@ impl<'a> DedupRecords<'a> {
         written_at: Option<u64>,
     ) -> Vec<Named> {
         let mut yielded = Vec::new();
-        let Some(list) = self.0.get_mut(actor).filter(|_| !duplicates.is_empty()) else {
+        let may_yield = duplicates
+            .values()
+            .filter_map(|group| group.first())
+            .any(|(lowest, _)| *lowest < actor);
+        let Some(list) = self.0.get_mut(actor).filter(|_| may_yield) else {
             return yielded;
         };
-        let mut newer_count = list.len();
-        list.retain(|record| {
+        let mut newer_count = list.ids().len();
+        list.evict(|record| {
             newer_count -= 1;
-            let is_due =
-                written_at.is_none_or(|now| newer_count + 1 >= MAX_NAMES || record.is_expired(now));
-            let group = duplicates.get(&record.name).filter(|_| is_due && record.amount != 0);
-            let first = group.and_then(|group| group.first());
-            let retain = first.is_none_or(|(lowest, _)| *lowest >= actor);
-            if !retain {
-                yielded.push(*record);
+            let is_due = written_at.is_none_or(|now| {
+                newer_count + 1 >= MAX_NAMES || is_expired(record.applied_at, now)
+            });
+            if !is_due {
+                return Eviction::Stop;
             }
-            retain
+            let group = duplicates.get(&record.name).filter(|_| record.amount != 0);
+            if group.and_then(|group| group.first()).is_none_or(|(lowest, _)| *lowest >= actor) {
+                return Eviction::Keep;
+            }
+            yielded.push(*record);
+            Eviction::Evict
         });
-        if list.is_empty() {
+        if list.ids().is_empty() {
             self.0.remove(actor);
         }
         yielded
@@ -152,66 +179,57 @@ impl<'a> DedupRecords<'a> {
         written_at: u64,
         duplicates: &Duplicates<'a>,
     ) {
-        let is_expired = |record: &Named| record.is_expired(written_at);
         // Keep the record of an amount that two actors counted, until one of them reverts it.
         let is_evictable =
             |record: &Named| record.amount == 0 || !duplicates.contains_key(&record.name);
         // Never shorten another actor's list, but drop it once all of its records can expire.
         self.0.retain(|list_actor, list| {
-            *list_actor == actor
-                || !list.last().is_some_and(is_expired)
-                || !list.iter().all(is_evictable)
+            !is_expired(list.last_applied_at(), written_at)
+                || *list_actor == actor
+                || !list.records().all(|record| is_evictable(&record))
         });
-        let list = self.0.entry(actor).or_default();
-        let mut excess = (list.len() + 1).saturating_sub(MAX_NAMES);
-        list.retain(|record| {
-            let evict = is_evictable(record) && (excess > 0 || is_expired(record));
-            excess -= usize::from(evict && excess > 0);
-            !evict
+
+        let list = self.0.get_or_default(actor);
+        let evictable = if duplicates.is_empty() {
+            list.ids().len()
+        } else {
+            list.records().filter(is_evictable).count()
+        };
+        let mut excess = (evictable + 1).saturating_sub(MAX_NAMES);
+        list.evict(|record| {
+            if excess == 0 && !is_expired(record.applied_at, written_at) {
+                Eviction::Stop
+            } else if is_evictable(record) {
+                excess = excess.saturating_sub(1);
+                Eviction::Evict
+            } else {
+                Eviction::Keep
+            }
         });
-        let applied_at = list.last().map_or(0, |last| last.applied_at).max(written_at / TICK_US);
+        let applied_at = list.last_applied_at().max(written_at / TICK_US);
         list.push(Named { name, counter, amount, applied_at });
     }
 
     /// Updates `actor`'s records after a write has moved from counter `from` to counter `to`.
+    #[inline]
     pub fn moved(&mut self, actor: &[u8], from: u64, to: u64) {
-        for record in self.0.get_mut(actor).into_iter().flatten() {
-            if record.counter == from {
-                record.counter = to;
-            }
+        if let Some(list) = self.0.get_mut(actor) {
+            list.replace_counter(from, to);
         }
     }
 
     /// Joins with another state's records. `newest` returns an actor's newest counter in this state
     /// and in the other.
-    pub fn join(&mut self, mut other: DedupRecords<'a>, newest: impl Fn(&[u8]) -> (u64, u64)) {
-        for (actor, list) in mem::take(&mut self.0) {
-            let theirs = other.0.remove(actor).unwrap_or_default();
-            self.insert_newer(actor, list, theirs, newest(actor));
-        }
-        for (actor, list) in other.0 {
-            self.insert_newer(actor, Vec::new(), list, newest(actor));
-        }
-    }
-
-    fn insert_newer(
-        &mut self,
-        actor: &'a [u8],
-        ours: Vec<Named>,
-        theirs: Vec<Named>,
-        seen: (u64, u64),
-    ) {
-        // At equal counters, the lists can differ only by an eviction, so keep the shorter one.
-        let rank = |list: &Vec<Named>| (list.len(), list.clone());
-        let list = match seen.0.cmp(&seen.1) {
-            std::cmp::Ordering::Greater => ours,
-            std::cmp::Ordering::Less => theirs,
-            std::cmp::Ordering::Equal if ours == theirs || rank(&ours) < rank(&theirs) => ours,
-            std::cmp::Ordering::Equal => theirs,
-        };
-        if !list.is_empty() {
-            self.0.insert(actor, list);
-        }
+    pub fn join(&mut self, other: DedupRecords<'a>, newest: impl Fn(&[u8]) -> (u64, u64)) {
+        self.0 = mem::take(&mut self.0).join(other.0, |actor, ours, theirs| {
+            let (our_counter, their_counter) = newest(actor);
+            match our_counter.cmp(&their_counter) {
+                Ordering::Greater => ours,
+                Ordering::Less => theirs,
+                // At equal counters, the lists can differ only by an eviction.
+                Ordering::Equal => Some(ours?.shorter(theirs?)),
+            }
+        });
     }
 
     /// Encodes the version vector that starts a state, with each actor's records after it. Returns
@@ -238,13 +256,14 @@ impl<'a> DedupRecords<'a> {
 
     /// Decodes the list written by [`DedupRecords::put_actors`]. Pseudo-actors keep their index and
     /// get the counter 0.
+    #[inline]
     pub fn read_actors(&mut self, reader: &mut Reader<'a>) -> Result<Vec<(&'a [u8], u64)>, Fault> {
         let mut actors = Vec::new();
         let (mut previous, mut last) = (None, None);
         for _ in 0..reader.number()? {
             let entry = reader.bytes()?;
             let newest = reader.number()?;
-            if newest == 0 || previous.is_some_and(|previous| previous >= entry) {
+            if newest == 0 || previous.is_some_and(|previous| compare(previous, entry).is_ge()) {
                 return Err("actors are not in order");
             }
             previous = Some(entry);
@@ -264,21 +283,15 @@ impl<'a> DedupRecords<'a> {
         let Some(list) = self.0.get(actor) else {
             return false;
         };
-        let mut name = actor.to_vec();
-        let mut previous = 0;
-        for record in list {
-            name.extend_from_slice(&record.name.to_le_bytes());
-            varint::put(&mut name, record.counter);
-            varint::put_signed(&mut name, record.amount);
-            varint::put(&mut name, record.applied_at - previous);
-            previous = record.applied_at;
-        }
-        varint::put_bytes(out, &name);
+        varint::put(out, (actor.len() + list.as_bytes().len()) as u64);
+        out.extend_from_slice(actor);
+        out.extend_from_slice(list.as_bytes());
         true
     }
 
     /// Returns whether `entry` is the pseudo-actor of the preceding actor `last`. If so, loads its
     /// records unless they are stale.
+    #[inline]
     pub fn decode(
         &mut self,
         last: Option<(&'a [u8], u64)>,
@@ -288,34 +301,85 @@ impl<'a> DedupRecords<'a> {
         let Some((actor, newest)) = last else {
             return Ok(false);
         };
-        let bytes = match entry.strip_prefix(actor) {
-            // All actor ids have the same length, so a longer entry is a pseudo-actor.
-            Some(bytes) if !actor.is_empty() && !bytes.is_empty() => bytes,
-            _ => return Ok(false),
-        };
-        let list = decode_records(bytes)?;
+        // All actor ids have the same length, so a longer entry is a pseudo-actor.
+        if actor.is_empty()
+            || entry.len() <= actor.len()
+            || common_prefix(actor, entry) < actor.len()
+        {
+            return Ok(false);
+        }
+        let list = RecordList::decode(&entry[actor.len()..])?;
         if counter == newest {
-            let existing = self.0.remove(actor).unwrap_or_else(|| list.clone());
-            self.insert_newer(actor, existing, list, (0, 0));
+            let existing = self.0.get_or_default(actor);
+            *existing =
+                if existing.ids().is_empty() { list } else { mem::take(existing).shorter(list) };
         }
         Ok(true)
     }
 }
 
-fn decode_records(bytes: &[u8]) -> Result<Vec<Named>, Fault> {
-    let mut reader = Reader::new(bytes);
-    let mut list: Vec<Named> = Vec::new();
-    while !reader.is_done() {
-        let name = u64::from_le_bytes(reader.array()?);
-        let (counter, amount) = (reader.number()?, reader.signed()?);
-        let previous = list.last().map_or(0, |last| last.applied_at);
-        let applied_at = previous.checked_add(reader.number()?);
-        list.push(Named {
-            name,
-            counter,
-            amount,
-            applied_at: applied_at.ok_or("timestamp overflow")?,
-        });
+/// A Bloom filter of operation ids that sets three bits of one word per id.
+struct IdFilter(Vec<u64>);
+
+impl IdFilter {
+    /// Creates a filter for `ids` entries.
+    #[inline]
+    fn new(ids: usize) -> Self {
+        IdFilter(vec![0; ids + 1])
     }
-    Ok(list)
+
+    /// Returns the index of the id's word, and its bits.
+    #[inline(always)]
+    fn locate(&self, id: u64) -> (usize, u64) {
+        let hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let bit = |shift: u32| 1 << (hash >> shift & 63);
+        ((((hash >> 32) * self.0.len() as u64) >> 32) as usize, bit(0) | bit(16) | bit(32))
+    }
+
+    /// Adds an id, and returns whether it may have been present.
+    #[inline(always)]
+    fn insert(&mut self, id: u64) -> bool {
+        let (index, bits) = self.locate(id);
+        let word = self.0[index];
+        self.0[index] = word | bits;
+        word & bits == bits
+    }
+
+    /// Returns whether the id may be present.
+    #[inline(always)]
+    fn contains(&self, id: u64) -> bool {
+        let (index, bits) = self.locate(id);
+        self.0[index] & bits == bits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unresolved_duplicates_do_not_use_up_the_window() {
+        let window = MAX_NAMES as u64;
+        for duplicate_count in [1, 32, window] {
+            let mut records = DedupRecords::default();
+            for actor in [b"a", b"b"] {
+                for id in 0..duplicate_count {
+                    records.note(actor, (id, 0, 1), 0, &Duplicates::new());
+                }
+            }
+            let duplicates = records.duplicates();
+            assert_eq!(duplicates.len() as u64, duplicate_count);
+            for id in 1000..=1000 + window {
+                records.note(b"a", (id, 0, 1), 0, &duplicates);
+            }
+            assert!((1001..=1000 + window).all(|id| records.contains(id)));
+            assert!(!records.contains(1000));
+            assert_eq!(records.duplicates(), duplicates);
+
+            // Once the other actor reverts its duplicates, the list shrinks to the window.
+            assert_eq!(records.yielded(b"b", &duplicates, None).len(), duplicates.len());
+            records.note(b"a", (2000, 0, 1), 0, &records.duplicates());
+            assert_eq!((0..=2000).filter(|id| records.contains(*id)).count(), MAX_NAMES);
+        }
+    }
 }

@@ -33,6 +33,13 @@ pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
 }
 
 #[cfg(test)]
+mod differential_tests;
+#[cfg(test)]
+mod fixture;
+#[cfg(test)]
+mod fuel_tests;
+
+#[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use kinfold_causality::dot::{Actor, Dot, Epoch};
@@ -40,13 +47,10 @@ mod tests {
     use kinfold_causality::siblings::Version;
     use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 
+    use super::fixture::EMPTY_CUSTOM_SECTION;
     use super::*;
     use crate::samples;
     use crate::wasm::{Sandbox, SandboxLimits, run_blocking};
-
-    /// An empty WebAssembly custom section. Appending it changes a built-in module's digest, so the
-    /// sandbox runs the released binary instead of substituting the latest build.
-    const EMPTY_CUSTOM_SECTION: &[u8] = &[0, 2, 1, b'x'];
 
     /// The built-in text and list modules. These export the WIT interface `editing`, and do not
     /// export `once`, the interface for deduplicating retries.
@@ -110,6 +114,13 @@ mod tests {
                 }
                 other => panic!("{other:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn every_released_digest_runs_the_latest_build() {
+        for ((name, released), (_, latest)) in built_ins().iter().zip(LATEST_BUILT_INS) {
+            assert!(latest_build(Digest::of(released)).unwrap_or(released) == *latest, "{name}");
         }
     }
 

@@ -17,40 +17,47 @@
 //! The merge laws hold because carts form a lattice under pointwise comparison, and the merge is
 //! its join. Timestamps and dots are not used.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::borrow::Cow;
 use std::fmt;
 
+use kinfold_reconciler::json::text;
+use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::{Item, Outcome, Reconciler, SampleRng, Sibling, fold_values};
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde::Deserialize;
+use serde::de::{Deserializer, MapAccess, Visitor};
 
 /// Maps each item to its quantity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Cart(BTreeMap<String, u64>);
+struct Cart<'a>(SortedMap<Name<'a>, u64>);
 
-impl Cart {
-    /// Raises the quantity of `item` to at least `quantity`.
-    fn insert_max(&mut self, item: String, quantity: u64) {
-        match self.0.entry(item) {
-            Entry::Vacant(entry) => {
-                entry.insert(quantity);
-            }
-            Entry::Occupied(mut entry) => {
-                let larger = quantity.max(*entry.get());
-                entry.insert(larger);
-            }
-        }
+/// An item's name, borrowed from the JSON text unless it has escapes.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl AsRef<[u8]> for Name<'_> {
+    fn as_ref(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+}
+
+impl<'a> Cart<'a> {
+    /// Builds a cart with the largest quantity of each item.
+    fn new(items: Vec<(Name<'a>, u64)>) -> Self {
+        Cart(SortedMap::from_entries(items, |kept, other| *kept = (*kept).max(*other)))
     }
 
-    fn join(mut self, other: Cart) -> Cart {
-        for (item, quantity) in other.0 {
-            self.insert_max(item, quantity);
-        }
-        self
+    fn join(self, other: Self) -> Self {
+        Cart(self.0.join(other.0, |_, ours, theirs| ours.max(theirs)))
     }
 
-    fn parse(value: &[u8]) -> Result<Cart, String> {
-        serde_json::from_slice(value).map_err(|error| {
+    fn parse(value: &'a [u8]) -> Result<Self, String> {
+        // Validating the whole text is cheaper than validating each name.
+        let cart = match str::from_utf8(value) {
+            Ok(text) => serde_json::from_str(text),
+            Err(_) => serde_json::from_slice(value),
+        };
+        cart.map_err(|error| {
             format!(
                 "a cart is a JSON object of item to quantity, a non-negative integer, \
                  like {{\"apple\":2}}: {error}"
@@ -59,29 +66,38 @@ impl Cart {
     }
 
     fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(&self.0).expect("a map of strings to integers is JSON")
+        let mut json = vec![b'{'];
+        for (Name(item), quantity) in self.0.iter() {
+            text::put_string(&mut json, item);
+            json.push(b':');
+            text::put_integer(&mut json, *quantity);
+            json.push(b',');
+        }
+        json.pop_if(|last| *last == b',');
+        json.push(b'}');
+        json
     }
 }
 
 /// Implemented manually because the derived version keeps the last of two duplicate keys, which
 /// depends on their order.
-impl<'de> Deserialize<'de> for Cart {
+impl<'de> Deserialize<'de> for Cart<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct CartVisitor;
 
         impl<'de> Visitor<'de> for CartVisitor {
-            type Value = Cart;
+            type Value = Cart<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Cart, A::Error> {
-                let mut cart = Cart::default();
-                while let Some((item, quantity)) = entries.next_entry()? {
-                    cart.insert_max(item, quantity);
+            fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Cart<'de>, A::Error> {
+                let mut items = Vec::new();
+                while let Some(entry) = entries.next_entry()? {
+                    items.push(entry);
                 }
-                Ok(cart)
+                Ok(Cart::new(items))
             }
         }
 
@@ -118,11 +134,8 @@ impl Reconciler for CartUnion {
             if rng.below(8) == 0 {
                 return rng.pick(EDGE_CASES).as_bytes().to_vec();
             }
-            let mut cart = Cart::default();
-            for _ in 0..rng.below(5) {
-                cart.insert_max(rng.pick(ITEMS).to_owned(), rng.below(4));
-            }
-            cart.to_json()
+            let items = (0..rng.below(5)).map(|_| (Name(rng.pick(ITEMS).into()), rng.below(4)));
+            Cart::new(items.collect()).to_json()
         };
         (0..count).map(|_| sample()).collect()
     }
@@ -259,8 +272,11 @@ mod tests {
 
         #[test]
         fn arbitrary_item_names_round_trip(items in proptest::collection::btree_map(".*", any::<u64>(), 0..5)) {
-            let cart = Cart(items);
-            prop_assert_eq!(Cart::parse(&cart.to_json()), Ok(cart));
+            let json = serde_json::to_vec(&items).unwrap();
+            let items = items.into_iter().map(|(item, quantity)| (Name(item.into()), quantity));
+            let cart = Cart::new(items.collect());
+            prop_assert_eq!(&cart.to_json(), &json);
+            prop_assert_eq!(Cart::parse(&json), Ok(cart));
         }
 
         #[test]

@@ -5,3 +5,4 @@
 pub mod counter;
 
 kinfold_reconciler::export_strict_type!(counter::Counter);
+kinfold_reconciler::use_arena_allocator!();

@@ -6,3 +6,4 @@ pub mod merge;
 kinfold_reconciler::export_data_type!(merge::LwwMap);
 kinfold_reconciler::export_once!(merge::LwwMap);
 kinfold_reconciler::export_strict!(merge::LwwMap);
+kinfold_reconciler::use_arena_allocator!();

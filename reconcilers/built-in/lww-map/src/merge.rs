@@ -40,40 +40,69 @@
 //! keyed by field name) and operations only move a state upwards in it. The winner is chosen at
 //! render time. The siblings' own timestamps and dots are not used.
 
-use kinfold_reconciler::causal::{Causal, Content};
-use kinfold_reconciler::json::text;
+use std::ops::ControlFlow;
+
+use kinfold_reconciler::bytes::append;
+use kinfold_reconciler::causal::Content;
+use kinfold_reconciler::causal::encoded::{self, Schema};
+use kinfold_reconciler::json::text::{self, Canonical};
 use kinfold_reconciler::operation::Operation;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 use kinfold_reconciler::{
-    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View, fold_values,
+    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View,
 };
 
 /// The prefix of error messages for invalid operations.
 const EXPECTED: &str = "an operation on a map is {\"set\":{\"name\":\"Ada\",\"age\":36}} \
                         or {\"unset\":[\"name\"]}";
 
-type State<'a> = Causal<'a, TimestampedValue<'a>>;
+/// The schema of the state: field names with timestamped values.
+struct Fields;
+
+enum FieldName<'a> {
+    /// ASCII that needs no escapes.
+    Plain(&'a [u8]),
+    Other(&'a str),
+}
+
+impl Schema for Fields {
+    const NAME: &str = "lww-map";
+    type Key<'a> = FieldName<'a>;
+    type Content<'a> = TimestampedValue<'a>;
+
+    #[inline(always)]
+    fn decode_key(bytes: &[u8]) -> Result<FieldName<'_>, Fault> {
+        if text::is_plain(bytes) {
+            return Ok(FieldName::Plain(bytes));
+        }
+        str::from_utf8(bytes).map(FieldName::Other).map_err(|_| "a key is not UTF-8")
+    }
+}
 
 /// A field's value and write timestamp, ordered by timestamp first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TimestampedValue<'a> {
     written_at: u64,
     /// Canonical JSON.
-    value: &'a str,
+    value: &'a [u8],
 }
 
 impl<'a> Content<'a> for TimestampedValue<'a> {
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         varint::put(out, self.written_at);
-        varint::put_bytes(out, self.value.as_bytes());
+        varint::put(out, self.value.len() as u64);
+        append(out, self.value);
     }
 
+    #[inline(always)]
     fn decode(reader: &mut Reader<'a>) -> Result<Self, Fault> {
         let written_at = reader.number()?;
-        let value = str::from_utf8(reader.bytes()?).map_err(|_| "a value is not UTF-8")?;
-        if !text::is_canonical(value) {
-            return Err("a value is not canonical JSON");
-        }
+        let value = reader.bytes()?;
+        Canonical::new(value).ok_or_else(|| match str::from_utf8(value) {
+            Ok(_) => "a value is not canonical JSON",
+            Err(_) => "a value is not UTF-8",
+        })?;
         Ok(TimestampedValue { written_at, value })
     }
 }
@@ -86,10 +115,7 @@ impl DataType for LwwMap {
         "A JSON object, last write wins field by field; an unset removes what it saw";
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        Ok(match fold_values(siblings, decode, State::join)? {
-            Some(state) => Outcome::Merged(state.encode()),
-            None => Outcome::Deleted,
-        })
+        encoded::fold::<Fields>(siblings)
     }
 
     fn apply(
@@ -99,36 +125,35 @@ impl DataType for LwwMap {
         event: &Event,
     ) -> Result<Vec<u8>, String> {
         let operation = parse(operation)?;
-        let mut state = state.map_or_else(|| Ok(State::default()), decode)?;
-        let (actor, counter) = (&event.dot.actor, event.dot.counter);
-        state.see(actor, counter)?;
-        for (field, value) in &operation {
-            match value {
-                Some(value) => {
-                    let written_at = event.written_at;
-                    state.write(field, TimestampedValue { written_at, value }, actor, counter);
-                }
-                None => state.remove(field),
-            }
-        }
-        Ok(state.encode())
+        let written_at = event.written_at;
+        let updates = operation.iter().map(|(field, value)| {
+            let value = value.as_ref().map(String::as_bytes);
+            (&field[..], value.map(|value| TimestampedValue { written_at, value }))
+        });
+        encoded::apply::<Fields>(state, &event.dot, updates.collect())
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
-        let state = decode(state)?;
-        let mut body = vec![b'{'];
-        for (field, writes) in state.keys() {
-            let winner = writes
-                .iter()
-                .max_by_key(|write| (write.content.written_at, write.actor, write.counter));
-            let latest = winner.expect("every field has a write").content;
-            if body.len() > 1 {
-                body.push(b',');
+        let mut body = Vec::with_capacity(state.len());
+        body.push(b'{');
+        let by_time = |one: &TimestampedValue, other: &TimestampedValue| {
+            one.written_at.cmp(&other.written_at)
+        };
+        encoded::for_each::<Fields>(state, by_time, |field, latest| {
+            match field {
+                FieldName::Plain(name) => {
+                    body.push(b'"');
+                    append(&mut body, name);
+                    body.push(b'"');
+                }
+                FieldName::Other(name) => text::put_string(&mut body, name),
             }
-            text::put_string(&mut body, field);
             body.push(b':');
-            body.extend_from_slice(latest.value.as_bytes());
-        }
+            append(&mut body, latest.value);
+            body.push(b',');
+            ControlFlow::Continue(())
+        })?;
+        body.pop_if(|last| *last == b',');
         body.push(b'}');
         Ok(View { body, content_type: "application/json" })
     }
@@ -189,10 +214,6 @@ fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
         return reject(&format!("{name} requires at least one field"));
     }
     Ok(fields)
-}
-
-fn decode(bytes: &[u8]) -> Result<State<'_>, String> {
-    State::decode(bytes, |_| Ok(())).map_err(|error| format!("invalid lww-map state: {error}"))
 }
 
 #[cfg(test)]

@@ -4,3 +4,4 @@
 pub mod merge;
 
 kinfold_reconciler::export!(merge::Lww);
+kinfold_reconciler::use_arena_allocator!();

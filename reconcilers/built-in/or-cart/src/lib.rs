@@ -8,3 +8,4 @@ mod state;
 kinfold_reconciler::export_data_type!(merge::OrCart);
 kinfold_reconciler::export_once!(merge::OrCart);
 kinfold_reconciler::export_strict!(merge::OrCart);
+kinfold_reconciler::use_arena_allocator!();

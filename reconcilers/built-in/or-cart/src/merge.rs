@@ -28,6 +28,7 @@
 //! The merge laws hold because states form a join semilattice and operations only move a state
 //! upwards in it. The siblings' own timestamps and dots are not used.
 
+use kinfold_reconciler::json::text;
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, SampleRng, Sibling,
     Strict, View, fold_values,
@@ -60,8 +61,20 @@ impl DataType for OrCart {
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
-        let quantities = State::decode(state)?.quantities();
-        let body = serde_json::to_vec(&quantities).expect("a map of strings to integers is JSON");
+        let state = State::decode(state)?;
+        let mut body = vec![b'{'];
+        for (item, quantity) in state.quantities() {
+            text::put_string(&mut body, item);
+            body.push(b':');
+            // 128-bit division is slow in WebAssembly.
+            match u64::try_from(quantity) {
+                Ok(quantity) => text::put_integer(&mut body, quantity),
+                Err(_) => body.extend_from_slice(quantity.to_string().as_bytes()),
+            }
+            body.push(b',');
+        }
+        body.pop_if(|last| *last == b',');
+        body.push(b'}');
         Ok(View { body, content_type: "application/json" })
     }
 

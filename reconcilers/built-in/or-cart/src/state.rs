@@ -59,10 +59,10 @@
 //! context covers every dot.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 
 use kinfold_reconciler::Event;
 use kinfold_reconciler::names::DedupRecords;
+use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
 /// The number of additions per actor and item that are stored separately, at about three bytes
@@ -75,13 +75,13 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State<'a> {
     /// The causal context: the newest counter seen of each actor.
-    seen: BTreeMap<&'a [u8], u64>,
+    seen: SortedMap<&'a [u8], u64>,
     /// The live quantities by item and actor. Every item has at least one entry.
-    items: BTreeMap<&'a str, Entries<'a>>,
+    items: SortedMap<&'a str, Entries<'a>>,
     dedup_log: DedupRecords<'a>,
 }
 
-type Entries<'a> = BTreeMap<&'a [u8], Entry>;
+type Entries<'a> = SortedMap<&'a [u8], Entry>;
 
 /// One actor's live contributions to one item. Never empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl<'a> State<'a> {
     /// Adds an operation's dot to the causal context. Fails if the dot is already covered, because
     /// other replicas would treat its writes as removed.
     pub fn record_dot(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
-        let newest = self.seen.entry(actor).or_default();
+        let newest = self.seen.get_or_default(actor);
         if counter <= *newest {
             return Err(format!(
                 "an operation needs a fresh dot: counter {counter} is not above its actor's \
@@ -167,7 +167,7 @@ impl<'a> State<'a> {
         actor: &'a [u8],
         counter: u64,
     ) -> Result<(), String> {
-        let added = &mut self.items.entry(item).or_default().entry(actor).or_default().added;
+        let added = &mut self.items.get_or_default(item).get_or_default(actor).added;
         added.push(Contribution { counter, quantity });
         if added.len() > MAX_ADDITIONS {
             let oldest = added.remove(0);
@@ -183,26 +183,26 @@ impl<'a> State<'a> {
     /// Replaces all observed contributions to `item` with a nonzero `quantity`.
     pub fn set(&mut self, item: &'a str, quantity: u64, actor: &'a [u8], counter: u64) {
         let entry = Entry { set: Some(Contribution { counter, quantity }), added: Vec::new() };
-        let entries = self.items.entry(item).or_default();
-        entries.clear();
-        entries.insert(actor, entry);
+        let entries = self.items.get_or_default(item);
+        *entries = Entries::default();
+        *entries.get_or_default(actor) = entry;
     }
 
     /// Removes all observed contributions to `item`.
     pub fn remove(&mut self, item: &str) {
-        self.items.remove(item);
+        self.items.remove(item.as_bytes());
     }
 
     /// Returns each item's quantity: the largest concurrent `set` plus all deduplicated additions.
-    pub fn quantities(&self) -> BTreeMap<&'a str, u128> {
+    pub fn quantities(&self) -> impl Iterator<Item = (&'a str, u128)> {
         let duplicated = self.duplicated_amounts();
-        let quantity = |entries: &Entries| {
+        let quantity = move |entries: &Entries| {
             let set = entries
                 .values()
                 .filter_map(|entry| entry.set)
                 .map(|contribution| contribution.quantity);
             let mut quantity = u128::from(set.max().unwrap_or(0));
-            for (actor, entry) in entries {
+            for (actor, entry) in entries.iter() {
                 for contribution in &entry.added {
                     let duplicated =
                         duplicated.get(&(*actor, contribution.counter)).copied().unwrap_or(0);
@@ -211,9 +211,7 @@ impl<'a> State<'a> {
             }
             quantity
         };
-        let mut quantities = BTreeMap::new();
-        quantities.extend(self.items.iter().map(|(&item, entries)| (item, quantity(entries))));
-        quantities
+        self.items.iter().map(move |(item, entries)| (*item, quantity(entries)))
     }
 
     /// Returns, per dot, the amount that another actor has also counted.
@@ -237,7 +235,7 @@ impl<'a> State<'a> {
     /// Returns the dots of all live contributions.
     fn live_dots(&self) -> BTreeSet<(&'a [u8], u64)> {
         let mut dots = BTreeSet::new();
-        for (actor, entry) in self.items.values().flatten() {
+        for (actor, entry) in self.items.values().flat_map(Entries::iter) {
             let contributions = entry.set.iter().chain(&entry.added);
             dots.extend(contributions.map(|contribution| (*actor, contribution.counter)));
         }
@@ -275,64 +273,55 @@ impl<'a> State<'a> {
     }
 
     /// Returns the least upper bound of two states.
-    pub fn join(mut self, mut other: State<'a>) -> State<'a> {
-        for item in union_of_keys(&self.items, &other.items) {
-            let ours = self.items.remove(item).unwrap_or_default();
-            let theirs = other.items.remove(item).unwrap_or_default();
-            let joined = self.join_entries(ours, &other, theirs);
-            if !joined.is_empty() {
-                self.items.insert(item, joined);
+    pub fn join(mut self, other: State<'a>) -> State<'a> {
+        let counters = |actor: &[u8]| {
+            let newest = |seen: &SortedMap<_, u64>| seen.get(actor).copied().unwrap_or(0);
+            (newest(&self.seen), newest(&other.seen))
+        };
+        let join_entry = |actor: &&[u8], ours: Option<Entry>, theirs: Option<Entry>| {
+            if ours == theirs {
+                return ours;
             }
-        }
-        let dedup_log = mem::take(&mut other.dedup_log);
-        let newest =
-            |seen: &BTreeMap<&[u8], u64>, actor: &[u8]| seen.get(actor).copied().unwrap_or(0);
-        self.dedup_log
-            .join(dedup_log, |actor| (newest(&self.seen, actor), newest(&other.seen, actor)));
-        for (actor, counter) in other.seen {
-            let newest = self.seen.entry(actor).or_default();
-            *newest = counter.max(*newest);
-        }
+            let (ours, theirs) = (ours.unwrap_or_default(), theirs.unwrap_or_default());
+            let (our_counter, their_counter) = counters(actor);
+            let entry = if our_counter >= their_counter {
+                ours.join_older(&theirs, their_counter, our_counter)
+            } else {
+                theirs.join_older(&ours, our_counter, their_counter)
+            };
+            (!entry.is_empty()).then_some(entry)
+        };
+        self.items = self.items.join(other.items, |_, ours, theirs| {
+            let entries = ours.unwrap_or_default().join(theirs.unwrap_or_default(), join_entry);
+            (!entries.is_empty()).then_some(entries)
+        });
+        self.dedup_log.join(other.dedup_log, counters);
+        self.seen = self.seen.join(other.seen, |_, ours, theirs| ours.max(theirs));
         self.drop_removed_duplicates();
         self
     }
 
-    fn join_entries(
-        &self,
-        mut ours: Entries<'a>,
-        other: &State<'a>,
-        mut theirs: Entries<'a>,
-    ) -> Entries<'a> {
-        let mut joined = BTreeMap::new();
-        for actor in union_of_keys(&ours, &theirs) {
-            let our_side = (ours.remove(actor).unwrap_or_default(), self.seen_counter(actor));
-            let their_side = (theirs.remove(actor).unwrap_or_default(), other.seen_counter(actor));
-            let (ahead, behind) = if our_side.1 >= their_side.1 {
-                (our_side, their_side)
-            } else {
-                (their_side, our_side)
-            };
-            let entry = ahead.0.join_older(&behind.0, behind.1, ahead.1);
-            if !entry.is_empty() {
-                joined.insert(actor, entry);
-            }
-        }
-        joined
-    }
-
-    fn seen_counter(&self, actor: &[u8]) -> u64 {
-        self.seen.get(actor).copied().unwrap_or(0)
-    }
-
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        let actor_indexes = self.dedup_log.put_actors(&self.seen, &mut out);
+        varint::put(&mut out, (self.seen.len() + self.dedup_log.len()) as u64);
+        let (mut actor_indexes, mut index) = (SortedMap::default(), 0);
+        for (actor, newest) in self.seen.iter() {
+            varint::put_bytes(&mut out, actor);
+            varint::put(&mut out, *newest);
+            *actor_indexes.get_or_default(*actor) = index;
+            index += 1;
+            if self.dedup_log.encode(actor, &mut out) {
+                varint::put(&mut out, *newest);
+                index += 1;
+            }
+        }
+
         varint::put(&mut out, self.items.len() as u64);
-        for (item, entries) in &self.items {
+        for (item, entries) in self.items.iter() {
             varint::put_bytes(&mut out, item.as_bytes());
             varint::put(&mut out, entries.len() as u64);
-            for (actor, entry) in entries {
-                varint::put(&mut out, actor_indexes[actor]);
+            for (actor, entry) in entries.iter() {
+                varint::put(&mut out, *actor_indexes.get(actor).expect("the context covers it"));
                 entry.encode(&mut out);
             }
         }
@@ -411,22 +400,12 @@ impl Entry {
             Ok(Contribution { counter, quantity })
         };
         let set = if header & 1 == 1 { Some(contribution(reader)?) } else { None };
-        let added = (0..header >> 1).map(|_| contribution(reader)).collect::<Result<_, _>>()?;
+        let mut added = Vec::with_capacity(header as usize >> 1);
+        for _ in 0..header >> 1 {
+            added.push(contribution(reader)?);
+        }
         Ok(Entry { set, added })
     }
-}
-
-/// Returns the union of the keys of two maps.
-fn union_of_keys<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
-    // Avoid `collect`: it sorts first, which adds kilobytes of code to the module.
-    let mut keys = BTreeSet::new();
-    keys.extend(one.keys().chain(other.keys()));
-    keys
-}
-
-/// Returns whether `next` is greater than every key in `map`.
-fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
-    map.last_key_value().is_none_or(|(last, _)| last < next)
 }
 
 fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
@@ -436,26 +415,25 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     }
     let mut state = State::default();
     let actors = state.dedup_log.read_actors(&mut reader)?;
-    // Avoid `collect`: it sorts first, which adds kilobytes of code to the module.
-    state.seen.extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
+    for &(actor, newest) in actors.iter().filter(|(_, newest)| *newest > 0) {
+        *state.seen.get_or_default(actor) = newest;
+    }
     for _ in 0..reader.number()? {
         let item = str::from_utf8(reader.bytes()?).map_err(|_| "a name is not UTF-8")?;
-        let mut entries = BTreeMap::new();
+        let mut entries = Entries::default();
         for _ in 0..reader.number()? {
             let index = reader.number()?;
             let (actor, newest) = *usize::try_from(index)
                 .ok()
                 .and_then(|index| actors.get(index))
                 .ok_or("an entry has an invalid actor index")?;
-            if !sorts_last(&entries, &actor) {
+            if !entries.try_push(actor, Entry::decode(&mut reader, newest)?) {
                 return Err("entries are not in order");
             }
-            entries.insert(actor, Entry::decode(&mut reader, newest)?);
         }
-        if entries.is_empty() || !sorts_last(&state.items, &item) {
+        if entries.is_empty() || !state.items.try_push(item, entries) {
             return Err("items are not in order");
         }
-        state.items.insert(item, entries);
     }
     reader.end()?;
     state.drop_removed_duplicates();

@@ -6,3 +6,4 @@ pub mod merge;
 kinfold_reconciler::export_data_type!(merge::OrSet);
 kinfold_reconciler::export_once!(merge::OrSet);
 kinfold_reconciler::export_strict!(merge::OrSet);
+kinfold_reconciler::use_arena_allocator!();

@@ -30,21 +30,22 @@
 //! keyed by canonical JSON) and operations only move a state upwards in it. The siblings' own
 //! timestamps and dots are not used.
 
-use std::collections::BTreeSet;
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
-use kinfold_reconciler::causal::Causal;
-use kinfold_reconciler::json::text::{self, Ordered};
+use kinfold_reconciler::bytes::append;
+use kinfold_reconciler::causal::encoded::{self, Schema};
+use kinfold_reconciler::json::text::{self, Canonical, Sorter};
 use kinfold_reconciler::operation::Operation;
+use kinfold_reconciler::varint::Fault;
 use kinfold_reconciler::{
-    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View, fold_values,
+    DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View,
 };
 
 /// The prefix of error messages for invalid operations.
 const EXPECTED: &str = "an operation on a set is {\"add\":\"apple\"}, {\"remove\":\"apple\"}, \
                         {\"add_all\":[\"apple\",\"pear\"]} or {\"remove_all\":[…]}, \
                         of any JSON values";
-
-type State<'a> = Causal<'a, ()>;
 
 /// The built-in `or-set` data type.
 pub struct OrSet;
@@ -54,10 +55,7 @@ impl DataType for OrSet {
         "A set of JSON values: a removal removes what it saw, an addition made meanwhile stays";
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        Ok(match fold_values(siblings, decode, State::join)? {
-            Some(state) => Outcome::Merged(state.encode()),
-            None => Outcome::Deleted,
-        })
+        encoded::fold::<Self>(siblings)
     }
 
     fn apply(
@@ -67,41 +65,59 @@ impl DataType for OrSet {
         event: &Event,
     ) -> Result<Vec<u8>, String> {
         let Operation { name, value } = Operation::parse(operation, EXPECTED)?;
-        let mut state = state.map_or_else(|| Ok(State::default()), decode)?;
-        let (actor, counter) = (&event.dot.actor, event.dot.counter);
-        state.see(actor, counter)?;
-        match &name[..] {
-            "add" => state.write(&value, (), actor, counter),
-            "remove" => state.remove(&value),
-            "add_all" => {
-                for element in elements(&name, &value)? {
-                    state.write(element, (), actor, counter);
-                }
-            }
-            "remove_all" => {
-                for element in elements(&name, &value)? {
-                    state.remove(element);
-                }
-            }
+        let updates = match &name[..] {
+            "add" => vec![(&value[..], Some(()))],
+            "remove" => vec![(&value[..], None)],
+            "add_all" => elements(&name, &value)?.map(|element| (element, Some(()))).collect(),
+            "remove_all" => elements(&name, &value)?.map(|element| (element, None)).collect(),
             _ => {
                 let name = text::clipped(&name);
                 return Err(format!("{EXPECTED}: unknown key {name:?}"));
             }
-        }
-        Ok(state.encode())
+        };
+        encoded::apply::<Self>(state, &event.dot, updates)
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
-        let state = decode(state)?;
-        let mut sorted = BTreeSet::new();
-        sorted.extend(state.keys().keys().map(|text| Ordered(text)));
-        let mut body = vec![b'['];
-        for Ordered(text) in sorted {
-            if body.len() > 1 {
-                body.push(b',');
-            }
-            body.extend_from_slice(text.as_bytes());
+        let mut body = Vec::with_capacity(state.len());
+        body.push(b'[');
+        // The state is in bytewise order, which for strings is usually the order of the view.
+        let (mut previous, mut sorted_count, mut is_sorted) = (None::<Canonical>, 0, true);
+        let mut sorter = Sorter::default();
+        encoded::for_each::<Self>(
+            state,
+            |(), ()| Ordering::Equal,
+            |element, ()| {
+                is_sorted = is_sorted
+                    && previous.replace(element).is_none_or(|previous| previous.precedes(&element));
+                if is_sorted {
+                    put_element(&mut body, element.as_bytes());
+                    sorted_count += 1;
+                } else {
+                    sorter.push(element);
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
+        if !is_sorted {
+            // Start over with the elements that are already in the body.
+            encoded::for_each::<Self>(
+                state,
+                |(), ()| Ordering::Equal,
+                |element, ()| {
+                    sorter.push(element);
+                    sorted_count -= 1;
+                    if sorted_count == 0 {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                },
+            )?;
+            body.truncate(1);
+            sorter.sorted().for_each(|element| put_element(&mut body, element));
         }
+        body.pop_if(|last| *last == b',');
         body.push(b']');
         Ok(View { body, content_type: "application/json" })
     }
@@ -146,12 +162,24 @@ fn elements<'a>(name: &str, value: &'a str) -> Result<impl Iterator<Item = &'a s
     Ok(text::items(value))
 }
 
-fn decode(bytes: &[u8]) -> Result<State<'_>, String> {
-    let check = |key: &str| match text::is_canonical(key) {
-        true => Ok(()),
-        false => Err("an element is not canonical JSON"),
-    };
-    State::decode(bytes, check).map_err(|error| format!("invalid or-set state: {error}"))
+#[inline(always)]
+fn put_element(body: &mut Vec<u8>, element: &[u8]) {
+    append(body, element);
+    body.push(b',');
+}
+
+impl Schema for OrSet {
+    const NAME: &str = "or-set";
+    type Key<'a> = Canonical<'a>;
+    type Content<'a> = ();
+
+    #[inline(always)]
+    fn decode_key(bytes: &[u8]) -> Result<Canonical<'_>, Fault> {
+        Canonical::new(bytes).ok_or_else(|| match str::from_utf8(bytes) {
+            Ok(_) => "an element is not canonical JSON",
+            Err(_) => "a key is not UTF-8",
+        })
+    }
 }
 
 #[cfg(test)]

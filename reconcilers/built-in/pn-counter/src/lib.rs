@@ -6,3 +6,4 @@ pub mod merge;
 kinfold_reconciler::export_data_type!(merge::PnCounter);
 kinfold_reconciler::export_once!(merge::PnCounter);
 kinfold_reconciler::export_strict!(merge::PnCounter);
+kinfold_reconciler::use_arena_allocator!();

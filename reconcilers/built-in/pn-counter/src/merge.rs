@@ -42,9 +42,9 @@
 //! The merge laws hold because the join is the per-actor maximum of `(counter, sum)`, which
 //! operations only increase. Deduplication records come from the state with the greater pair.
 
-use std::collections::BTreeMap;
-
+use kinfold_reconciler::bytes::compare;
 use kinfold_reconciler::names::DedupRecords;
+use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, Outcome, SampleRng, Sibling, Strict, View, fold_values,
@@ -128,7 +128,7 @@ fn add(
     let duplicates = state.dedup_log.duplicates();
     let reverted = state.dedup_log.yielded(actor, &duplicates, None);
     let reverted: i128 = reverted.iter().map(|record| i128::from(record.amount)).sum();
-    let actor_sum = state.sums.entry(actor).or_default();
+    let actor_sum = state.sums.get_or_default(actor);
     if counter <= actor_sum.counter {
         return Err(format!(
             "an operation needs a fresh dot: counter {counter} is not above its actor's latest, {}",
@@ -168,7 +168,7 @@ fn parse(json: &[u8]) -> Result<i64, String> {
 /// A decoded counter with one sum per actor. Actors borrow from the encoded state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State<'a> {
-    sums: BTreeMap<&'a [u8], ActorSum>,
+    sums: SortedMap<&'a [u8], ActorSum>,
     dedup_log: DedupRecords<'a>,
 }
 
@@ -190,22 +190,19 @@ impl<'a> State<'a> {
     }
 
     fn join(mut self, other: State<'a>) -> State<'a> {
-        let newest = |sums: &BTreeMap<&[u8], ActorSum>, actor: &[u8]| {
+        let newest = |sums: &SortedMap<&[u8], ActorSum>, actor: &[u8]| {
             sums.get(actor).map_or(0, |actor_sum| actor_sum.counter)
         };
         self.dedup_log
             .join(other.dedup_log, |actor| (newest(&self.sums, actor), newest(&other.sums, actor)));
-        for (actor, theirs) in other.sums {
-            let ours = self.sums.entry(actor).or_default();
-            *ours = theirs.max(*ours);
-        }
+        self.sums = self.sums.join(other.sums, |_, ours, theirs| ours.max(theirs));
         self
     }
 
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         varint::put(&mut out, (self.sums.len() + self.dedup_log.len()) as u64);
-        for (actor, actor_sum) in &self.sums {
+        for (actor, actor_sum) in self.sums.iter() {
             varint::put_bytes(&mut out, actor);
             varint::put(&mut out, actor_sum.counter);
             varint::put_signed(&mut out, actor_sum.sum);
@@ -232,13 +229,15 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     for _ in 0..reader.number()? {
         let entry = reader.bytes()?;
         let actor_sum = ActorSum { counter: reader.number()?, sum: reader.signed()? };
-        if actor_sum.counter == 0 || previous.is_some_and(|previous| previous >= entry) {
+        if actor_sum.counter == 0
+            || previous.is_some_and(|previous| compare(previous, entry).is_ge())
+        {
             return Err("actors are not in order");
         }
         previous = Some(entry);
         if !state.dedup_log.decode(last, entry, actor_sum.counter)? {
             last = Some((entry, actor_sum.counter));
-            state.sums.insert(entry, actor_sum);
+            *state.sums.get_or_default(entry) = actor_sum;
         } else if actor_sum.sum != 0 {
             return Err("a deduplication entry has a nonzero sum");
         }
@@ -249,6 +248,8 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use kinfold_histories::{Histories, Model, run_workload};
     use kinfold_reconciler::Dot;
     use kinfold_reconciler::names::{KEPT_US, MAX_NAMES};

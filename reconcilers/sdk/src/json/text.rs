@@ -26,10 +26,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+mod checked;
 mod number;
 mod order;
+mod recognize;
 
+pub use checked::{Canonical, Sorter};
 pub use order::{Ordered, items, members, unquoted};
+pub use recognize::is_plain;
 
 /// The maximum nesting depth of arrays and objects. The parser is recursive, and a module's stack
 /// is small.
@@ -62,16 +66,29 @@ pub fn canonical(json: &[u8]) -> Result<String, String> {
 
 /// Returns whether `text` is canonical JSON.
 pub fn is_canonical(text: &str) -> bool {
-    canonical(text.as_bytes()).is_ok_and(|canonical| canonical == text)
+    recognize::is_simple_canonical(text.as_bytes())
+        || canonical(text.as_bytes()).is_ok_and(|canonical| canonical == text)
 }
 
 /// Appends `string` as a quoted and escaped JSON string.
 pub fn put_string(out: &mut Vec<u8>, string: &str) {
     out.push(b'"');
-    for byte in string.bytes() {
-        put_escaped(out, byte);
+    if is_plain(string.as_bytes()) {
+        out.extend_from_slice(string.as_bytes());
+    } else {
+        for byte in string.bytes() {
+            put_escaped(out, byte);
+        }
     }
     out.push(b'"');
+}
+
+/// Appends `number` in decimal.
+pub fn put_integer(out: &mut Vec<u8>, number: u64) {
+    if number >= 10 {
+        put_integer(out, number / 10);
+    }
+    out.push(b'0' + (number % 10) as u8);
 }
 
 /// Appends one byte of a string's UTF-8, escaped if it must be.
@@ -244,6 +261,10 @@ impl<'a> Parser<'a> {
     }
 
     fn string(&mut self) -> Result<String, String> {
+        if let Some((contents, _)) = recognize::split_string(&self.text[self.offset..]) {
+            self.offset += contents.len() + 2;
+            return Ok(String::from_utf8(contents.to_vec()).expect("pieces of UTF-8"));
+        }
         self.offset += 1;
         let mut string = Vec::new();
         loop {

@@ -6,7 +6,7 @@
 use crate::MAX_EXACT_JSON_INTEGER;
 
 /// Integers with at most this many digits are exact as doubles and need no range check.
-const MAX_EXACT_DIGITS: usize = 15;
+pub const MAX_EXACT_DIGITS: usize = 15;
 
 /// Appends the canonical form of `text`, which must be a syntactically valid JSON number.
 pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {

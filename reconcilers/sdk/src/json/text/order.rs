@@ -47,7 +47,7 @@ pub fn members(object: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Decodes a JSON string literal.
 pub fn unquoted(text: &str) -> String {
-    let bytes = unescaped(text).collect();
+    let bytes = unescaped(text.as_bytes()).collect();
     String::from_utf8(bytes).expect("a canonical string is UTF-8")
 }
 
@@ -61,10 +61,10 @@ fn compare(one: &str, other: &str) -> Ordering {
             let number = |text: &str| text.parse::<f64>().unwrap_or(f64::MAX);
             number(one).total_cmp(&number(other))
         }
-        Some(b'"') => unescaped(one).cmp(unescaped(other)),
+        Some(b'"') => unescaped(one.as_bytes()).cmp(unescaped(other.as_bytes())),
         Some(b'[') => compare_sequences(items(one), items(other), compare),
         Some(b'{') => compare_sequences(members(one), members(other), |(key, value), (k, v)| {
-            unescaped(key).cmp(unescaped(k)).then_with(|| compare(value, v))
+            unescaped(key.as_bytes()).cmp(unescaped(k.as_bytes())).then_with(|| compare(value, v))
         }),
         _ => Ordering::Equal,
     }
@@ -89,8 +89,9 @@ fn compare_sequences<T>(
     }
 }
 
-fn type_rank(text: &str) -> u8 {
-    match text.bytes().next() {
+/// Returns the position of a value's type in the order.
+pub(super) fn type_rank(text: impl AsRef<[u8]>) -> u8 {
+    match text.as_ref().first() {
         Some(b'n') | None => 0,
         Some(b'f') => 1,
         Some(b't') => 2,
@@ -101,7 +102,7 @@ fn type_rank(text: &str) -> u8 {
     }
 }
 
-/// Strips the enclosing brackets or quotes.
+/// Strips the enclosing brackets.
 fn strip_delimiters(text: &str) -> &str {
     text.get(1..text.len().saturating_sub(1)).unwrap_or("")
 }
@@ -112,9 +113,10 @@ fn skip_value(text: &str, length: usize) -> &str {
 }
 
 /// Returns the length in bytes of the first JSON value in `text`.
-fn value_length(text: &str) -> usize {
+pub(super) fn value_length(text: impl AsRef<[u8]>) -> usize {
+    let text = text.as_ref();
     let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
-    for (at, byte) in text.bytes().enumerate() {
+    for (at, byte) in text.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,
             b'\\' if quoted => escaped = true,
@@ -130,8 +132,8 @@ fn value_length(text: &str) -> usize {
 }
 
 /// Iterates over the decoded bytes of a JSON string literal.
-fn unescaped(text: &str) -> impl Iterator<Item = u8> {
-    let mut bytes = strip_delimiters(text).bytes();
+pub(super) fn unescaped(text: &[u8]) -> impl Iterator<Item = u8> {
+    let mut bytes = text.get(1..text.len().saturating_sub(1)).unwrap_or_default().iter().copied();
     std::iter::from_fn(move || {
         let byte = bytes.next()?;
         if byte != b'\\' {

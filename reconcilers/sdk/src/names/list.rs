@@ -1,0 +1,162 @@
+//! One actor's deduplication records, kept in their encoded form.
+
+use std::borrow::Cow;
+
+use super::Named;
+use crate::bytes::{compare, word_at};
+use crate::varint::{self, Fault, Reader};
+
+/// The size of a record whose three varints have one byte each.
+const MIN_RECORD_BYTES: usize = 11;
+/// The size of a record whose three varints have ten bytes each.
+const MAX_RECORD_BYTES: usize = 38;
+
+/// Valid records, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct RecordList<'a> {
+    bytes: Cow<'a, [u8]>,
+    /// The operation id of each record. Most calls need no other field.
+    ids: Vec<u64>,
+    last_applied_at: u64,
+}
+
+impl<'a> RecordList<'a> {
+    /// Validates encoded records.
+    #[inline]
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, Fault> {
+        let mut ids = Vec::with_capacity(bytes.len() / MIN_RECORD_BYTES + 1);
+        let (mut rest, mut last_applied_at) = (bytes, 0);
+        while !rest.is_empty() {
+            // A busy counter has long runs of minimal records with a time delta of zero.
+            let records = rest.as_chunks::<MIN_RECORD_BYTES>().0;
+            let is_minimal = |record: &[u8]| word_at(record, 3) & (0xff_80_80 << 40) == 0;
+            let run = records.iter().take_while(|record| is_minimal(*record)).count();
+            if run > 0 {
+                ids.extend(records[..run].iter().map(|record| word_at(record, 0)));
+                rest = &rest[run * MIN_RECORD_BYTES..];
+            } else {
+                let mut reader = Reader::new(rest);
+                ids.push(read_record(&mut reader, &mut last_applied_at)?.name);
+                rest = reader.rest();
+            }
+        }
+        Ok(RecordList { bytes: Cow::Borrowed(bytes), ids, last_applied_at })
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub fn ids(&self) -> &[u64] {
+        &self.ids
+    }
+
+    /// Returns the time of the newest record, or 0 if there is none.
+    pub fn last_applied_at(&self) -> u64 {
+        self.last_applied_at
+    }
+
+    pub fn records(&self) -> Records<'_> {
+        Records { reader: Reader::new(&self.bytes), applied_at: 0 }
+    }
+
+    /// Appends a record, which must not be older than the last.
+    pub fn push(&mut self, record: Named) {
+        let out = self.bytes.to_mut();
+        out.extend_from_slice(&record.name.to_le_bytes());
+        varint::put(out, record.counter);
+        varint::put_signed(out, record.amount);
+        varint::put(out, record.applied_at - self.last_applied_at);
+        self.ids.push(record.name);
+        self.last_applied_at = record.applied_at;
+    }
+
+    /// Visits the oldest records until `decide` returns [`Eviction::Stop`], and copies the rest
+    /// without decoding them.
+    pub fn evict(&mut self, mut decide: impl FnMut(&Named) -> Eviction) {
+        let bytes = Cow::Owned(Vec::with_capacity(self.bytes.len() + MAX_RECORD_BYTES));
+        let ids = Vec::with_capacity(self.ids.len() + 1);
+        let mut kept = RecordList { bytes, ids, last_applied_at: 0 };
+        let (mut records, mut visited) = (self.records(), 0);
+        while let Some(record) = records.next() {
+            visited += 1;
+            match decide(&record) {
+                Eviction::Evict => {}
+                Eviction::Keep => kept.push(record),
+                Eviction::Stop => {
+                    kept.push(record);
+                    kept.bytes.to_mut().extend_from_slice(records.reader.rest());
+                    kept.ids.extend_from_slice(&self.ids[visited..]);
+                    kept.last_applied_at = self.last_applied_at;
+                    break;
+                }
+            }
+        }
+        *self = kept;
+    }
+
+    /// Changes the counter of every record that has the counter `from`.
+    #[inline]
+    pub fn replace_counter(&mut self, from: u64, to: u64) {
+        let (mut old, mut new) = (Vec::new(), Vec::new());
+        varint::put(&mut old, from);
+        varint::put(&mut new, to);
+        let bytes = self.bytes.to_mut();
+        let (mut at, mut applied_at) = (0, 0);
+        while at < bytes.len() {
+            let mut reader = Reader::new(&bytes[at..]);
+            let record = read_record(&mut reader, &mut applied_at).expect("the list is valid");
+            let remaining = reader.rest().len();
+            if record.counter == from {
+                let counter = at + 8..at + 8 + old.len();
+                if old.len() == new.len() {
+                    bytes[counter].copy_from_slice(&new);
+                } else {
+                    *bytes = [&bytes[..counter.start], &new, &bytes[counter.end..]].concat();
+                }
+            }
+            at = bytes.len() - remaining;
+        }
+    }
+
+    /// Returns the shorter list, or the one with the smaller records if they have equal lengths.
+    pub fn shorter(self, other: Self) -> Self {
+        let keeps_ours = if self.ids.len() == other.ids.len() {
+            compare(&self.bytes, &other.bytes).is_eq() || self.records().lt(other.records())
+        } else {
+            self.ids.len() < other.ids.len()
+        };
+        if keeps_ours { self } else { other }
+    }
+}
+
+/// What [`RecordList::evict`] does with a record.
+pub(super) enum Eviction {
+    Evict,
+    Keep,
+    /// Keeps this record and all newer ones.
+    Stop,
+}
+
+/// Decodes the records of a valid list.
+pub(super) struct Records<'a> {
+    reader: Reader<'a>,
+    applied_at: u64,
+}
+
+impl Iterator for Records<'_> {
+    type Item = Named;
+
+    fn next(&mut self) -> Option<Named> {
+        read_record(&mut self.reader, &mut self.applied_at).ok()
+    }
+}
+
+/// Reads a record, and advances `applied_at` from the previous record's time to its own.
+#[inline(always)]
+fn read_record(reader: &mut Reader, applied_at: &mut u64) -> Result<Named, Fault> {
+    let name = u64::from_le_bytes(reader.array()?);
+    let (counter, amount) = (reader.number()?, reader.signed()?);
+    *applied_at = applied_at.checked_add(reader.number()?).ok_or("timestamp overflow")?;
+    Ok(Named { name, counter, amount, applied_at: *applied_at })
+}

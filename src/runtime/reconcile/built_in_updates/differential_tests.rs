@@ -1,0 +1,220 @@
+//! Runs seeded histories on the latest and on released builds. States and views must be identical,
+//! and both must reject the same inputs, though not with the same words.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use kinfold_laws::SampleRng;
+
+use super::fixture::{Build, START_US, operation};
+
+/// The builds of release 0.5, as the reference for operation ids, which the first releases lack.
+const PN_COUNTER_0_5: &[u8] = include_bytes!("../prebuilt/test/0.5/pn-counter.wasm");
+const OR_CART_0_5: &[u8] = include_bytes!("../prebuilt/test/0.5/or-cart.wasm");
+
+const HOUR_US: u64 = 3_600_000_000;
+const REPLICAS: usize = 4;
+
+/// Generates a JSON text.
+type Generator = fn(&mut SampleRng) -> String;
+
+fn pick(rng: &mut SampleRng, choices: &'static str) -> &'static str {
+    let choices = Vec::from_iter(choices.split('|'));
+    choices[rng.below(choices.len())]
+}
+
+fn list(rng: &mut SampleRng, max_len: usize, item: Generator) -> String {
+    Vec::from_iter((0..rng.below(max_len + 1)).map(|_| item(rng))).join(",")
+}
+
+fn string(rng: &mut SampleRng) -> String {
+    let (start, end) =
+        (pick(rng, "|a|member-0000000001"), pick(rng, r#"| |!|a|,|é|😀|\n|\"|\\|\u0001|\u0061"#));
+    format!("\"{start}{end}\"")
+}
+
+fn value(rng: &mut SampleRng) -> String {
+    match rng.below(8) {
+        0 => pick(rng, "null|true|false").to_owned(),
+        1 | 2 => pick(rng, "-0|1|1.0|9|10|-2|-10|0.5|1e-6|1e-7|1e3|9007199254740991").to_owned(),
+        3 => format!("[{}]", list(rng, 2, value)),
+        4 => format!("{{{}}}", list(rng, 2, member)),
+        _ => string(rng),
+    }
+}
+
+fn member(rng: &mut SampleRng) -> String {
+    format!("{}: {}", string(rng), value(rng))
+}
+
+fn set_operation(rng: &mut SampleRng) -> String {
+    let name = pick(rng, "add|remove");
+    if rng.once_in(2) {
+        format!(r#"{{"{name}":{}}}"#, value(rng))
+    } else {
+        format!(r#"{{"{name}_all":[{}]}}"#, list(rng, 12, value))
+    }
+}
+
+fn map_operation(rng: &mut SampleRng) -> String {
+    if rng.once_in(3) {
+        format!(r#"{{"unset":[{}]}}"#, list(rng, 6, string))
+    } else {
+        format!(r#"{{"set":{{{}}}}}"#, list(rng, 6, member))
+    }
+}
+
+fn counter_operation(rng: &mut SampleRng) -> String {
+    format!(r#"{{"add":{}}}"#, pick(rng, "1|1|1|0|-1|64|-70000|9007199254740991"))
+}
+
+fn cart_operation(rng: &mut SampleRng) -> String {
+    let item = if rng.once_in(3) { string(rng) } else { r#""a""#.to_owned() };
+    match rng.below(40) {
+        0 => format!(r#"{{"remove":{item}}}"#),
+        1 => format!(r#"{{"set":{item},"quantity":{}}}"#, rng.below(3)),
+        _ => format!(r#"{{"add":{item},"quantity":{}}}"#, pick(rng, "1|1|200|9007199254740991")),
+    }
+}
+
+fn corrupt(rng: &mut SampleRng, state: &[u8]) -> Bytes {
+    let (mut state, at) = (state.to_vec(), rng.below(state.len()));
+    match rng.below(6) {
+        0 => state.truncate(at),
+        1 => state.insert(at + 1, 0),
+        2 => state[at] = *rng.pick(b"\0\x01\"\\ 0"),
+        _ => state[at] ^= 1 << rng.below(8),
+    }
+    state.into()
+}
+
+struct Pair {
+    latest: Build,
+    reference: Build,
+}
+
+impl Pair {
+    fn with_first_release(name: &str) -> Self {
+        Pair { latest: Build::latest(name), reference: Build::first_released(name) }
+    }
+
+    /// Makes a call on both builds. Returns their common result, or `None` if both reject it.
+    #[track_caller]
+    fn call<T: PartialEq + Debug>(&self, call: impl Fn(&Build) -> Result<T, String>) -> Option<T> {
+        let (actual, expected) = (call(&self.latest), call(&self.reference));
+        assert_eq!(actual.as_ref().ok(), expected.as_ref().ok(), "{actual:?}, {expected:?}");
+        actual.ok()
+    }
+
+    /// Applies operations on replicas that merge occasionally. Operation ids collide, and expire in
+    /// every other history. Each state is also tried in a corrupted form.
+    fn check_histories(&self, generate: Generator, has_ids: bool) {
+        for seed in 0..6 {
+            let mut rng = SampleRng::new(seed);
+            let mut states: [Option<Bytes>; REPLICAS] = Default::default();
+            let mut counter = 0;
+            for step in 0..100 {
+                let at = rng.below(REPLICAS);
+                counter += *rng.pick(&[1, 1, 1, 1 << (3 * seed)]);
+                let id = (has_ids && !rng.once_in(8)).then(|| step + rng.roll() % 4);
+                let mut operation = operation(&generate(&mut rng), at as u64, counter, id);
+                operation.written_at_us += (seed % 2 * step + rng.roll() % 2) * 2 * HOUR_US;
+                let Some(state) = self.call(|build| build.apply(states[at].as_deref(), &operation))
+                else {
+                    continue;
+                };
+                self.call(|build| build.render(&state)).expect("the state is valid");
+
+                let corrupted = corrupt(&mut rng, &state);
+                operation.dot.counter += 1;
+                operation.operation_id = id.map(|id| id + 1);
+                self.call(|build| build.apply(Some(&corrupted), &operation));
+                self.call(|build| build.render(&corrupted));
+                self.call(|build| build.fold(&[Some(state.clone()), Some(corrupted.clone())]));
+
+                let mut siblings = vec![Some(state)];
+                siblings.extend(states.iter().filter(|_| rng.once_in(4)).cloned());
+                states[at] = self.call(|build| build.fold(&siblings)).expect("they are valid");
+            }
+            assert!(states.iter().all(Option::is_some), "seed {seed}");
+        }
+    }
+
+    /// Takes two actors past the window of 256 operation ids. The ids are unique, because release
+    /// 0.5 counts unresolved duplicates towards the window.
+    fn check_eviction(&self, generate: Generator) {
+        let (mut rng, mut state) = (SampleRng::new(1), None::<Bytes>);
+        for step in 1..600 {
+            let mut operation = operation(&generate(&mut rng), step % 2, step, Some(rng.roll()));
+            operation.written_at_us = START_US + step * HOUR_US / 500;
+            state = self.call(|build| build.apply(state.as_deref(), &operation));
+            assert!(state.is_some(), "step {step}");
+        }
+    }
+}
+
+#[test]
+fn or_set_matches_its_release() {
+    let pair = Pair::with_first_release("or-set");
+    pair.check_histories(set_operation, false);
+
+    // The deepest element must fit the module's stack, and a deeper one must not overflow it.
+    for (depth, is_valid) in [(63, true), (10_000, false)] {
+        let element = format!("{}1e-7{}", r#"{"a":"#.repeat(depth), "}".repeat(depth));
+        let add = operation(&format!(r#"{{"add":{element}}}"#), 1, 1, None);
+        assert_eq!(pair.call(|build| build.render(&build.apply(None, &add)?)).is_some(), is_valid);
+    }
+}
+
+#[test]
+fn lww_map_matches_its_release() {
+    Pair::with_first_release("lww-map").check_histories(map_operation, false);
+}
+
+#[test]
+fn pn_counter_matches_its_releases() {
+    let mut pair = Pair::with_first_release("pn-counter");
+    pair.check_histories(counter_operation, false);
+    pair.reference = Build::load(PN_COUNTER_0_5);
+    pair.check_histories(counter_operation, true);
+    pair.check_eviction(counter_operation);
+}
+
+#[test]
+fn or_cart_matches_release_0_5() {
+    let pair = Pair { latest: Build::latest("or-cart"), reference: Build::load(OR_CART_0_5) };
+    pair.check_histories(cart_operation, false);
+    pair.check_histories(cart_operation, true);
+    pair.check_eviction(cart_operation);
+}
+
+#[test]
+fn counter_matches_its_release() {
+    let pair = Pair::with_first_release("counter");
+    let (mut rng, mut state) = (SampleRng::new(1), None::<Bytes>);
+    for step in 1..50 {
+        let add = operation(&counter_operation(&mut rng), 1, step, None);
+        state = pair.call(|build| build.apply(state.as_deref(), &add));
+        pair.call(|build| build.render(state.as_ref().expect("the operation is valid")));
+    }
+}
+
+#[test]
+fn cart_union_and_lww_match_their_releases() {
+    let entry: Generator =
+        |rng| format!("{}: {}", string(rng), pick(rng, "0|1|10|18446744073709551615"));
+    for name in ["cart-union", "lww"] {
+        let (pair, mut rng) = (Pair::with_first_release(name), SampleRng::new(1));
+        for _ in 0..300 {
+            let carts = Vec::from_iter((0..=rng.below(4)).map(|_| {
+                let cart = Bytes::from(format!("{{{}}}", list(&mut rng, 30, entry)));
+                match rng.below(8) {
+                    0 => None,
+                    1 => Some(corrupt(&mut rng, &cart)),
+                    _ => Some(cart),
+                }
+            }));
+            pair.call(|build| build.fold(&carts));
+        }
+    }
+}
