@@ -13,7 +13,8 @@
 //!
 //! Invariants: a `Layout` is always valid, because decoding validates it. Its nodes are sorted, and
 //! each holds at least one replica. A partition's holders are in preference order, and each node is
-//! first for `1/replicas` of its partitions, to within one.
+//! first for `1/replicas` of its partitions, to within one, except after
+//! [`Layout::with_positions_of`].
 //!
 //! Liveness, sync progress and the choice of proposer belong to `membership`, and fallback nodes to
 //! `preference`.
@@ -134,6 +135,32 @@ impl Layout {
         next.holders =
             holders.iter().map(|&replica_index| index_map[replica_index as usize]).collect();
         next
+    }
+
+    /// Reorders each partition's replicas so that those of `base` keep their positions, and new ones
+    /// fill the gaps. A table with fewer replicas than the layout then moves rows only to the new
+    /// ones. Changes nothing if the number of replicas differs.
+    #[must_use]
+    pub fn with_positions_of(mut self, base: &Layout) -> Layout {
+        let width = self.replicas_per_partition();
+        if (self.partitions, width) != (base.partitions, base.replicas_per_partition()) {
+            return self;
+        }
+        for (holders, partition) in self.holders.chunks_exact_mut(width).zip(0..) {
+            // Sort first, so that the result does not depend on the previous order.
+            holders.sort_unstable();
+            for (position, node) in base.replica_nodes(Partition(partition)).enumerate() {
+                if let Some(from) = holders.iter().position(|&i| self.nodes[i as usize] == node) {
+                    holders.swap(from, position);
+                }
+            }
+        }
+        self
+    }
+
+    /// Returns whether both layouts have the same replicas of every partition, in any order.
+    pub fn has_same_replicas(&self, other: &Layout) -> bool {
+        self.clone().with_positions_of(other).has_same_assignment(other)
     }
 
     /// Returns whether both layouts assign the same nodes to every partition, ignoring the version.

@@ -575,6 +575,11 @@ impl Membership {
         self.local_member_mut().failing_repairs = partition_count;
     }
 
+    /// Sets whether this node's disk is full. The next heartbeat tells the layout's proposer.
+    pub fn set_disk_full(&mut self, is_full: bool) {
+        self.local_member_mut().is_disk_full = is_full;
+    }
+
     /// Returns the other members, excluding removed ones.
     fn peers(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| {

@@ -336,6 +336,7 @@ impl Machine {
         self.peer_requests.tick(io!(self));
         self.anti_entropy.tick(io!(self), &self.tree_loader.trees);
         self.cluster.membership.set_failing_repairs(self.anti_entropy.failing_partition_count());
+        self.cluster.membership.set_disk_full(self.node_state.is_disk_full());
         self.advance_rebuild();
         let (hints, cluster) = (&self.hints, &self.cluster);
         let has_pending_hints = || {

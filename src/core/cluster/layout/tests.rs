@@ -377,6 +377,22 @@ fn first_replicas_are_balanced_when_nodes_share_few_partitions() {
 }
 
 #[test]
+fn replicas_can_keep_their_positions_through_a_join() {
+    let members: Vec<_> = (0..7).map(|number| member(number, 1000, 0)).collect();
+    let base = Layout::bootstrap(64, 3, members[0].clone()).next(&members[..4]);
+    let balanced = base.next(&members);
+    let layout = balanced.clone().with_positions_of(&base);
+    assert!(layout.has_same_replicas(&balanced) && !layout.has_same_assignment(&balanced));
+    assert!(!layout.has_same_replicas(&base));
+    for partition in (0..64).map(Partition) {
+        for (node, old_node) in layout.replica_nodes(partition).zip(base.replica_nodes(partition)) {
+            assert!(node == old_node || !base.nodes().contains(&node), "{partition:?}");
+        }
+    }
+    assert!(layout.next(&members).with_positions_of(&base).has_same_assignment(&layout));
+}
+
+#[test]
 fn partitions_of_node_matches_replica_lists() {
     let members: Vec<PlacementCandidate> =
         (0..5).map(|number| member(number, 1000, number)).collect();

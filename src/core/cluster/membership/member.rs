@@ -85,6 +85,12 @@ pub struct Member {
         deserialize_with = "format::since::<7, _, _>"
     )]
     pub failing_repairs: u32,
+    /// Whether a write recently failed on the member for lack of space.
+    #[serde(
+        skip_serializing_if = "format::before::<8, _>",
+        deserialize_with = "format::since::<8, _, _>"
+    )]
+    pub is_disk_full: bool,
 }
 
 /// The sort key for merging two entries of a member: (join incarnation, removed, incarnation,
@@ -127,6 +133,7 @@ impl Member {
             layout_read: persisted_entry.map_or(0, |entry| entry.layout_read),
             security_status: SecurityStatus::default(),
             failing_repairs: 0,
+            is_disk_full: false,
         }
     }
 
@@ -167,6 +174,7 @@ impl Member {
             layout_read: self.layout_read,
             security_status: self.security_status,
             failing_repairs: self.failing_repairs,
+            is_disk_full: self.is_disk_full,
         }
     }
 
@@ -180,6 +188,7 @@ impl Member {
         self.layout_read = state.layout_read;
         self.security_status = state.security_status;
         self.failing_repairs = state.failing_repairs;
+        self.is_disk_full = state.is_disk_full;
     }
 }
 
@@ -208,6 +217,12 @@ pub struct HeartbeatState {
         deserialize_with = "format::since::<7, _, _>"
     )]
     pub failing_repairs: u32,
+    /// Whether a write recently failed on the member for lack of space.
+    #[serde(
+        skip_serializing_if = "format::before::<8, _>",
+        deserialize_with = "format::since::<8, _, _>"
+    )]
+    pub is_disk_full: bool,
 }
 
 impl HeartbeatState {

@@ -7,9 +7,13 @@
 //!
 //! Concurrent proposals are harmless. The greater (version, digest) wins, and the next version
 //! includes the loser's changes, because they are still in the member list.
+//!
+//! A new layout normally reorders the replicas of a partition, which moves rows between them for a
+//! table with fewer replicas. A full node could not store those rows, and would block the join that
+//! is meant to relieve it. While a disk is full, replicas therefore keep their positions.
 
 use super::{Member, MemberStatus, Membership};
-use crate::layout::PlacementCandidate;
+use crate::layout::{Layout, PlacementCandidate};
 
 /// Number of gossip rounds for which the member list must be stable before a layout is proposed.
 const DEBOUNCE_ROUNDS: u64 = 2;
@@ -22,9 +26,18 @@ const INITIAL_DEBOUNCE_DIVISOR: u64 = 8;
 pub(super) struct ProposalDebouncer {
     members_changed: bool,
     stable_since_ms: Option<u64>,
-    /// The candidates, layout id and proposer flag that were last evaluated. Avoids recomputing a
-    /// layout, which is expensive, on ticks where nothing changed.
-    last_inputs: Option<(Vec<PlacementCandidate>, (u64, u128), bool)>,
+    /// Avoids recomputing a layout, which is expensive, on ticks where nothing changed.
+    last_inputs: Option<ProposalInputs>,
+}
+
+/// Everything that decides a proposal.
+#[derive(Debug, PartialEq)]
+struct ProposalInputs {
+    candidates: Vec<PlacementCandidate>,
+    newest_layout: (u64, u128),
+    may_propose: bool,
+    /// The version of the layout in which replicas must keep their positions, if any.
+    fixed_positions: Option<u64>,
 }
 
 impl ProposalDebouncer {
@@ -60,12 +73,25 @@ impl Membership {
             return;
         }
         let candidates = self.placement_candidates();
-        let proposal_inputs = (candidates, newest_entry.id, may_propose);
+        let base = self.layout_with_fixed_positions();
+        let proposal_inputs = ProposalInputs {
+            candidates,
+            newest_layout: newest_entry.id,
+            may_propose,
+            fixed_positions: base.map(Layout::version),
+        };
         if self.proposal_debouncer.last_inputs.as_ref() == Some(&proposal_inputs) {
             return;
         }
-        let next_layout = newest_entry.layout.next(&proposal_inputs.0);
-        let is_unchanged = next_layout.has_same_assignment(&newest_entry.layout);
+        let mut next_layout = newest_entry.layout.next(&proposal_inputs.candidates);
+        let is_unchanged = match base {
+            Some(base) => {
+                next_layout = next_layout.with_positions_of(base);
+                next_layout.has_same_assignment(&newest_entry.layout)
+            }
+            // Restoring the balanced order by itself could fill the disk again.
+            None => next_layout.has_same_replicas(&newest_entry.layout),
+        };
         let is_in_layout = newest_entry.layout.nodes().contains(&self.identity.node);
         self.proposal_debouncer.last_inputs = Some(proposal_inputs);
         if is_unchanged {
@@ -77,6 +103,15 @@ impl Membership {
         } else if may_propose {
             self.add_layout(next_layout);
         }
+    }
+
+    /// Returns the read layout if reordering its replicas could assign rows to a full disk.
+    fn layout_with_fixed_positions(&self) -> Option<&Layout> {
+        let is_full = |member: &Member| member.is_disk_full && member.status == MemberStatus::Up;
+        self.read_layout().filter(|layout| {
+            self.members.values().any(is_full)
+                && self.catalog().tables().any(|(_, table)| table.n < layout.replicas())
+        })
     }
 
     /// Returns whether this node is the layout proposer: the highest-ranked live member. Members in

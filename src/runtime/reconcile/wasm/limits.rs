@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub struct SandboxLimits {
     /// Fuel limit per call, at about one unit per instruction. This is the primary limit, because
-    /// it is deterministic across hosts. The built-in carts use about 1,000 units per byte, so
-    /// merging two 1 MB carts takes 2 billion; the default is twice that. An infinite loop
+    /// it is deterministic across hosts. At 1,000 units per byte, which a module that parses JSON can
+    /// need, merging two 1 MB values takes 2 billion; the default is twice that. An infinite loop
     /// therefore runs for several seconds, which is why merges have dedicated threads.
     pub fuel: u64,
     /// Maximum linear memory per call. It must hold a merge's inputs and output: several values of

@@ -208,7 +208,9 @@ fn fill_disk(sim: &mut Simulation, lacks_index: bool) {
 #[test]
 fn node_joins_and_takes_rows_from_a_full_disk() {
     assert_detects(PlantedBug::RebuildWaitsForFullSource, || {
-        for (n, lacks_index) in [(3, false), (3, true), (1, false), (1, true)] {
+        for (n, lacks_index) in
+            [(3, false), (3, true), (2, false), (2, true), (1, false), (1, true)]
+        {
             let mut sim = cluster(3, n, FAST_REPAIR, None);
             fill_disk(&mut sim, lacks_index);
             let (rows_before, new_node) = (row_count(&sim, 2), sim.join_node());
@@ -232,12 +234,27 @@ fn node_joins_and_takes_rows_from_a_full_disk() {
     });
 }
 
+/// No write has failed yet, so the first layout of the join still assigns rows to the full node.
+#[test]
+fn join_finishes_whichever_node_turns_out_to_be_full() {
+    for (n, full_node) in [1, 2].into_iter().flat_map(|n| [(n, 0), (n, 1), (n, 2)]) {
+        let mut sim = cluster(3, n, FAST_REPAIR, None);
+        sim.nodes[full_node].disk.has_only_reserve = true;
+        let new_node = sim.join_node();
+        wait_until(&mut sim, Simulation::is_stable);
+        let version = |sim: &Simulation| sim.machine(0)?.ring().map(|ring| ring.layout().version());
+        let version_after_join = version(&sim);
+        sim.run(60_000);
+        assert_eq!(version(&sim), version_after_join, "n = {n}, n{full_node} is full");
+        assert!((0..ITEMS).all(|index| has_value(&mut sim, new_node, index)), "n = {n}");
+    }
+}
+
 #[test]
 fn node_with_a_full_disk_is_decommissioned() {
     for n in [1, 2, 3] {
         let mut sim = cluster(3, n, FAST_REPAIR, None);
         fill_disk(&mut sim, false);
-        // This join can assign rows to the full node too, and then waits for it.
         sim.join_node();
         sim.run(10_000);
         assert!(sim.leave(2));
