@@ -41,8 +41,13 @@ const SCHEMA: &str = "
 
 /// Looks up an idempotency key in all retained generations (time buckets). Includes the next
 /// generation, in case the reader's generation number is stale.
-pub const SELECT_KEY_SQL: &str = "SELECT key, request, at_us FROM older_keys
-    WHERE turn IN (?1 + 1, ?1, ?1 - 1, ?1 - 2) AND key = ?2";
+///
+/// With `IN`, SQLite would build a temporary B-tree of the generations for every lookup.
+pub const SELECT_KEY_SQL: &str = "
+    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 - 2 AND key = ?2 UNION ALL
+    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 - 1 AND key = ?2 UNION ALL
+    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 AND key = ?2 UNION ALL
+    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 + 1 AND key = ?2";
 
 pub const INSERT_KEY_SQL: &str =
     "INSERT OR REPLACE INTO older_keys(turn, key, request, at_us) VALUES(?1, ?2, ?3, ?4)";
