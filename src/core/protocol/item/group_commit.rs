@@ -284,7 +284,7 @@ impl ItemCoordinator {
     }
 
     /// Ends a group that has stored nothing, and returns its members to the queue.
-    fn restart_group(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+    pub(super) fn restart_group(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let members = self.take_members(id);
         self.requeue(members);
         self.remove_request(io, id);

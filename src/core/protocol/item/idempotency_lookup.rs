@@ -168,9 +168,10 @@ impl ItemCoordinator {
         repeated
     }
 
-    /// Abandons a slow or failed idempotency key lookup and stores the writes as unmerged
-    /// siblings, which replication can still deduplicate. Returns false if no lookup is running or
-    /// the deadline has passed.
+    /// Abandons a slow or failed lookup, and stores the group's first write as an unmerged sibling,
+    /// which replication can still deduplicate. The others try again, so that a short stall does not
+    /// fill a hot item with siblings. Returns false if no lookup is running or the deadline has
+    /// passed.
     pub(super) fn abandon_idempotency_lookup(
         &mut self,
         io: &mut Io<'_>,
@@ -185,7 +186,10 @@ impl ItemCoordinator {
         {
             return false;
         }
-        self.store_members_unmerged(io, id);
+        if let Some(first) = pending_request.group_mut().waiting.pop_front() {
+            self.store_unmerged(io, first);
+        }
+        self.restart_group(io, id);
         true
     }
 }

@@ -116,10 +116,29 @@ fn text(response: Response) -> String {
 /// Sends one put per number at once, and waits until all have succeeded.
 fn put_all(sim: &mut Simulation, node: usize, numbers: std::ops::Range<u64>, value: &str) {
     let ids: Vec<_> = numbers.map(|number| send(sim, node, LWW, number, put(value))).collect();
+    assert_written(sim, ids);
+}
+
+fn assert_written(sim: &mut Simulation, ids: Vec<RequestId>) {
     for id in ids {
         let response = wait_for(sim, id);
         assert!(matches!(response, Response::Written { .. }), "{response:?}");
     }
+}
+
+/// Overwrites the item `count` times at once through node 0, whose messages are held for `stall_ms`.
+/// Waits until all writes have succeeded.
+fn put_during_stall(sim: &mut Simulation, count: u64, value: &str, stall_ms: u64) {
+    put_all(sim, 0, 0..1, "first");
+    sim.network.stall_link(0, 1);
+    sim.network.stall_link(0, 2);
+    let ids = (1..=count).map(|number| send(sim, 0, LWW, number, put(value))).collect();
+    sim.run(stall_ms);
+    for peer in [1, 2] {
+        let frames = sim.network.resume_link(0, peer);
+        sim.release_frames(frames);
+    }
+    assert_written(sim, ids);
 }
 
 /// Heals the cluster, and reads the item from all its primaries.
@@ -163,21 +182,18 @@ fn groups_of_writes_are_bounded_in_size_and_bytes() {
         [("v".to_owned(), 2 * MAX_GROUP_SIZE + 2, 4), ("v".repeat(30_000), 9, 5)]
     {
         let mut sim = start_cluster(0, 3);
-        put_all(&mut sim, 0, 0..1, "first");
-        // All writes are queued while the first one reads the other replicas.
-        sim.network.stall_link(0, 1);
-        sim.network.stall_link(0, 2);
-        for number in 1..=count as u64 {
-            send(&mut sim, 0, LWW, number, put(&value));
-        }
-        sim.run(150);
-        for peer in [1, 2] {
-            let frames = sim.network.resume_link(0, peer);
-            sim.release_frames(frames);
-        }
+        put_during_stall(&mut sim, count as u64, &value, 150);
         assert_eq!(final_value(&mut sim, LWW), value);
         assert_eq!(sim.machine(0).unwrap().counters().write_merges, merges);
     }
+}
+
+#[test]
+fn slow_lookups_do_not_exhaust_the_sibling_limit() {
+    let mut sim = start_cluster(0, 3);
+    let count = 2 * u64::from(TableDefinition::default().max_siblings);
+    put_during_stall(&mut sim, count, "value", TIMEOUT_MS / 2);
+    assert_eq!(final_value(&mut sim, LWW), "value");
 }
 
 #[test]
