@@ -575,7 +575,7 @@ impl Membership {
         self.local_member_mut().failing_repairs = partition_count;
     }
 
-    /// Sets whether this node's disk is full. The next heartbeat tells the layout's proposer.
+    /// Sets whether this node's disk is full. The next heartbeat reports it.
     pub fn set_disk_full(&mut self, is_full: bool) {
         self.local_member_mut().is_disk_full = is_full;
     }

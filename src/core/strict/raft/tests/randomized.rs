@@ -97,8 +97,8 @@ fn inject_fault(sim: &mut RaftSimulation, target_nodes: &mut Vec<usize>, fault: 
             run_workload(sim, target_nodes);
             let hold_ms = sim.random_below(1_500);
             // A paused node would miss the release.
-            let pause_ends_ms = sim.nodes.iter().map(|node| node.paused_until_ms);
-            sim.run_until(pause_ends_ms.fold(sim.now + hold_ms, u64::max));
+            let resume_times_ms = sim.nodes.iter().map(|node| node.paused_until_ms);
+            sim.run_until(resume_times_ms.fold(sim.now + hold_ms, u64::max));
             for node in 0..sim.nodes.len() {
                 sim.with_raft(node, |raft, now, actions| raft.release_entries(now, actions));
             }
