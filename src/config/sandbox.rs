@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use kinfold_reconcile::wasm::SandboxLimits;
+use kinfold_reconcile::wasm::{SandboxLimits, ScaledLimits};
 use serde::{Deserialize, Serialize};
 
-use super::{InvalidSetting, invalid_setting, units};
+use super::{Config, InvalidSetting, invalid_setting, units};
 
 /// The `[sandbox]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SandboxConfig {
     /// Fuel limit per call, about one unit per WebAssembly instruction. This is the primary limit,
-    /// because it is deterministic across machines.
+    /// because it is deterministic across machines. Unless set, it grows with inputs above 64 KiB.
     pub fuel: u64,
-    /// Maximum linear memory per call, in bytes.
+    /// Maximum linear memory per call, in bytes. Unless set, it grows with inputs above 64 KiB.
     #[serde(
         rename = "memory",
         deserialize_with = "units::size",
@@ -22,9 +22,11 @@ pub struct SandboxConfig {
     )]
     pub memory_bytes: u64,
     /// Wall-clock limit per call, as a backstop for the fuel limit.
+    /// Unless set, it grows with inputs above 64 KiB.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub deadline: Duration,
-    /// Number of worker threads that run module calls; 0 means one per core.
+    /// Number of worker threads that run module calls; 0 means one per core. Inputs above 64 KiB have
+    /// as many threads again, and their own queue.
     pub workers: u32,
     /// Maximum number of calls waiting for a worker. Further calls are rejected.
     pub queue: u32,
@@ -42,18 +44,25 @@ impl Default for SandboxConfig {
     }
 }
 
-impl SandboxConfig {
-    /// Returns the settings as limits for a sandbox.
-    pub fn limits(&self) -> SandboxLimits {
+impl Config {
+    /// Returns the limits for a sandbox. Those that the file does not set grow with a call's input.
+    pub fn sandbox_limits(&self) -> SandboxLimits {
         SandboxLimits {
-            fuel: self.fuel,
-            memory_bytes: self.memory_bytes as usize,
-            deadline_ms: self.deadline.as_millis() as u64,
-            workers: self.workers as usize,
-            queue: self.queue as usize,
+            fuel: self.sandbox.fuel,
+            memory_bytes: self.sandbox.memory_bytes as usize,
+            deadline_ms: self.sandbox.deadline.as_millis() as u64,
+            scaled: ScaledLimits {
+                fuel: !self.is_set("sandbox.fuel"),
+                memory: !self.is_set("sandbox.memory"),
+                deadline: !self.is_set("sandbox.deadline"),
+            },
+            workers: self.sandbox.workers as usize,
+            queue: self.sandbox.queue as usize,
         }
     }
+}
 
+impl SandboxConfig {
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         let at_least = |key: &str, value: u64, minimum: u64| {
             (value >= minimum).then_some(()).ok_or_else(|| {

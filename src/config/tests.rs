@@ -65,14 +65,17 @@ fn documented_example_parses() {
 }
 
 #[test]
-fn sandbox_config_defaults_match_sandbox_limits() {
-    let config = SandboxConfig::default();
-    let limits = kinfold_reconcile::wasm::SandboxLimits::default();
-    assert_eq!(config.fuel, limits.fuel);
-    assert_eq!(config.memory_bytes, limits.memory_bytes as u64);
-    assert_eq!(config.deadline.as_millis(), u128::from(limits.deadline_ms));
-    assert_eq!(config.workers as usize, limits.workers);
-    assert_eq!(config.queue as usize, limits.queue);
+fn only_default_sandbox_limits_grow() {
+    let limits = |text: &str| parse(&format!("node.name = 'a'\n{text}")).unwrap().sandbox_limits();
+    assert_eq!(limits(""), kinfold_reconcile::wasm::SandboxLimits::default());
+    for (text, expected) in [
+        ("[sandbox]\nfuel = 4000000000", [false, true, true]),
+        ("sandbox = { memory = '16MiB' }", [true, false, true]),
+        ("sandbox.deadline = '30s'", [true, true, false]),
+    ] {
+        let scaled = limits(text).scaled;
+        assert_eq!([scaled.fuel, scaled.memory, scaled.deadline], expected, "{text}");
+    }
 }
 
 #[test]

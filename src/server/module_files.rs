@@ -57,7 +57,7 @@ pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
         return Ok(());
     }
     let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
-    let sandbox = Arc::new(Sandbox::new(config.sandbox.limits(), None)?);
+    let sandbox = Arc::new(Sandbox::new(config.sandbox_limits(), None)?);
     let registry = Registry::open(dir.path().to_owned(), sandbox)?;
     let (mut catalog, seed) = (Catalog::default(), SeededRng::from_system().next_u64());
     for ConfigModule { name, path, bytes, .. } in read_modules(config)? {

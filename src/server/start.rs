@@ -271,7 +271,7 @@ type SandboxComponents = (Arc<Registry>, Arc<WorkerPool>, Vec<(&'static str, Mod
 
 /// Opens the WASM sandbox and the module registry, and compiles the built-in modules.
 async fn open_sandbox(config: &Config) -> anyhow::Result<SandboxComponents> {
-    let limits = config.sandbox.limits();
+    let limits = config.sandbox_limits();
     let modules_dir = config.node.data_dir.join("modules");
     let compiled_dir = config.node.data_dir.join("compiled");
     let has_built_ins = config.node.has_built_ins;

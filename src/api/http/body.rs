@@ -42,6 +42,11 @@ impl RequestBody {
         }
     }
 
+    /// Returns the `Content-Length`, or `None` for an empty or chunked body.
+    pub fn declared_bytes(&self) -> Option<u64> {
+        self.incoming.as_ref()?.size_hint().exact()
+    }
+
     /// Returns the number of bytes to reserve before [`RequestBody::read`]: the declared length, or
     /// the limit if there is none. Returns 0 for an oversized body, which will be rejected.
     pub fn expected_bytes(&self, limit_bytes: u64) -> u64 {

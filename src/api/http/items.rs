@@ -225,6 +225,21 @@ impl ItemTarget<'_> {
         }
     }
 
+    /// Reads the item, and returns the size of its merged value, or 0 if it has none.
+    async fn merged_bytes(
+        &self,
+        node: &Node,
+        permit: &mut RequestPermit<'_>,
+        quorum: &mut QuorumOptions,
+    ) -> Result<u64, Problem> {
+        self.reserve_memory(node, permit, quorum).await?;
+        match self.submit(node, *quorum, ItemOperation::Get { raw: false }).await {
+            NodeResponse::Value(merged) => Ok(merged.value.len() as u64),
+            NodeResponse::Rejected(rejection) => Err(rejection.into()),
+            _ => Ok(0),
+        }
+    }
+
     /// Returns true if the caller may read this item.
     pub fn may_read(&self, request: &ApiRequest<'_>) -> bool {
         let scope = Scope::Items(&self.table.name, &self.partition_key);
@@ -307,9 +322,22 @@ async fn put(
         context_token::from_headers(header_flags, &parts.headers, &target.key)?.unwrap_or_default();
     let return_representation =
         prefers_representation(header_flags, &parts.headers) && target.may_read(request);
-    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
+    let mut max_bytes = target.max_body_bytes();
+    let replaces_value = !client_context.is_empty() || target.table.is_editable();
+    if let Some(bytes) = request.body.declared_bytes()
+        && bytes > max_bytes
+        && replaces_value
+        && target.table.module.is_some()
+    {
+        // A merged value can exceed the limit, and then accepts writes that do not enlarge it.
+        RateLimitScope::new(request.caller, &target.table).admit(node, usage::SINGLE_READ)?;
+        if bytes <= Box::pin(target.merged_bytes(node, permit, &mut quorum)).await? {
+            max_bytes = bytes;
+        }
+    }
+    permit.reserve_body(request.body.expected_bytes(max_bytes))?;
     // Box the body read, so that it does not enlarge the future of GET requests.
-    let value = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    let value = Box::pin(request.body.read(max_bytes)).await?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(value.len()))?;
     let (expires_text, expires_at_us) = expires.unzip();

@@ -9,7 +9,8 @@
 //!
 //! Guarantees:
 //!
-//! - A single failing item never quarantines a module, however often it is read.
+//! - A single failing item never quarantines a module, however often it is read. Nor does any
+//!   number of large items, on which a correct module can exceed a limit.
 //! - State is kept per digest, so an upload or rollback takes effect immediately.
 //! - Merges, operations and write validations are tracked separately, so failing operations do not
 //!   block reads.
@@ -30,6 +31,7 @@ use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 
+use crate::wasm::SMALL_INPUT_BYTES;
 use crate::{ModuleCallback, ModuleRunner, single_flight};
 
 #[cfg(test)]
@@ -76,6 +78,8 @@ pub const REQUIRED_PROBE_SUCCESSES: u32 = 3;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum CallKind {
     Merge,
+    /// A write's merge that may exceed the table's size limit, although a read would succeed.
+    SizeLimitedMerge,
     ApplyOperation,
     CheckValue,
     ValidateWrite,
@@ -92,6 +96,7 @@ pub struct RequestSummary {
     /// A hash of the siblings, the operation and the write to validate.
     input_hash: u64,
     sibling_count: usize,
+    is_large: bool,
 }
 
 impl RequestSummary {
@@ -113,6 +118,9 @@ impl RequestSummary {
                 ModuleTask::CheckValue => CallKind::CheckValue,
                 ModuleTask::Validate(_) => CallKind::ValidateWrite,
                 _ if operation.is_some() => CallKind::ApplyOperation,
+                _ if request.stored_bytes() as u64 > request.max_output_bytes => {
+                    CallKind::SizeLimitedMerge
+                }
                 ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::Sync(_) => CallKind::Merge,
             },
             table: request.table.clone(),
@@ -120,6 +128,7 @@ impl RequestSummary {
             item_hash: single_flight::hash_item(request),
             input_hash: input_hash.finish(),
             sibling_count: request.siblings.len(),
+            is_large: request.input_bytes() > SMALL_INPUT_BYTES,
         }
     }
 
@@ -365,7 +374,9 @@ impl QuarantineTracker {
             }
             CallOutcome::Failed(error) => {
                 breaker.record_failure(summary, error, false, now);
-                breaker.record_outcome(summary.item_hash, false, now_ms);
+                if !summary.is_large {
+                    breaker.record_outcome(summary.item_hash, false, now_ms);
+                }
             }
             CallOutcome::NotRun => unreachable!("handled above"),
         }

@@ -19,6 +19,7 @@ pub fn merge(digest: Digest, siblings: Vec<ModuleSibling>) -> ModuleRequest {
         max_output_bytes: 1 << 20,
         fallback_digests: Default::default(),
         is_fallback_module: false,
+        is_associative: false,
     }
 }
 

@@ -25,7 +25,8 @@ pub const MIN_FUEL_TO_CACHE: u64 = 20_000_000;
 /// How long a merge result is cached, to serve repeated reads of a hot item.
 pub const CACHE_TTL_MS: u64 = 60_000;
 /// Approximate limit on the total size of cached siblings and results, enough for several large
-/// items.
+/// items. The newest entry is kept even if it is larger, so that a read whose merge outlasts its
+/// timeout succeeds when it is retried.
 pub const MAX_CACHE_BYTES: usize = 32 << 20;
 
 /// Hashes the table name and item key of a request.
@@ -75,7 +76,8 @@ struct SingleFlightState {
 impl SingleFlightState {
     fn evict(&mut self, now_ms: u64) {
         while let Some(oldest_merge) = self.cached_merges.front()
-            && (self.cached_bytes > MAX_CACHE_BYTES || now_ms >= oldest_merge.expires_at_ms)
+            && ((self.cached_bytes > MAX_CACHE_BYTES && self.cached_merges.len() > 1)
+                || now_ms >= oldest_merge.expires_at_ms)
         {
             self.cached_bytes -= oldest_merge.size_bytes;
             self.cached_merges.pop_front();
@@ -137,15 +139,10 @@ impl SingleFlightState {
         let ModuleResponse::Done { value, view } = reply else {
             return;
         };
-        let siblings = request.siblings.iter();
-        let input_bytes: usize = siblings
-            .filter_map(|sibling| sibling.version.value.as_ref())
-            .map(|value| value.len())
-            .sum();
         let output_bytes = value.as_ref().map_or(0, |value| value.len());
         let total_bytes =
-            input_bytes + output_bytes + view.as_ref().map_or(0, |view| view.body.len());
-        if fuel_consumed < MIN_FUEL_TO_CACHE || total_bytes > MAX_CACHE_BYTES {
+            request.stored_bytes() + output_bytes + view.as_ref().map_or(0, |view| view.body.len());
+        if fuel_consumed < MIN_FUEL_TO_CACHE {
             return;
         }
         self.cached_bytes += total_bytes;
@@ -322,6 +319,18 @@ mod tests {
         inner.complete_next(1);
         assert_eq!(other.try_recv(), Ok(Some(Bytes::from_static(b"b"))));
         assert!(lock(&runner.state).in_flight_merges.is_empty());
+    }
+
+    #[test]
+    fn oversized_merge_is_cached_until_the_next_one() {
+        let (inner, runner) = new_runner();
+        let large = &*"x".repeat(MAX_CACHE_BYTES).leak();
+        for value in [large, "a", large] {
+            let _timed_out = submit_merge(&runner, value);
+            inner.complete_next(MIN_FUEL_TO_CACHE);
+            assert!(submit_merge(&runner, value).try_recv().is_ok());
+            assert_eq!(lock(&runner.state).cached_merges.len(), 1);
+        }
     }
 
     #[test]

@@ -201,6 +201,7 @@ impl VersionFallbackRunner {
             digest: fallback_digest,
             fallback_digests: Arc::default(),
             is_fallback_module: true,
+            is_associative: false,
             ..pending_fallback.request.clone()
         };
         let runner = self.clone();

@@ -175,6 +175,7 @@ impl ValueResolver {
             max_output_bytes: self.table.definition.max_value_bytes,
             fallback_digests: Arc::default(),
             is_fallback_module: false,
+            is_associative: false,
         };
         match sandbox.apply_operations(&request, operations.into_iter()) {
             ModuleResponse::Done { value: Some(state), view: Some(view) } => {

@@ -11,6 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::editing::EditBase;
 
+/// How many times larger than the stored values their merge or view may be. A compact state, such as
+/// a bitmap, can have a much larger view.
+const MAX_READ_EXPANSION: u64 = 64;
+/// Maximum size of a merge or view. It fits the siblings of six isolated replicas.
+const MAX_READ_OUTPUT_BYTES: u64 = 256 << 20;
+
 /// A sibling as it is passed to a reconciler.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ModuleSibling {
@@ -18,6 +24,13 @@ pub struct ModuleSibling {
     /// sibling.
     pub dot: Dot,
     pub version: Version,
+}
+
+impl ModuleSibling {
+    /// Returns the size of the value, or 0 for a tombstone.
+    pub fn value_bytes(&self) -> usize {
+        self.version.value.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 /// A call to a table's module: merge the siblings and, for a CRDT, optionally apply an operation
@@ -43,9 +56,34 @@ pub struct ModuleRequest {
     /// Whether this call uses a fallback version of the table's module instead of the current
     /// version. A fallback CRDT module accepts only states that it could have produced itself.
     pub is_fallback_module: bool,
+    /// Whether the module's merge is known to be associative, so that it may run in steps.
+    pub is_associative: bool,
 }
 
 impl ModuleRequest {
+    /// Returns the total size of the siblings' values.
+    pub fn stored_bytes(&self) -> usize {
+        self.siblings.iter().map(ModuleSibling::value_bytes).sum()
+    }
+
+    /// Returns the total size of the values that this request passes to its module.
+    pub fn input_bytes(&self) -> usize {
+        let task_bytes = match &self.task {
+            ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::CheckValue => 0,
+            ModuleTask::Validate(write) => write.old.iter().chain(&write.new).map(Bytes::len).sum(),
+            ModuleTask::Sync(call) => call.input_bytes(),
+        };
+        let operation_bytes = self.operation.as_ref().map_or(0, |operation| operation.body.len());
+        task_bytes + operation_bytes + self.stored_bytes()
+    }
+
+    /// Returns the output limit for reading the siblings. It can exceed the table's limit, because
+    /// concurrent writes add up, and because that limit may have been lowered.
+    pub fn max_read_bytes(&self) -> u64 {
+        let expanded_bytes = MAX_READ_EXPANSION * self.stored_bytes() as u64;
+        self.max_output_bytes.max(expanded_bytes.min(MAX_READ_OUTPUT_BYTES))
+    }
+
     /// Creates a request to a table's validator; see [`ModuleTask::Validate`].
     pub fn validate(digest: Digest, table: Arc<str>, key: ItemKey, write: ValidatedWrite) -> Self {
         ModuleRequest::without_siblings(digest, table, key, ModuleTask::Validate(write))
@@ -69,6 +107,7 @@ impl ModuleRequest {
             max_output_bytes: 0,
             fallback_digests: Arc::default(),
             is_fallback_module: false,
+            is_associative: false,
         }
     }
 }
@@ -98,6 +137,17 @@ pub enum SyncCall {
     Summarize { view: Bytes },
     Diff { view: Bytes, summary: Bytes },
     Inspect { view: Bytes },
+}
+
+impl SyncCall {
+    /// Returns the total size of the arguments.
+    pub fn input_bytes(&self) -> usize {
+        match self {
+            SyncCall::Combine { operations } => operations.iter().map(Bytes::len).sum(),
+            SyncCall::Summarize { view } | SyncCall::Inspect { view } => view.len(),
+            SyncCall::Diff { view, summary } => view.len() + summary.len(),
+        }
+    }
 }
 
 /// A write as a validator sees it.

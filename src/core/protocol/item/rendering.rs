@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kinfold_causality::expiry::{self, Expiry, NEVER_EXPIRES_US};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
-use kinfold_cluster::catalog::{ModuleInfo, Table};
+use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
 use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 use crate::message::{Response, ValueResponse};
@@ -92,17 +92,9 @@ pub(crate) fn render_item(
         return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
     };
     let request = module_request(table, key, module, &set);
-    // Raise the module's output limit just enough to fit the stored values, which may predate a
-    // reduction of the table's size limit. A higher limit could produce merged values too large for
-    // clients to write back.
-    let stored_bytes = if is_data_type {
-        2 * value_sizes(&set).sum::<u64>()
-    } else {
-        value_sizes(&set).max().unwrap_or(0)
-    };
     let request = ModuleRequest {
         render: is_data_type,
-        max_output_bytes: request.max_output_bytes.max(stored_bytes),
+        max_output_bytes: request.max_read_bytes(),
         ..request
     };
     RenderStep::Merge(set, Box::new(request))
@@ -123,11 +115,6 @@ pub fn render_with_module(
     }
 }
 
-fn value_sizes(set: &SiblingSet) -> impl Iterator<Item = u64> {
-    let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
-    values.map(|value| value.len() as u64)
-}
-
 /// Builds the module request to merge these siblings.
 pub(crate) fn module_request(
     table: &Table,
@@ -146,6 +133,10 @@ pub(crate) fn module_request(
         max_output_bytes: table.definition.max_value_bytes,
         fallback_digests: table.fallback_modules.clone(),
         is_fallback_module: false,
+        is_associative: matches!(
+            module.law_check,
+            LawCheckResult::BuiltIn | LawCheckResult::NoCounterexample { .. }
+        ),
     }
 }
 

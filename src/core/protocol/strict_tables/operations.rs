@@ -65,6 +65,7 @@ pub fn submit_operation(
         max_output_bytes: table.definition.max_value_bytes,
         fallback_digests,
         is_fallback_module: false,
+        is_associative: false,
     };
     io.run_module(Job::StrictModuleCall(job_id), request);
     None

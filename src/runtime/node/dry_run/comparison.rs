@@ -344,6 +344,7 @@ impl ModuleComparator {
             max_output_bytes: self.candidate_table.definition.max_value_bytes,
             fallback_digests: Arc::default(),
             is_fallback_module: false,
+            is_associative: false,
         };
         let (reply, cost) = self.sandbox.force_merge(&request);
         let merge_result = match reply {

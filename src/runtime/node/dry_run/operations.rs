@@ -145,6 +145,7 @@ impl OperationComparator {
             max_output_bytes: self.table.definition.max_value_bytes,
             fallback_digests: Arc::default(),
             is_fallback_module: false,
+            is_associative: false,
         }
     }
 }

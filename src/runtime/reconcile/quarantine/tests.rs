@@ -31,7 +31,6 @@ fn merge_request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
     };
     ModuleRequest {
         key: ItemKey::new(TableId(1), key.as_bytes(), None),
-        max_output_bytes: 1,
         ..samples::merge(Digest::of(module.as_bytes()), dots.iter().map(make_sibling).collect())
     }
 }
@@ -325,4 +324,27 @@ fn circuit_breaker_count_is_bounded() {
     }
     assert_eq!(fixture.tracker.breakers.len(), MAX_TRACKED_MODULES);
     assert!(!fixture.tracker.module_health().contains_key(&Digest::of(b"0")));
+}
+
+#[test]
+fn large_items_back_off_without_quarantining_the_module() {
+    let mut fixture = Fixture::default();
+    for key in 0..WINDOW_ITEMS {
+        let mut request = merge_request("m", &key.to_string(), &[1, 2]);
+        request.siblings[0].version.value = Some(vec![0; SMALL_INPUT_BYTES].into());
+        for _ in 0..SAME_INPUT_FAILURE_LIMIT {
+            assert!(!is_short_circuited(&fixture.submit(&request, OUT_OF_FUEL)));
+        }
+        assert!(is_short_circuited(&fixture.submit(&request, OUT_OF_FUEL)));
+    }
+    assert!(!fixture.is_quarantined("m"));
+}
+
+#[test]
+fn oversized_merges_of_writes_do_not_block_reads() {
+    let mut fixture = Fixture::default();
+    let read = merge_request("m", "k", &[1, 2]);
+    let write = ModuleRequest { max_output_bytes: 1, ..read.clone() };
+    while !is_short_circuited(&fixture.submit(&write, CallOutcome::Rejected("too large"))) {}
+    assert!(!is_short_circuited(&fixture.submit(&read, CallOutcome::Succeeded)));
 }

@@ -33,6 +33,10 @@ const RESIDENT_MEMORY_BYTES: usize = 1 << 20;
 /// How many bytes of a table are reset in place. This fits 8,192 functions.
 const RESIDENT_TABLE_BYTES: usize = 64 << 10;
 
+/// The spare address space of an on-demand memory that outgrows its reservation. Each such move
+/// copies the memory.
+const GROWTH_RESERVATION_BYTES: u64 = 64 << 20;
+
 /// The size of a WebAssembly page.
 pub(super) const WASM_PAGE_BYTES: usize = 64 << 10;
 
@@ -40,16 +44,17 @@ pub(super) const WASM_PAGE_BYTES: usize = 64 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MemoryStrategy {
     /// Reserves each memory's full address range up front, so that guard pages replace bounds
-    /// checks. Needs about 600 GB of virtual address space, but no physical memory.
+    /// checks. Needs about 900 GB of virtual address space, but no physical memory.
     Pooled,
-    /// Reserves only the memory limit, and only during a call. Needs explicit bounds checks, which
+    /// Reserves only the base limit, and only during a call. Needs explicit bounds checks, which
     /// slow modules down.
     OnDemand,
 }
 
-/// Maximum number of concurrent module calls in one sandbox, including one inline call.
+/// Maximum number of concurrent module calls in one sandbox: those of the workers for small and for
+/// large requests, the others, and one inline call.
 pub(super) const MAX_CONCURRENT_CALLS: usize =
-    MAX_WORKERS + MAX_SLOW_CALLS + MAX_NON_WORKER_CALLS + 1;
+    2 * (MAX_WORKERS + MAX_SLOW_CALLS) + MAX_NON_WORKER_CALLS + 1;
 
 /// Creates an engine for `limits`. Falls back to on-demand allocation if address space is limited,
 /// by `ulimit -v` or a CPU with 39-bit addresses.
@@ -77,7 +82,11 @@ pub(super) fn engine_with_strategy(
             .allocation_strategy(InstanceAllocationStrategy::OnDemand)
             .memory_reservation(limits.memory_bytes.next_multiple_of(WASM_PAGE_BYTES) as u64)
             .memory_guard_size(WASM_PAGE_BYTES as u64)
-            .memory_reservation_for_growth(0),
+            .memory_reservation_for_growth(if limits.scaled.memory {
+                GROWTH_RESERVATION_BYTES
+            } else {
+                0
+            }),
     };
     config
         .memory_init_cow(true)
@@ -110,7 +119,7 @@ fn pool_config(limits: &SandboxLimits) -> PoolingAllocationConfig {
         .max_tables_per_module(MAX_TABLES)
         .table_elements(MAX_TABLE_ELEMENTS)
         .table_keep_resident(RESIDENT_TABLE_BYTES)
-        .max_memory_size(limits.memory_bytes);
+        .max_memory_size(limits.for_call(usize::MAX, 0).memory_bytes);
     // Finding the dirty pages needs Linux 6.7. Without it, wasmtime would reset the start of the
     // memory, which in a Rust module is a megabyte of mostly untouched stack.
     if PoolingAllocationConfig::is_pagemap_scan_available() {

@@ -6,6 +6,8 @@
 use kinfold_protocol::effect::{ModuleResponse, ResourceLimit};
 use wasmtime::{PoolConcurrencyLimitError, Trap};
 
+use super::limits::CallLimits;
+
 /// Maximum length of an error message from a module, which ends up in an HTTP header and in logs.
 pub const MAX_REASON_CHARS: usize = 300;
 
@@ -85,14 +87,6 @@ impl From<CallError> for ModuleResponse {
         };
         ModuleResponse::Failed(error.to_string(), limit)
     }
-}
-
-/// The resource limits of a call, for use in error messages.
-pub(super) struct CallLimits {
-    pub fuel: u64,
-    pub deadline_ms: u64,
-    pub memory_bytes: usize,
-    pub output_bytes: u64,
 }
 
 /// Converts a wasmtime error to a [`CallError`]. `memory_denied` is true if an allocation was

@@ -17,7 +17,6 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 
 use super::engine::MAX_WASM_STACK_BYTES;
 use super::module::LoadedModule;
-use super::output_limits::input_bytes;
 use super::workers::Execution;
 
 /// The stack space that a thread needs for inline calls, in addition to its own: the module's
@@ -95,7 +94,7 @@ impl InlineLane {
         // No client waits for a migration.
         if !IS_ALLOWED.get()
             || request.task == ModuleTask::Migrate
-            || input_bytes(request) > MAX_INPUT_BYTES
+            || request.input_bytes() > MAX_INPUT_BYTES
         {
             return None;
         }

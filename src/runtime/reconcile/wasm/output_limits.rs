@@ -1,31 +1,15 @@
 //! The size limits of the states and views that one module request produces.
 //!
 //! Concurrent operations that each fit the table's limit can merge into an item that exceeds it.
-//! Such an item accepts any operation that shrinks its view, so that clients can repair it.
+//! Such an item accepts any operation that shrinks its view or enlarges nothing, so that clients can
+//! repair it.
 
-use bytes::Bytes;
 use kinfold_cluster::catalog::ModuleKind;
-use kinfold_protocol::effect::{ModuleRequest, ModuleTask, SyncCall};
+use kinfold_protocol::effect::{ModuleRequest, ModuleTask};
 
 /// The number of bytes by which the state of an editable type may exceed the table's limit. The
 /// state also holds edit history, which clients can neither see nor remove.
 const EDIT_HISTORY_BYTES: u64 = 1 << 20;
-
-/// Returns the total size of the values that a request passes to its module.
-pub(super) fn input_bytes(request: &ModuleRequest) -> usize {
-    let task_bytes = match &request.task {
-        ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::CheckValue => 0,
-        ModuleTask::Validate(write) => write.old.iter().chain(&write.new).map(Bytes::len).sum(),
-        ModuleTask::Sync(SyncCall::Combine { operations }) => {
-            operations.iter().map(Bytes::len).sum()
-        }
-        ModuleTask::Sync(SyncCall::Summarize { view } | SyncCall::Inspect { view }) => view.len(),
-        ModuleTask::Sync(SyncCall::Diff { view, summary }) => view.len() + summary.len(),
-    };
-    let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
-    let body = request.operation.iter().map(|operation| &operation.body);
-    task_bytes + values.chain(body).map(Bytes::len).sum::<usize>()
-}
 
 /// The limits for one request, in bytes.
 pub(super) struct OutputLimits {
@@ -40,9 +24,9 @@ impl OutputLimits {
         let view = request.max_output_bytes;
         let history = if kind == ModuleKind::EditableType { EDIT_HISTORY_BYTES } else { 0 };
         let state = view.saturating_add(history);
-        let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
-        let stored: u64 = values.map(|value| value.len() as u64).sum();
-        let call = if request.operation.is_some() { state.max(2 * stored) } else { state };
+        // A write that merges plain values stores the result, so that must fit the table's limit.
+        let is_plain_merge = request.task == ModuleTask::Merge && !kind.takes_operations();
+        let call = if is_plain_merge { state } else { state.max(request.max_read_bytes()) };
         OutputLimits { call, state, view }
     }
 

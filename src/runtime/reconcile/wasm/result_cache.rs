@@ -14,7 +14,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 
-use super::output_limits::input_bytes;
 use super::scheduler::JobKey;
 use super::workers::Execution;
 
@@ -94,7 +93,7 @@ impl Entry {
         let size_bytes = size_of::<(Entry, [JobKey; 2])>()
             + request.key.as_bytes().len()
             + request.siblings.iter().map(metadata_bytes).sum::<usize>()
-            + input_bytes(request)
+            + request.input_bytes()
             + value.as_ref().map_or(0, Bytes::len)
             + view.as_ref().map_or(0, |view| view.body.len() + view.content_type.len());
         if size_bytes > MAX_ENTRY_BYTES {

@@ -22,10 +22,11 @@ use super::engine::{
     build_engine,
 };
 use super::epochs::{EPOCH_MS, EpochTicker};
-use super::failure::{CallError, CallLimits, InvalidModule, classify_call_error, to_single_line};
+use super::failure::{CallError, InvalidModule, classify_call_error, to_single_line};
 use super::inline::{ALLOWANCE, Allowance};
-use super::limits::SandboxLimits;
+use super::limits::{CallLimits, SandboxLimits};
 use super::module::{LoadedModule, ModuleCallCounters, compile, encode_component, link};
+use super::shared_memory::{Reservation, SHARED_MEMORY};
 use super::workers::on_time_slice_expired;
 use crate::module_log::ModuleLog;
 use crate::{ModuleStats, built_in_updates};
@@ -82,6 +83,9 @@ pub struct Sandbox {
 pub(super) struct InstanceState {
     memory_limit_bytes: usize,
     memory_used: usize,
+    /// Memory above this size must be in `reservation`.
+    base_memory_bytes: usize,
+    reservation: Reservation<'static>,
     memory_denied: bool,
     /// The number of wasmtime epoch ticks remaining until the call times out.
     epochs_left: u64,
@@ -129,6 +133,12 @@ impl ResourceLimiter for InstanceState {
         let new_total_bytes = self.memory_used + growth_bytes;
         let is_allowed = new_total_bytes <= self.memory_limit_bytes;
         if is_allowed {
+            let shared_bytes = new_total_bytes.saturating_sub(self.base_memory_bytes);
+            // A waiting call moves to the slow lane, so that it does not occupy a worker.
+            if !self.reservation.grow_to(shared_bytes, on_time_slice_expired) {
+                self.is_aborted = true;
+                return Err(Trap::Interrupt.into());
+            }
             self.memory_used = new_total_bytes;
         }
         self.memory_denied |= !is_allowed;
@@ -243,7 +253,7 @@ impl Sandbox {
         let data_type = module.exports.data_type.as_ref();
         let strict_exports = data_type.and_then(|exports| exports.strict);
         let read_flag = |index| {
-            let result = self.call::<_, abi::FlagResult>(&module, index, (), OUTPUT_OVERHEAD_BYTES);
+            let result = self.call::<_, abi::FlagResult>(&module, index, (), self.query_limits(0));
             result.map(|(flag,)| flag).map_err(InvalidModule::DescribeFailed)
         };
         let is_strict_only =
@@ -285,28 +295,18 @@ impl Sandbox {
         stats.collect()
     }
 
+    /// Returns the limits of a call that returns only a flag or a short text.
+    fn query_limits(&self, input_bytes: usize) -> CallLimits {
+        self.limits.for_call(input_bytes, OUTPUT_OVERHEAD_BYTES)
+    }
+
     /// Calls one function in a fresh instance.
     fn call<Params, Return>(
         &self,
         module: &LoadedModule,
         export_index: ComponentExportIndex,
         params: Params,
-        max_output_bytes: u64,
-    ) -> Result<Return, CallError>
-    where
-        Params: ComponentNamedList + Lower,
-        Return: ComponentNamedList + Lift + 'static,
-    {
-        self.call_with_fuel(module, export_index, params, max_output_bytes, self.limits.fuel)
-    }
-
-    fn call_with_fuel<Params, Return>(
-        &self,
-        module: &LoadedModule,
-        export_index: ComponentExportIndex,
-        params: Params,
-        max_output_bytes: u64,
-        fuel: u64,
+        limits: CallLimits,
     ) -> Result<Return, CallError>
     where
         Params: ComponentNamedList + Lower,
@@ -315,15 +315,17 @@ impl Sandbox {
         let allowance = ALLOWANCE.get();
         let (fuel, memory_limit_bytes) = match allowance {
             Some(inline) => {
-                (fuel.min(inline.fuel), self.limits.memory_bytes.min(inline.memory_bytes))
+                (limits.fuel.min(inline.fuel), limits.memory_bytes.min(inline.memory_bytes))
             }
-            None => (fuel, self.limits.memory_bytes),
+            None => (limits.fuel, limits.memory_bytes),
         };
         let mut state = InstanceState {
             memory_limit_bytes,
             memory_used: 0,
+            base_memory_bytes: self.limits.memory_bytes,
+            reservation: SHARED_MEMORY.reservation(),
             memory_denied: false,
-            epochs_left: self.limits.deadline_ms.div_ceil(EPOCH_MS).max(1) + 1,
+            epochs_left: limits.deadline_ms.div_ceil(EPOCH_MS).max(1) + 1,
             is_aborted: false,
             output: DebugOutput::default(),
         };
@@ -336,7 +338,7 @@ impl Sandbox {
         store.limiter(|state| state);
         store.set_epoch_deadline(time_slice_epochs);
         store.epoch_deadline_callback(on_epoch_deadline);
-        let hostcall_fuel = max_output_bytes.saturating_add(OUTPUT_OVERHEAD_BYTES);
+        let hostcall_fuel = limits.output_bytes.saturating_add(OUTPUT_OVERHEAD_BYTES);
         store.set_hostcall_fuel(usize::try_from(hostcall_fuel).unwrap_or(usize::MAX));
         let instantiate_and_call = |store: &mut Store<InstanceState>| {
             store.set_fuel(fuel)?;
@@ -366,12 +368,6 @@ impl Sandbox {
             if store.data().is_aborted {
                 return CallError::Busy;
             }
-            let limits = CallLimits {
-                fuel,
-                deadline_ms: self.limits.deadline_ms,
-                memory_bytes: self.limits.memory_bytes,
-                output_bytes: max_output_bytes,
-            };
             classify_call_error(&error, store.data().memory_denied, &limits)
                 .with_panic_message(output.text())
         });
@@ -393,11 +389,12 @@ impl Sandbox {
             .zip(&actors)
             .map(|(sibling, actor)| abi::Sibling::new(sibling, actor))
             .collect();
+        let input_bytes = siblings.iter().map(ModuleSibling::value_bytes).sum();
         let (outcome,) = self.call::<abi::FoldParams<'_>, abi::FoldResult>(
             module,
             module.exports.fold.ok_or_else(|| missing_interface_error("reconcile"))?,
             (call_context.item(), &wit_siblings),
-            call_context.max_output_bytes,
+            self.limits.for_call(input_bytes, call_context.max_output_bytes),
         )?;
         let outcome = outcome.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
         if let MergeOutcome::Merged(value) = &outcome {
@@ -416,19 +413,20 @@ impl Sandbox {
         let (item, old, new) = (call_context.item(), write.old.as_deref(), write.new.as_deref());
         // Allow the rejection message to quote both values.
         let input_bytes: usize = old.into_iter().chain(new).map(<[u8]>::len).sum();
-        let max_bytes = OUTPUT_OVERHEAD_BYTES + input_bytes as u64;
+        let mut limits =
+            self.limits.for_call(input_bytes, OUTPUT_OVERHEAD_BYTES + input_bytes as u64);
         // The limit applies per value, so that an item that could be inserted can be overwritten.
-        let fuel = self.limits.fuel.saturating_mul(1 + u64::from(old.and(new).is_some()));
+        limits.fuel = limits.fuel.saturating_mul(1 + u64::from(old.and(new).is_some()));
         let (result,): abi::CheckResult = match (module.exports.validate_ttl, new, write.ttl_ms) {
             (Some(index), Some(new), Some(ttl_ms)) => {
                 let params: abi::ValidateTtlParams<'_> = (item, old, new, ttl_ms);
-                self.call_with_fuel(module, index, params, max_bytes, fuel)?
+                self.call(module, index, params, limits)?
             }
             _ => {
                 let index =
                     module.exports.validate.ok_or_else(|| missing_interface_error("validate"))?;
                 let params: abi::ValidateParams<'_> = (item, old, new);
-                self.call_with_fuel(module, index, params, max_bytes, fuel)?
+                self.call(module, index, params, limits)?
             }
         };
         result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))
@@ -445,20 +443,19 @@ impl Sandbox {
         let exports = module.exports.data_type.as_ref().and_then(|exports| exports.sync);
         let exports = exports
             .ok_or_else(|| CallError::Rejected("the module does not export `sync`".to_owned()))?;
+        let limits = self.limits.for_call(call.input_bytes(), max_bytes);
         let (result,): abi::ApplyResult = match call {
             SyncCall::Combine { operations } => {
                 let operations = Vec::from_iter(operations.iter().map(|operation| &operation[..]));
-                self.call(module, exports.combine, (&operations[..],), max_bytes)
+                self.call(module, exports.combine, (&operations[..],), limits)
             }
             SyncCall::Summarize { view } => {
-                self.call(module, exports.summarize, (&view[..],), max_bytes)
+                self.call(module, exports.summarize, (&view[..],), limits)
             }
             SyncCall::Diff { view, summary } => {
-                self.call(module, exports.diff, (&view[..], &summary[..]), max_bytes)
+                self.call(module, exports.diff, (&view[..], &summary[..]), limits)
             }
-            SyncCall::Inspect { view } => {
-                self.call(module, exports.inspect, (&view[..],), max_bytes)
-            }
+            SyncCall::Inspect { view } => self.call(module, exports.inspect, (&view[..],), limits),
         }?;
         result.map(Bytes::from).map_err(|reason| CallError::Rejected(to_single_line(&reason)))
     }
@@ -476,8 +473,8 @@ impl Sandbox {
             return Ok(state);
         };
         let params: abi::MigrateParams<'_> = (call_context.item(), &state);
-        let (result,) =
-            self.call::<_, abi::ApplyResult>(module, index, params, call_context.max_output_bytes)?;
+        let limits = self.limits.for_call(state.len(), call_context.max_output_bytes);
+        let (result,) = self.call::<_, abi::ApplyResult>(module, index, params, limits)?;
         let migrated = result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
         call_context.check_size(migrated.len())?;
         Ok(migrated.into())
@@ -499,7 +496,7 @@ impl Sandbox {
             module,
             strict_exports.check,
             params,
-            OUTPUT_OVERHEAD_BYTES,
+            self.query_limits(operation.len()),
         )?;
         Ok(check_result.err().map(|reason| to_single_line(&reason)))
     }
@@ -519,7 +516,8 @@ impl Sandbox {
         let dot = abi::Dot { actor: &actor, counter: operation.dot.counter };
         let (item, body, written_at) =
             (call_context.item(), &operation.body[..], operation.written_at_us);
-        let max_bytes = call_context.max_output_bytes;
+        let input_bytes = state.map_or(0, <[u8]>::len) + body.len();
+        let limits = self.limits.for_call(input_bytes, call_context.max_output_bytes);
         let (state,) = match (&operation.edit_base, exports.apply_once.zip(operation.operation_id))
         {
             (Some(edit_base), _) => {
@@ -528,18 +526,18 @@ impl Sandbox {
                 let export_index = exports.edit.ok_or_else(edits_unsupported)?;
                 let edit = abi::ClientEdit::new(body, edit_base);
                 let params: abi::EditParams<'_> = (item, state, edit, dot, written_at);
-                self.call::<_, abi::ApplyResult>(module, export_index, params, max_bytes)?
+                self.call::<_, abi::ApplyResult>(module, export_index, params, limits)?
             }
             (None, Some((export_index, operation_id))) => {
                 let metadata =
                     abi::IdempotentOperationMetadata { dot, written_at, name: operation_id };
                 let params: abi::ApplyIdempotentParams<'_> = (item, state, body, metadata);
-                self.call::<_, abi::ApplyResult>(module, export_index, params, max_bytes)?
+                self.call::<_, abi::ApplyResult>(module, export_index, params, limits)?
             }
             _ => {
                 let metadata = abi::OperationMetadata { dot, written_at };
                 let params: abi::ApplyParams<'_> = (item, state, body, metadata);
-                self.call::<_, abi::ApplyResult>(module, exports.apply, params, max_bytes)?
+                self.call::<_, abi::ApplyResult>(module, exports.apply, params, limits)?
             }
         };
         let state = state.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
@@ -558,7 +556,7 @@ impl Sandbox {
         let Some(index) = module.exports.equal else {
             return Ok(false);
         };
-        let (is_equal,) = self.call(module, index, (a, b), OUTPUT_OVERHEAD_BYTES)?;
+        let (is_equal,) = self.call(module, index, (a, b), self.query_limits(a.len() + b.len()))?;
         Ok(is_equal)
     }
 
@@ -575,7 +573,7 @@ impl Sandbox {
             module,
             index,
             (state,),
-            max_output_bytes,
+            self.limits.for_call(state.len(), max_output_bytes),
         )?;
         let view = view.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
         check_size(view.body.len(), max_output_bytes)?;
@@ -622,8 +620,9 @@ impl Sandbox {
         count: u32,
     ) -> Result<Vec<Vec<u8>>, CallError> {
         let params: abi::GenerateParams = (seed, count);
+        let limits = self.limits.for_call(0, MAX_SAMPLES_BYTES);
         let (samples,) =
-            self.call::<_, abi::GenerateResult>(module, export_index, params, MAX_SAMPLES_BYTES)?;
+            self.call::<_, abi::GenerateResult>(module, export_index, params, limits)?;
         Ok(samples)
     }
 
@@ -634,7 +633,7 @@ impl Sandbox {
             let summary = "Validates writes".to_owned();
             return Ok(ModuleDescription { summary, version: String::new(), eager: false });
         };
-        let result = self.call::<_, abi::DescribeResult>(module, index, (), OUTPUT_OVERHEAD_BYTES);
+        let result = self.call::<_, abi::DescribeResult>(module, index, (), self.query_limits(0));
         result.map(|(description,)| description)
     }
 }

@@ -21,6 +21,7 @@ use crate::{ModuleRunner, cancellation, samples};
 
 mod accounts;
 mod fast_paths;
+mod large_items;
 mod sequences;
 mod slow_lane;
 mod strict;

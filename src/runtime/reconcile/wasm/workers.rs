@@ -1,47 +1,54 @@
 //! The worker thread pool that executes module requests in a [`Sandbox`], with a fast lane and a
 //! slow lane. A small request bypasses the threads if its result is cached or it can run inline.
+//! Requests for large items have their own queue and threads, so that they delay no small item.
 //!
 //! Guarantees: every request gets exactly one response, even on shutdown or if host code panics. A
 //! full queue rejects immediately. The configured number of threads always serves the fast lane,
 //! regardless of slow calls. Requests may complete in any order.
 
 use std::cell::RefCell;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
-use bytes::Bytes;
 use kinfold_base::clock::{Clock, SystemClock};
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 
-use super::abi::MergeOutcome;
 use super::debug_output::take_debug_output;
-use super::failure::CallError;
 use super::inline::InlineLane;
-use super::module::LoadedModule;
-use super::output_limits::OutputLimits;
+use super::limits::SMALL_INPUT_BYTES;
+use super::request::run_blocking;
 use super::result_cache::ResultCache;
-use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
+use super::sandbox::{Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
-use crate::{ModuleCallback, ModuleRunner, cancellation, extra_validation, single_flight};
+use crate::{ModuleCallback, ModuleRunner, cancellation, single_flight};
 
-/// Maximum time that a request may queue in the slow (low-priority) lane. Older requests are
-/// rejected, because their clients have timed out.
-const MAX_SLOW_LANE_WAIT_MS: u64 = 10_000;
-/// Niceness of slow-lane threads. Under contention they get about 1/30 of a core (Linux weight 36
-/// against 1,024), enough that they do not hold locks for long.
-#[cfg(target_os = "linux")]
-const SLOW_LANE_NICENESS: i32 = 15;
+/// How a pool treats the calls that exceed their time slice.
+struct SlowLane {
+    /// Requests that have queued for longer are rejected, because their clients have timed out.
+    max_wait_ms: u64,
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+    niceness: i32,
+}
+
+/// Under contention, these calls get about 1/30 of a core (Linux weight 36 against 1,024), enough that
+/// they do not hold locks for long.
+const SMALL_SLOW_LANE: SlowLane = SlowLane { max_wait_ms: 10_000, niceness: 15 };
+/// Large inputs are slow even for a correct module, so they get a quarter of a core under contention,
+/// and wait for as long as the longest request timeout.
+const LARGE_SLOW_LANE: SlowLane = SlowLane { max_wait_ms: 60_000, niceness: 5 };
 
 /// A pool of threads that execute module requests from a bounded queue.
 pub struct WorkerPool {
-    pool_state: Arc<PoolState>,
+    /// Serves requests of up to [`SMALL_INPUT_BYTES`].
+    small: Arc<PoolState>,
+    large: Arc<PoolState>,
 }
 
 struct PoolState {
     sandbox: Arc<Sandbox>,
     queue: Mutex<JobQueue>,
+    slow_lane: SlowLane,
     inline_lane: InlineLane,
     results: ResultCache,
     work_available: Condvar,
@@ -127,22 +134,67 @@ impl WorkerState {
             return false;
         }
         self.is_low_priority = true;
-        lower_thread_priority();
+        self.pool_state.slow_lane.lower_thread_priority();
         tracing::debug!(digest = %self.job_key.0, "module call exceeded its time slice; moved to the slow lane");
         true
     }
 }
 
-/// Permanently lowers this thread's scheduling priority.
-fn lower_thread_priority() {
-    // On Linux, `setpriority(2)` on "the calling process" affects only the calling thread.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::setpriority_process(None, SLOW_LANE_NICENESS) {
-        tracing::warn!(%error, "failed to lower the priority of a slow call");
+impl SlowLane {
+    /// Permanently lowers this thread's scheduling priority.
+    fn lower_thread_priority(&self) {
+        // On Linux, `setpriority(2)` on "the calling process" affects only the calling thread.
+        #[cfg(target_os = "linux")]
+        if let Err(error) = rustix::process::setpriority_process(None, self.niceness) {
+            tracing::warn!(%error, "failed to lower the priority of a slow call");
+        }
     }
 }
 
 impl PoolState {
+    fn new(sandbox: Arc<Sandbox>, slow_lane: SlowLane) -> Arc<Self> {
+        let scheduler = Scheduler::new(sandbox.limits().queue);
+        Arc::new(PoolState {
+            sandbox,
+            queue: Mutex::new(JobQueue { scheduler, is_closed: false }),
+            slow_lane,
+            inline_lane: InlineLane::new(),
+            results: ResultCache::default(),
+            work_available: Condvar::new(),
+            rejected_count: AtomicU64::new(0),
+            clock: SystemClock::new(),
+            threads: Mutex::default(),
+        })
+    }
+
+    fn close(&self) {
+        let queued_jobs = {
+            let mut queue = self.lock_queue();
+            queue.is_closed = true;
+            queue.scheduler.drain()
+        };
+        self.work_available.notify_all();
+        for job in queued_jobs {
+            (job.callback)(ModuleResponse::Overloaded, 0);
+        }
+        let current_thread = thread::current().id();
+        loop {
+            // Join threads until none are left: a long-running call may spawn a replacement worker
+            // during shutdown.
+            let threads = std::mem::take(&mut *self.lock_threads());
+            if threads.is_empty() {
+                return;
+            }
+            for thread in threads {
+                // Do not join the current thread: a callback on a worker may be dropping the last
+                // reference to the pool.
+                if thread.thread().id() != current_thread && thread.join().is_err() {
+                    tracing::error!("a module worker thread panicked");
+                }
+            }
+        }
+    }
+
     fn lock_queue(&self) -> MutexGuard<'_, JobQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -235,7 +287,8 @@ fn worker_loop(pool_state: &Arc<PoolState>) {
             match next_job {
                 None => return,
                 Some((_, job))
-                    if now_ms.saturating_sub(job.enqueued_at_ms) > MAX_SLOW_LANE_WAIT_MS =>
+                    if now_ms.saturating_sub(job.enqueued_at_ms)
+                        > pool_state.slow_lane.max_wait_ms =>
                 {
                     pool_state.reject(job.callback);
                     worker.exceeded_time_slice = true;
@@ -277,96 +330,66 @@ impl WorkerPool {
     /// Starts the number of worker threads configured in the sandbox's limits.
     pub fn start(sandbox: Arc<Sandbox>) -> Result<Self, SandboxError> {
         let worker_count = sandbox.limits().worker_count();
-        let scheduler = Scheduler::new(sandbox.limits().queue);
         let workers = WorkerPool {
-            pool_state: Arc::new(PoolState {
-                sandbox,
-                queue: Mutex::new(JobQueue { scheduler, is_closed: false }),
-                inline_lane: InlineLane::new(),
-                results: ResultCache::default(),
-                work_available: Condvar::new(),
-                rejected_count: AtomicU64::new(0),
-                clock: SystemClock::new(),
-                threads: Mutex::default(),
-            }),
+            small: PoolState::new(sandbox.clone(), SMALL_SLOW_LANE),
+            large: PoolState::new(sandbox, LARGE_SLOW_LANE),
         };
         for _ in 0..worker_count {
-            start_thread(&workers.pool_state)?;
+            start_thread(&workers.small)?;
+            start_thread(&workers.large)?;
         }
         Ok(workers)
     }
 
     /// Returns the sandbox that the workers use.
     pub fn sandbox(&self) -> &Arc<Sandbox> {
-        &self.pool_state.sandbox
+        &self.small.sandbox
+    }
+
+    fn sum(&self, count: impl Fn(&PoolState) -> u64) -> u64 {
+        count(&self.small) + count(&self.large)
     }
 
     /// Returns the number of queued requests.
     #[cfg(test)]
     pub fn queue_depth(&self) -> u64 {
-        self.pool_state.lock_queue().scheduler.queued_count() as u64
+        self.sum(|pool| pool.lock_queue().scheduler.queued_count() as u64)
     }
 
     /// Returns the number of running calls that have exceeded their time slice.
     pub fn slow_call_count(&self) -> u64 {
-        self.pool_state.lock_queue().scheduler.slow_call_count() as u64
+        self.sum(|pool| pool.lock_queue().scheduler.slow_call_count() as u64)
     }
 
     /// Returns the number of requests rejected because of overload.
     pub fn rejected_count(&self) -> u64 {
-        self.pool_state.rejected_count.load(Ordering::Relaxed)
+        self.sum(|pool| pool.rejected_count.load(Ordering::Relaxed))
     }
 
     /// Shuts the pool down: rejects queued requests, aborts slow calls, lets fast calls finish and
     /// joins the threads. Later requests get `Overloaded`.
     pub fn close(&self) {
-        let queued_jobs = {
-            let mut queue = self.pool_state.lock_queue();
-            queue.is_closed = true;
-            queue.scheduler.drain()
-        };
-        self.pool_state.work_available.notify_all();
-        for job in queued_jobs {
-            (job.callback)(ModuleResponse::Overloaded, 0);
-        }
-        let current_thread = thread::current().id();
-        loop {
-            // Join threads until none are left: a long-running call may spawn a replacement worker
-            // during shutdown.
-            let threads = std::mem::take(&mut *self.pool_state.lock_threads());
-            if threads.is_empty() {
-                return;
-            }
-            for thread in threads {
-                // Do not join the current thread: a callback on a worker may be dropping the last
-                // reference to the pool.
-                if thread.thread().id() != current_thread && thread.join().is_err() {
-                    tracing::error!("a module worker thread panicked");
-                }
-            }
-        }
+        self.small.close();
+        self.large.close();
     }
 }
 
 impl ModuleRunner for WorkerPool {
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
+        let pool =
+            if request.input_bytes() > SMALL_INPUT_BYTES { &self.large } else { &self.small };
         let key = (request.digest, single_flight::hash_item(&request));
-        if let Some(execution) = self.pool_state.try_without_worker(key, &request) {
+        if let Some(execution) = pool.try_without_worker(key, &request) {
             return callback(execution.reply, execution.fuel);
         }
-        let mut queue = self.pool_state.lock_queue();
-        let job = Job {
-            key,
-            request,
-            callback,
-            enqueued_at_ms: self.pool_state.clock.now().monotonic_ms,
-        };
+        let mut queue = pool.lock_queue();
+        let job = Job { key, request, callback, enqueued_at_ms: pool.clock.now().monotonic_ms };
         let rejected_job =
             if queue.is_closed { Some(job) } else { queue.scheduler.push(key, job).err() };
         drop(queue);
         match rejected_job {
-            Some(job) => self.pool_state.reject(job.callback),
-            None => self.pool_state.work_available.notify_one(),
+            Some(job) => pool.reject(job.callback),
+            None => pool.work_available.notify_one(),
         }
     }
 }
@@ -375,197 +398,4 @@ impl Drop for WorkerPool {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-/// Executes a request on the current thread and updates the module's statistics. Can be called
-/// without a worker pool.
-pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleResponse {
-    let Some(module) = sandbox.get_module(request.digest) else {
-        return ModuleResponse::Missing;
-    };
-    let is_validation = matches!(request.task, ModuleTask::Validate(_));
-    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &module, request)));
-    let reply = match result {
-        Ok(Ok(reply)) => reply,
-        Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
-        Ok(Err(CallError::Rejected(reason))) if is_validation => ModuleResponse::Rejected(reason),
-        Ok(Err(rejection @ CallError::Rejected(_))) => {
-            ModuleResponse::Rejected(rejection.to_string())
-        }
-        Ok(Err(CallError::OutputTooLarge { .. })) if !is_validation && has_large_input(request) => {
-            let limit_bytes = request.max_output_bytes;
-            let message = format!(
-                "the item would have more than {limit_bytes} bytes, the table's limit \
-                 (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
-            );
-            match request.operation {
-                Some(_) => bad_operation_response(message, false),
-                None => ModuleResponse::Rejected(message),
-            }
-        }
-        Ok(Err(failure)) => failure.into(),
-        Err(_) => ModuleResponse::Failed(
-            "the sandbox itself failed; see this node's log".to_owned(),
-            None,
-        ),
-    };
-    if request.is_fallback_module {
-        // Skip the statistics for a fallback module version: failing on a state written by another
-        // module version is not the fallback's fault.
-        return reply;
-    }
-    module.counters.calls.fetch_add(1, Ordering::Relaxed);
-    match &reply {
-        ModuleResponse::Failed(reason, _) => {
-            module.counters.failures.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
-        }
-        // A validator that rejects a write works as intended.
-        ModuleResponse::Rejected(_) if is_validation => {
-            module.counters.validator_rejections.fetch_add(1, Ordering::Relaxed);
-        }
-        ModuleResponse::Rejected(_) => {
-            module.counters.failures.fetch_add(1, Ordering::Relaxed);
-            module.counters.rejections.fetch_add(1, Ordering::Relaxed);
-        }
-        _ => {}
-    }
-    reply
-}
-
-fn bad_operation_response(reason: String, is_malformed: bool) -> ModuleResponse {
-    ModuleResponse::BadOperation { reason, is_always_invalid: is_malformed }
-}
-
-/// Returns true if the request's input is at least half the output size limit. Oversized output is
-/// then attributed to the item's size and not counted as a module failure.
-fn has_large_input(request: &ModuleRequest) -> bool {
-    let values = request.siblings.iter();
-    let values = values.filter_map(|sibling| sibling.version.value.as_ref());
-    let operation = request.operation.as_ref();
-    let input_bytes: usize = values.map(Bytes::len).sum::<usize>()
-        + operation.map_or(0, |operation| operation.body.len());
-    input_bytes as u64 >= request.max_output_bytes / 2
-}
-
-/// Checks that this module version could have written a data type's state: merging the state alone
-/// must return an equal value. Otherwise the state contains data that this module version would
-/// lose.
-fn check_state_round_trips(
-    sandbox: &Sandbox,
-    module: &LoadedModule,
-    call_context: &CallContext<'_>,
-    sibling: &ModuleSibling,
-) -> Result<(), CallError> {
-    let Some(state) = &sibling.version.value else {
-        return Ok(());
-    };
-    match sandbox.fold(module, call_context, std::slice::from_ref(sibling))? {
-        MergeOutcome::Merged(merged_state)
-            if merged_state == state[..]
-                || sandbox.values_equal(module, &merged_state, state)? =>
-        {
-            Ok(())
-        }
-        _ => Err(CallError::Rejected("state written by another module version".to_owned())),
-    }
-}
-
-/// Makes the module calls that the request's task needs.
-fn execute_request(
-    sandbox: &Sandbox,
-    module: &LoadedModule,
-    request: &ModuleRequest,
-) -> Result<ModuleResponse, CallError> {
-    let limits = OutputLimits::new(request, module.kind());
-    let call_context = CallContext::new(&request.table, &request.key, limits.call);
-    if let ModuleTask::Validate(write) = &request.task {
-        sandbox.validate(module, &call_context, write)?;
-        return Ok(ModuleResponse::Done { value: None, view: None });
-    }
-    if let ModuleTask::Sync(call) = &request.task {
-        return match sandbox.sync(module, call, limits.call) {
-            Ok(result) => Ok(ModuleResponse::Done { value: Some(result), view: None }),
-            Err(CallError::Rejected(reason)) => Ok(bad_operation_response(reason, true)),
-            Err(failure) => Err(failure),
-        };
-    }
-    if request.is_fallback_module && module.kind().takes_operations() {
-        for sibling in &request.siblings {
-            check_state_round_trips(sandbox, module, &call_context, sibling)?;
-        }
-    }
-    let merged_state: Option<Bytes> = match &request.siblings[..] {
-        [] => None,
-        [only_sibling] if request.task == ModuleTask::CheckValue => {
-            sandbox.fold(module, &call_context, std::slice::from_ref(only_sibling))?;
-            None
-        }
-        // A single sibling needs no merge.
-        [only_sibling] => only_sibling.version.value.clone(),
-        siblings => match sandbox.fold(module, &call_context, siblings)? {
-            MergeOutcome::Merged(value) => Some(value.into()),
-            MergeOutcome::Deleted => None,
-            MergeOutcome::Unresolved => return Ok(ModuleResponse::Unresolved),
-        },
-    };
-    let updates_state = request.operation.is_some() || request.task == ModuleTask::Migrate;
-    let mut state = match merged_state.clone() {
-        Some(state) if updates_state || request.render => {
-            Some(sandbox.migrate(module, &call_context, state)?)
-        }
-        state => state,
-    };
-    let mut previous_state = None;
-    if let Some(operation) = &request.operation {
-        if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
-            return Ok(bad_operation_response(reason.to_owned(), true));
-        }
-        match sandbox.apply(module, &call_context, state.as_deref(), operation) {
-            Ok(new_state) => previous_state = state.replace(new_state),
-            Err(CallError::Rejected(reason)) => {
-                // Render the state to distinguish an unreadable state from a rejected operation.
-                if let Some(state) = &state {
-                    sandbox.render(module, state, limits.call)?;
-                }
-                // Check whether the rejected operation is malformed, unless it is an edit. Only
-                // strict tables use the result, and strict tables do not support edits.
-                let validation_error = match operation.edit_base {
-                    Some(_) => None,
-                    None => sandbox.validate_operation(module, &operation.body)?,
-                };
-                let is_malformed = validation_error.is_some();
-                return Ok(bad_operation_response(
-                    validation_error.unwrap_or(reason),
-                    is_malformed,
-                ));
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
-    let needs_view =
-        |state| request.render || (request.operation.is_some() && limits.needs_view(state));
-    // Only a data type's state is rendered; deleted items and plain values have no view.
-    let view = match &state {
-        Some(state) if needs_view(state) && module.kind().takes_operations() => {
-            Some(sandbox.render(module, state, limits.call)?)
-        }
-        _ => None,
-    };
-    if request.operation.is_some()
-        && let Some(state) = &state
-        && !limits.allows(state, view.as_ref().map_or(&[][..], |view| &view.body[..]))
-    {
-        let shrinks = match (&previous_state, &view) {
-            (Some(previous), Some(view)) => {
-                view.body.len() < sandbox.render(module, previous, limits.call)?.body.len()
-            }
-            _ => false,
-        };
-        if !shrinks {
-            return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });
-        }
-    }
-    let view = view.filter(|_| request.render);
-    Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
 }

@@ -220,6 +220,7 @@ fn request_template(module_under_test: &ModuleUnderTest) -> RequestTemplate {
             max_output_bytes: TableDefinition::default().max_value_bytes,
             fallback_digests: Arc::default(),
             is_fallback_module: false,
+            is_associative: false,
         },
     }
 }

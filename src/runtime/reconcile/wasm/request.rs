@@ -1,0 +1,221 @@
+//! Turns a module request into calls of the module's functions, and their results into a response.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
+
+use super::abi::MergeOutcome;
+use super::failure::CallError;
+use super::merge_steps;
+use super::module::LoadedModule;
+use super::output_limits::OutputLimits;
+use super::sandbox::{CallContext, Sandbox};
+use crate::extra_validation;
+
+/// Executes a request on the current thread and updates the module's statistics. Can be called
+/// without a worker pool.
+pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleResponse {
+    let Some(module) = sandbox.get_module(request.digest) else {
+        return ModuleResponse::Missing;
+    };
+    let is_validation = matches!(request.task, ModuleTask::Validate(_));
+    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &module, request)));
+    let reply = match result {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
+        Ok(Err(CallError::Rejected(reason))) if is_validation => ModuleResponse::Rejected(reason),
+        Ok(Err(rejection @ CallError::Rejected(_))) => {
+            ModuleResponse::Rejected(rejection.to_string())
+        }
+        Ok(Err(CallError::OutputTooLarge { .. })) if !is_validation && has_large_input(request) => {
+            let limit_bytes = request.max_output_bytes;
+            let message = format!(
+                "the item would have more than {limit_bytes} bytes, the table's limit \
+                 (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
+            );
+            match request.operation {
+                Some(_) => bad_operation_response(message, false),
+                None => ModuleResponse::Rejected(message),
+            }
+        }
+        Ok(Err(failure)) => failure.into(),
+        Err(_) => ModuleResponse::Failed(
+            "the sandbox itself failed; see this node's log".to_owned(),
+            None,
+        ),
+    };
+    if request.is_fallback_module {
+        // Skip the statistics for a fallback module version: failing on a state written by another
+        // module version is not the fallback's fault.
+        return reply;
+    }
+    module.counters.calls.fetch_add(1, Ordering::Relaxed);
+    match &reply {
+        ModuleResponse::Failed(reason, _) => {
+            module.counters.failures.fetch_add(1, Ordering::Relaxed);
+            tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
+        }
+        // A validator that rejects a write works as intended.
+        ModuleResponse::Rejected(_) if is_validation => {
+            module.counters.validator_rejections.fetch_add(1, Ordering::Relaxed);
+        }
+        ModuleResponse::Rejected(_) => {
+            module.counters.failures.fetch_add(1, Ordering::Relaxed);
+            module.counters.rejections.fetch_add(1, Ordering::Relaxed);
+        }
+        _ => {}
+    }
+    reply
+}
+
+fn bad_operation_response(reason: String, is_malformed: bool) -> ModuleResponse {
+    ModuleResponse::BadOperation { reason, is_always_invalid: is_malformed }
+}
+
+/// Returns true if the request's input is at least half the output size limit. Oversized output is
+/// then attributed to the item's size and not counted as a module failure.
+fn has_large_input(request: &ModuleRequest) -> bool {
+    request.input_bytes() as u64 >= request.max_output_bytes / 2
+}
+
+/// Checks that this module version could have written a data type's state: merging the state alone
+/// must return an equal value. Otherwise the state contains data that this module version would
+/// lose.
+fn check_state_round_trips(
+    sandbox: &Sandbox,
+    module: &LoadedModule,
+    call_context: &CallContext<'_>,
+    sibling: &ModuleSibling,
+) -> Result<(), CallError> {
+    let Some(state) = &sibling.version.value else {
+        return Ok(());
+    };
+    match sandbox.fold(module, call_context, std::slice::from_ref(sibling))? {
+        MergeOutcome::Merged(merged_state)
+            if merged_state == state[..]
+                || sandbox.values_equal(module, &merged_state, state)? =>
+        {
+            Ok(())
+        }
+        _ => Err(CallError::Rejected("state written by another module version".to_owned())),
+    }
+}
+
+/// Merges the request's siblings, in steps if the module is associative.
+fn merge(
+    sandbox: &Sandbox,
+    module: &LoadedModule,
+    call_context: &CallContext<'_>,
+    request: &ModuleRequest,
+) -> Result<MergeOutcome, CallError> {
+    let step = |siblings: &[ModuleSibling]| {
+        // An intermediate result may be larger than the final one.
+        let context = CallContext::new(&request.table, &request.key, request.max_read_bytes());
+        sandbox.fold(module, &context, siblings)
+    };
+    let reduced =
+        if request.is_associative { merge_steps::reduce(&request.siblings, &step)? } else { None };
+    sandbox.fold(module, call_context, reduced.as_deref().unwrap_or(&request.siblings))
+}
+
+/// Makes the module calls that the request's task needs.
+fn execute_request(
+    sandbox: &Sandbox,
+    module: &LoadedModule,
+    request: &ModuleRequest,
+) -> Result<ModuleResponse, CallError> {
+    let limits = OutputLimits::new(request, module.kind());
+    let call_context = CallContext::new(&request.table, &request.key, limits.call);
+    if let ModuleTask::Validate(write) = &request.task {
+        sandbox.validate(module, &call_context, write)?;
+        return Ok(ModuleResponse::Done { value: None, view: None });
+    }
+    if let ModuleTask::Sync(call) = &request.task {
+        return match sandbox.sync(module, call, limits.call) {
+            Ok(result) => Ok(ModuleResponse::Done { value: Some(result), view: None }),
+            Err(CallError::Rejected(reason)) => Ok(bad_operation_response(reason, true)),
+            Err(failure) => Err(failure),
+        };
+    }
+    if request.is_fallback_module && module.kind().takes_operations() {
+        for sibling in &request.siblings {
+            check_state_round_trips(sandbox, module, &call_context, sibling)?;
+        }
+    }
+    let merged_state: Option<Bytes> = match &request.siblings[..] {
+        [] => None,
+        [only_sibling] if request.task == ModuleTask::CheckValue => {
+            sandbox.fold(module, &call_context, std::slice::from_ref(only_sibling))?;
+            None
+        }
+        // A single sibling needs no merge.
+        [only_sibling] => only_sibling.version.value.clone(),
+        _ => match merge(sandbox, module, &call_context, request)? {
+            MergeOutcome::Merged(value) => Some(value.into()),
+            MergeOutcome::Deleted => None,
+            MergeOutcome::Unresolved => return Ok(ModuleResponse::Unresolved),
+        },
+    };
+    let updates_state = request.operation.is_some() || request.task == ModuleTask::Migrate;
+    let mut state = match merged_state.clone() {
+        Some(state) if updates_state || request.render => {
+            Some(sandbox.migrate(module, &call_context, state)?)
+        }
+        state => state,
+    };
+    let mut previous_state = None;
+    if let Some(operation) = &request.operation {
+        if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
+            return Ok(bad_operation_response(reason.to_owned(), true));
+        }
+        match sandbox.apply(module, &call_context, state.as_deref(), operation) {
+            Ok(new_state) => previous_state = state.replace(new_state),
+            Err(CallError::Rejected(reason)) => {
+                // Render the state to distinguish an unreadable state from a rejected operation.
+                if let Some(state) = &state {
+                    sandbox.render(module, state, limits.call)?;
+                }
+                // Check whether the rejected operation is malformed, unless it is an edit. Only
+                // strict tables use the result, and strict tables do not support edits.
+                let validation_error = match operation.edit_base {
+                    Some(_) => None,
+                    None => sandbox.validate_operation(module, &operation.body)?,
+                };
+                let is_malformed = validation_error.is_some();
+                return Ok(bad_operation_response(
+                    validation_error.unwrap_or(reason),
+                    is_malformed,
+                ));
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    let needs_view =
+        |state| request.render || (request.operation.is_some() && limits.needs_view(state));
+    // Only a data type's state is rendered; deleted items and plain values have no view.
+    let view = match &state {
+        Some(state) if needs_view(state) && module.kind().takes_operations() => {
+            Some(sandbox.render(module, state, limits.call)?)
+        }
+        _ => None,
+    };
+    if request.operation.is_some()
+        && let Some(state) = &state
+        && !limits.allows(state, view.as_ref().map_or(&[][..], |view| &view.body[..]))
+    {
+        let shrinks = match (&previous_state, &view) {
+            (Some(previous), Some(view)) => {
+                let previous_view = sandbox.render(module, previous, limits.call)?;
+                (view.body.len(), state.len()) <= (previous_view.body.len(), previous.len())
+            }
+            _ => false,
+        };
+        if !shrinks {
+            return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });
+        }
+    }
+    let view = view.filter(|_| request.render);
+    Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
+}
