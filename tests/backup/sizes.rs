@@ -1,10 +1,13 @@
 //! Tests backup and restore with large items, proxy body limits and rate limits.
 
+use kinfold_client::Request;
 use serde_json::json;
 
 use super::proxy::{PAYLOAD_TOO_LARGE_RESPONSE, TestProxy, content_length};
 use super::{BackupFixture, query, table_contents};
-use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, output_of};
+use crate::common::{
+    Cluster, ClusterConfig, ResponseExt, item_url, output_of, wait_fully_replicated, wait_until,
+};
 
 /// Enough siblings to exceed the size of one restore batch.
 const SIBLING_COUNT: usize = 17;
@@ -34,6 +37,40 @@ fn item_larger_than_restore_batch_is_restored() {
     assert_eq!(restore_report["failed"], json!([]));
     assert_eq!(target.client(0).siblings(&large_item_url).len(), SIBLING_COUNT);
     assert_eq!(table_contents(&target, "other"), table_contents(&cluster, "other"));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn item_with_the_siblings_of_isolated_nodes_is_rebuilt_and_restored() {
+    let config = ClusterConfig::from_toml("[tables.notes]\nmax_value_bytes = \"16MiB\"\n");
+    let cluster = Cluster::start(3, config);
+    let url = |table: &str, quorum: &str| {
+        format!("{}?{quorum}&timeout_ms=60000", item_url(table, "large"))
+    };
+    cluster.nodes.iter().for_each(|node| node.kill9());
+    for (node, fill_byte) in cluster.nodes.iter().zip(b'a'..) {
+        node.start();
+        wait_until("the node serves reads", || {
+            let response = node.http().try_send(Request::get("/v1/tables/notes/items/a?r=1"));
+            response.is_ok_and(|response| response.status == 404)
+        });
+        for size in 13_000_000..13_000_003 {
+            node.http().put(&url("notes", "w=1"), vec![fill_byte; size]).assert_status(204);
+        }
+        node.kill9();
+    }
+    cluster.start_all();
+    cluster.wait_no_hints();
+
+    cluster.nodes[2].kill9();
+    cluster.nodes[2].wipe_data();
+    cluster.nodes[2].start_and_wait();
+    wait_fully_replicated(&cluster.nodes[2]);
+
+    let fixture = BackupFixture::new(&cluster);
+    fixture.run(&["backup", "all.backup"], 0);
+    fixture.run(&["restore", "all.backup", "--table", "notes", "--as", "again"], 0);
+    assert_eq!(cluster.client(2).siblings(&url("again", "r=all")).len(), 9);
 }
 
 #[test]

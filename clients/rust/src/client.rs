@@ -38,8 +38,8 @@ pub const MAX_IDLE_CONNECTIONS: usize = 256;
 /// How long to wait after a response for the connection to become reusable. A connection never
 /// becomes reusable if the server rejected the request without reading the request body.
 pub const REUSE_PATIENCE: Duration = Duration::from_millis(20);
-/// Maximum response size in bytes: enough for a hundred 1 MB siblings in base64, with a margin.
-pub const MAX_REPLY_BYTES: usize = 256 << 20;
+/// Maximum response size in bytes: enough for the largest item, 250 MiB of siblings, in base64.
+pub const MAX_REPLY_BYTES: usize = 384 << 20;
 
 /// Upper bound on timeouts, so that deadline arithmetic cannot overflow if the caller passes
 /// `Duration::MAX`.

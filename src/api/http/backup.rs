@@ -38,7 +38,7 @@ use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::cursor::CursorScope;
 use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use crate::limiter::RequestPermit;
+use crate::limiter::{MAX_IN_FLIGHT_BYTES, RequestPermit};
 use crate::lookup_errors::no_such_table;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
@@ -53,7 +53,7 @@ const MAX_ITEMS: u32 = 10_000;
 const MAX_ITEMS_WITH_VALUES: u32 = 512;
 /// The number of items encoded before yielding to other tasks.
 const YIELD_INTERVAL_ITEMS: usize = 32;
-/// Maximum request body size, equal to the largest peer message.
+/// Maximum body size of a restore, equal to the largest peer message.
 const MAX_BODY_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// Number of items restored concurrently, so that their writes share storage commits. Kept small:
 /// 100 would delay client requests by tens of milliseconds.
@@ -465,8 +465,17 @@ async fn read_records(
     permit: &mut RequestPermit<'_>,
 ) -> Result<Vec<BackupRecord>, Problem> {
     headers::require_content_type(&request.parts.headers, &[MEDIA_TYPE])?;
-    permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
-    let body: Bytes = request.body.read(MAX_BODY_BYTES).await?;
+    let is_restore = request.parts.method == Method::PUT;
+    let max_bytes = if is_restore { MAX_BODY_BYTES } else { MAX_IN_FLIGHT_BYTES };
+    let expected_bytes = request.body.expected_bytes(max_bytes);
+    if expected_bytes > MAX_IN_FLIGHT_BYTES {
+        // The limit on bodies would admit this one only while no other request is in flight.
+        let mut timeout_ms = DEFAULT_TIMEOUT_MS;
+        permit.reserve_large_item(expected_bytes, &mut timeout_ms).await?;
+    } else {
+        permit.reserve_body(expected_bytes)?;
+    }
+    let body: Bytes = request.body.read(max_bytes).await?;
     let mut rest = &body[..];
     let mut records = Vec::new();
     while let Some(record) = backup_stream::read(&mut rest).map_err(|error| {

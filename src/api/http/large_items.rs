@@ -61,6 +61,12 @@ fn permits_for(bytes: u64) -> u32 {
 }
 
 impl LargeItemBudget {
+    /// Reserves the entire budget. Returns `None` if any of it is in use.
+    pub fn try_reserve_all(&self) -> Option<MemoryReservation> {
+        let permits = self.0.clone().try_acquire_many_owned(TOTAL_PERMITS).ok()?;
+        Some(MemoryReservation(Some(permits)))
+    }
+
     /// Waits to reserve memory for an item, and deducts the wait from `timeout_ms`. Gives up after
     /// three quarters of the timeout, to leave time for the request itself.
     pub async fn reserve(

@@ -206,6 +206,12 @@ impl ConcurrencyLimiter {
         if !Self::is_tracked_size(bytes.len() as u64) {
             return bytes;
         }
+        // One very large item must not block all other requests while its response is sent.
+        if bytes.len() as u64 > MAX_IN_FLIGHT_BYTES
+            && let Some(reservation) = self.large_item_budget.try_reserve_all()
+        {
+            return reservation.attach_to(bytes);
+        }
         self.in_flight_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Bytes::from_owner(TrackedBytes {
             bytes,
@@ -357,6 +363,16 @@ mod tests {
         // An idle limiter admits an oversized body, which could otherwise never be served.
         let mut only_request = limiter.try_acquire().expect("admitted");
         only_request.reserve_body(2 * MAX_IN_FLIGHT_BYTES).expect("it is alone");
+    }
+
+    #[test]
+    fn one_oversized_response_does_not_block_other_requests() {
+        let limiter = ConcurrencyLimiter::new(3);
+        let body = Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize + 1]);
+        let _first = limiter.track_bytes(body.clone());
+        assert!(!limiter.is_full());
+        let _second = limiter.track_bytes(body);
+        assert!(limiter.is_full());
     }
 
     #[test]

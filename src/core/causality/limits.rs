@@ -43,10 +43,12 @@ pub enum Limit {
     SnapshotPageBytes,
     /// Raft snapshots that a node receives at once.
     ConcurrentSnapshots,
+    /// Bytes per row that is sent to a peer.
+    RowBytes,
 }
 
 /// Number of [`Limit`] variants.
-pub const LIMIT_COUNT: usize = Limit::ConcurrentSnapshots as usize + 1;
+pub const LIMIT_COUNT: usize = Limit::RowBytes as usize + 1;
 
 /// An upper bound for each [`Limit`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

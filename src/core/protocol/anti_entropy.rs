@@ -19,7 +19,8 @@
 //! then descends the tree to find any remaining differences. The same sessions rebuild a new or
 //! wiped node.
 //!
-//! Guarantees: after a complete session, each side has everything that the other had at the start.
+//! Guarantees: after a complete session, each side has everything that the other had at the start,
+//! except for [oversized rows](crate::replica::large_rows).
 //! Equal partitions cost only a root comparison. A session has one bounded request in flight, is
 //! rate limited, and fails on a timeout. Only the cursor of a pull outlives a session; the next one
 //! finds the remaining differences.

@@ -106,7 +106,8 @@ impl Io<'_> {
         loss
     }
 
-    fn table_name(&self, table: TableId) -> String {
+    /// Returns a table's name for the log, or its id if the table is unknown.
+    pub(crate) fn table_name(&self, table: TableId) -> String {
         self.cluster
             .table(table)
             .map_or_else(|| table.0.to_string(), |table| table.name.to_string())

@@ -26,7 +26,7 @@ pub struct DeliveredHint {
     pub id: HintId,
     pub partition: Partition,
     pub key: ItemKey,
-    /// The hash of the delivered state; `None` if the row no longer existed.
+    /// The hash of the delivered state; `None` if the row must not be deleted with the hint.
     pub hash: Option<StateHash>,
 }
 
@@ -158,6 +158,13 @@ impl HintScheduler {
         // Leave the batch open even if there is nothing to send: `take_finished_batches` completes
         // it.
         obsolete_hints
+    }
+
+    /// Gives the target's current batch more time.
+    pub fn extend_deadline(&mut self, node: NodeId, extra_ms: u64) {
+        if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut()) {
+            batch.deadline_ms += extra_ms;
+        }
     }
 
     /// Records the target's acknowledgement of a hint.

@@ -32,6 +32,7 @@ use crate::repair::anti_entropy_rounds::SessionId;
 use crate::repair::budget::BackgroundBudget;
 use crate::repair::ingest::RowSource;
 use crate::replica::MintParams;
+use crate::replica::large_rows::LargeRows;
 use crate::rpc::{RegisteredRpc, RpcCaller};
 use crate::trees::ReplicationFactor;
 use crate::write_validation::CheckCall;
@@ -52,6 +53,8 @@ pub(super) enum PendingRpc {
     Hint(DeliveredHint),
     /// A read repair write. The response is ignored, but a failure indicates the peer's health.
     ReadRepair,
+    /// A read of a primary's state of an item whose misplaced row is too large to hand off.
+    OversizedRow(Partition, ItemKey),
     /// A read of a peer's copy of a row that is corrupt on this node.
     CorruptRow,
     /// A generic peer request; see [`rpc`](crate::rpc).
@@ -78,6 +81,7 @@ pub(super) enum Job {
         id: MessageId,
         partition: Partition,
         /// Hashes of the idempotency keys that another coordinator has claimed.
+        key: ItemKey,
         contested_keys: Vec<u64>,
     },
     PeerWrite {
@@ -139,7 +143,7 @@ pub(super) enum Job {
 /// An event that one component of the node queues for another.
 #[derive(Debug)]
 pub(super) enum InternalEvent {
-    /// A request could not be sent, because the recipient's address is unknown.
+    /// A request could not be sent, because the recipient's address is unknown or its row is oversized.
     Unsendable(MessageId),
     /// A message from this node to itself, so that the local replica is queried in the same way as
     /// remote ones.
@@ -198,6 +202,7 @@ pub(super) struct NodeState {
     pub budget: BackgroundBudget,
     pub counters: Counters,
     pub data_loss: DataLossLog,
+    pub large_rows: LargeRows,
     pub effects: Vec<Effect>,
     internal_events: VecDeque<InternalEvent>,
     pending_rpcs: PendingMap<MessageId, (NodeId, PendingRpc)>,
@@ -220,6 +225,7 @@ impl NodeState {
             budget: BackgroundBudget::default(),
             counters: Counters::default(),
             data_loss: DataLossLog::default(),
+            large_rows: LargeRows::default(),
             effects: Vec::new(),
             internal_events: VecDeque::new(),
             pending_rpcs: PendingMap::new(),
@@ -362,7 +368,8 @@ impl<'a> Io<'a> {
         Io { node_state, cluster }
     }
 
-    /// Sends a message. Returns false if the recipient's address is unknown.
+    /// Sends a message. Returns false if the recipient's address is unknown, or if the message is a
+    /// write of an oversized row.
     pub fn send(&mut self, to: NodeId, message: Message) -> bool {
         if to == self.me {
             self.queue_event(InternalEvent::Loopback(message));
@@ -371,6 +378,11 @@ impl<'a> Io<'a> {
         let Some(address) = self.cluster.membership.address(to).cloned() else {
             return false;
         };
+        if let Message::Write { key, set, .. } = &message
+            && self.check_row_size(to, key, set).is_err()
+        {
+            return false;
+        }
         self.effects.push(Effect::Send { to, address, message });
         true
     }

@@ -1,7 +1,7 @@
 //! The peer request for the state of a node's storage. It is routed by
 //! [`diagnostics`](crate::diagnostics).
 
-use kinfold_causality::id::NodeId;
+use kinfold_causality::id::{ItemKey, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::data_loss::{DataLoss, MAX_LISTED_ITEMS};
@@ -9,6 +9,7 @@ use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use crate::effect::RequestId;
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
+use crate::replica::large_rows::MAX_OVERSIZED_ITEMS;
 use crate::rpc::PeerRpc;
 
 /// Requests a node's [`StorageReport`].
@@ -27,6 +28,8 @@ pub struct StorageReport {
     /// Number of partitions whose leaf index has been missing for longer than a normal start takes.
     pub partitions_without_index: u64,
     pub is_disk_full: bool,
+    /// The items that are too large to send to some peer.
+    pub oversized_items: Vec<ItemKey>,
 }
 
 impl PeerRpc for StorageReportRequest {
@@ -39,6 +42,7 @@ impl PeerRpc for StorageReportRequest {
 
     fn is_response_well_formed(report: &StorageReport) -> bool {
         report.loss.items.len() <= MAX_LISTED_ITEMS
+            && report.oversized_items.len() <= MAX_OVERSIZED_ITEMS
     }
 
     fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {

@@ -56,8 +56,9 @@ pub use peer_auth::{ConnectionAuth, PeerAuthenticator};
 /// Capacity of each peer's send queue: a third of a second of work at about 20 µs per message.
 /// Further messages are returned as overloaded.
 pub const MAX_QUEUED_MESSAGES: usize = 16_384;
-/// Capacity of each peer's send queue in bytes: two frames of the maximum size.
-pub const MAX_QUEUED_BYTES: usize = 2 * frame::MAX_FRAME_BYTES;
+/// Capacity of each peer's send queue in bytes: two batches of hints with 1 MiB values. Frames
+/// of more than half this size have a separate limit.
+pub const MAX_QUEUED_BYTES: usize = 128 << 20;
 /// Maximum number of outgoing peer connections: four times the largest supported cluster.
 pub const MAX_LINKS: usize = 4096;
 /// Maximum number of incoming peer connections. Each costs a task and a read buffer.

@@ -11,7 +11,8 @@ use kinfold_strict::storage::StrictStoreReply;
 use crate::random::Choose;
 
 /// Every limit, with its name in reports and the values to which a seed may lower it.
-pub(crate) const LIMITS: [(Limit, &str, [usize; 2]); LIMIT_COUNT] = [
+/// [`Limit::RowBytes`] is left to scripted tests, because replicas do not converge beyond it.
+pub(crate) const LIMITS: [(Limit, &str, [usize; 2]); LIMIT_COUNT - 1] = [
     (Limit::TreeWidth, "tree-width", [16, 256]),
     (Limit::RootsPerMessage, "roots-per-message", [3, 8]),
     (Limit::BranchesPerMessage, "branches-per-message", [1, 3]),

@@ -10,8 +10,10 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
+use kinfold_protocol::format::NEWEST;
 use kinfold_protocol::format::backup_stream::{self, BackupRecord, strip_table_id};
 use kinfold_protocol::message::{ItemOperation, Response};
+use kinfold_protocol::replica::large_rows::max_row_bytes;
 use kinfold_protocol::scan::{KeyRange, SortKeyBounds};
 use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
 use kinfold_strict::request::{
@@ -59,7 +61,7 @@ pub async fn read(
     let largest_item_bytes = node.max_large_item_bytes(table.id);
     permit.reserve_large_item(largest_item_bytes, &mut quorum.timeout_ms).await?;
     let (mut document, mut count) = (Vec::new(), 0);
-    for chunk in keys.chunks(CHUNK_SIZE) {
+    'chunks: for chunk in keys.chunks(CHUNK_SIZE) {
         if document.len() >= MAX_RESPONSE_BYTES {
             break;
         }
@@ -69,13 +71,18 @@ pub async fn read(
             read_eventual(node, table, chunk, quorum).await?
         };
         for (key, set) in chunk.iter().copied().zip(sibling_sets) {
+            // Several large items would exceed the client's limit on responses.
+            let item_bytes = set.as_ref().map_or(0, SiblingSet::max_encoded_bytes);
+            if count > 0 && document.len() + item_bytes > max_row_bytes(NEWEST) {
+                break 'chunks;
+            }
+            count += 1;
             let record = match set {
                 Some(set) => BackupRecord::Item(key.clone(), set.hash(), set),
                 None => BackupRecord::ItemHash(key.clone(), StateHash::EMPTY),
             };
             backup_stream::write(record, &mut document);
         }
-        count += chunk.len();
         if in_background {
             node.throttle_restore(chunk.len()).await;
         }

@@ -39,19 +39,39 @@ impl<'a> NamedLoss<'a> {
         let tables = node.tables();
         let tables: BTreeMap<TableId, &Arc<Table>> =
             tables.values().map(|table| (table.id, table)).collect();
-        let items = loss.items.iter().filter_map(|key| {
-            let table = *tables.get(&key.table())?;
-            let may_read = request
-                .caller
-                .is_allowed(Action::Read, Scope::Items(&table.name, &key.partition_key()));
-            may_read.then(|| (table.clone(), key))
-        });
         let lost_tables = loss.tables.iter().filter_map(|id| tables.get(id));
         NamedLoss {
-            items: items.collect(),
+            items: readable_items(node, request, &loss.items),
             tables: lost_tables.map(|table| table.name.clone()).collect(),
         }
     }
+}
+
+/// Returns the items that the caller may read, with their tables.
+fn readable_items<'a>(
+    node: &Node,
+    request: &ApiRequest<'_>,
+    keys: &'a [ItemKey],
+) -> Vec<(Arc<Table>, &'a ItemKey)> {
+    let tables = node.tables();
+    let items = keys.iter().filter_map(|key| {
+        let table = tables.values().find(|table| table.id == key.table())?;
+        let may_read = request
+            .caller
+            .is_allowed(Action::Read, Scope::Items(&table.name, &key.partition_key()));
+        may_read.then(|| (table.clone(), key))
+    });
+    items.collect()
+}
+
+/// Lists the first of `total` items as `table/key`.
+fn list_items(items: &[(Arc<Table>, &ItemKey)], total: u64) -> String {
+    let names = items.iter().map(|(table, key)| {
+        let (_, partition_key, sort_key) = key.parts();
+        let keys = [Some(partition_key), sort_key].into_iter().flatten();
+        keys.fold(table.name.to_string(), |name, key| format!("{name}/{}", key.escape_ascii()))
+    });
+    list_names(names, total)
 }
 
 /// Lists the first of `total` names.
@@ -63,13 +83,8 @@ fn list_names(names: impl Iterator<Item = String>, total: u64) -> String {
 }
 
 fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
-    let items = named.items.iter().map(|(table, key)| {
-        let (_, partition_key, sort_key) = key.parts();
-        let keys = [Some(partition_key), sort_key].into_iter().flatten();
-        keys.fold(table.name.to_string(), |name, key| format!("{name}/{}", key.escape_ascii()))
-    });
     let (items, tables) = (
-        list_names(items, loss.item_count),
+        list_items(&named.items, loss.item_count),
         list_names(named.tables.iter().map(ToString::to_string), loss.tables.len() as u64),
     );
     let parts = [
@@ -81,11 +96,17 @@ fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", and ")
 }
 
-/// Describes each member's lost data, corrupt files and missing index.
+/// Describes each member's lost data, corrupt files, oversized items and missing index.
 pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, report) in reports {
-        let StorageReport { loss, corrupt_files, partitions_without_index, is_disk_full } = report;
+        let StorageReport {
+            loss,
+            corrupt_files,
+            partitions_without_index,
+            is_disk_full,
+            oversized_items,
+        } = report;
         if !loss.is_empty() {
             warnings.push(format!(
                 "data loss on {name}: {}; restore them from a backup, then run `kinfold cluster \
@@ -97,6 +118,15 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
             warnings.push(format!(
                 "{name} has corrupt pages in {corrupt_files} of its database files; check its disk, \
                  and restart it to copy the intact rows to new files"
+            ));
+        }
+        if !oversized_items.is_empty() {
+            let items = readable_items(node, request, oversized_items);
+            warnings.push(format!(
+                "{name} has items that are too large to transfer, so some replicas may lack them \
+                 ({}); upgrade all nodes, or read each item from a node that has it, with the \
+                 highest r that succeeds, and write or delete it with that context",
+                list_items(&items, oversized_items.len() as u64)
             ));
         }
         if *partitions_without_index > 0 {

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use kinfold_cluster::access::Action;
-use kinfold_protocol::format::frame::MAX_FRAME_BYTES;
 use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
 use kinfold_replication::description::no_change_feed;
 
@@ -17,7 +16,7 @@ use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, ApiResult, Body, headers, items};
 
 /// Maximum request size. A fetch can contain the causal context of the largest item.
-const MAX_BODY_BYTES: u64 = MAX_FRAME_BYTES as u64;
+const MAX_BODY_BYTES: u64 = 64 << 20;
 
 impl Endpoint {
     /// Serves the items of an eventual table to a destination cluster.

@@ -257,6 +257,12 @@ impl AntiEntropySession {
         }
     }
 
+    /// Returns whether a request is pending, and less than `grace_ms` past its deadline.
+    pub fn is_within_grace_period(&self, grace_ms: u64, now_ms: u64) -> bool {
+        !matches!(self.stage, SessionStage::Ready(_) | SessionStage::Settling)
+            && now_ms < self.deadline_ms + grace_ms
+    }
+
     /// Restarts the timeout, because the pending action is still making progress.
     pub fn extend_deadline(&mut self, now_ms: u64) {
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;

@@ -10,7 +10,7 @@
 //! └─────────────┴─────────────┴──────────────────────┘
 //! ```
 //!
-//! `length` is the payload size, in 1..=[`MAX_FRAME_BYTES`], and the checksum covers the payload.
+//! `length` is the payload size, in 1..=[`max_payload_bytes`], and the checksum covers the payload.
 //! The payload is a [`Message`] in postcard 1 (a varint tag, then the fields), in the format
 //! version negotiated in the handshake.
 //!
@@ -31,10 +31,21 @@ use super::well_formed::is_well_formed;
 use super::{RequiresNewerFormat, legacy_messages};
 use crate::message::{Message, MessageId, ReadResponse};
 
-/// Maximum payload size of a frame. Large enough for an item with 64 siblings at the default 1 MiB
-/// value limit. Kept no larger because both peers buffer whole frames, and a huge frame causes
+/// Maximum payload size of a frame. Large enough for the siblings that six isolated nodes accept for
+/// one item. Kept no larger because both peers buffer whole frames, and a huge frame causes
 /// head-of-line blocking.
-pub const MAX_FRAME_BYTES: usize = 64 << 20;
+pub const MAX_FRAME_BYTES: usize = 256 << 20;
+
+/// The format version that introduced payloads of up to [`MAX_FRAME_BYTES`].
+pub const LARGE_FRAMES_MIN_VERSION: u32 = 8;
+
+/// Maximum payload size in earlier format versions.
+const LEGACY_MAX_FRAME_BYTES: usize = 64 << 20;
+
+/// Returns the maximum payload size of a frame in this format version.
+pub const fn max_payload_bytes(version: u32) -> usize {
+    if version >= LARGE_FRAMES_MIN_VERSION { MAX_FRAME_BYTES } else { LEGACY_MAX_FRAME_BYTES }
+}
 
 /// Size of the frame header: length and checksum.
 pub const HEADER_BYTES: usize = 8;
@@ -57,10 +68,10 @@ const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
     /// The message exceeds the maximum frame size. Nothing was written.
-    #[error("the message is larger than {MAX_FRAME_BYTES} bytes, the most that a frame holds")]
+    #[error("the message exceeds the maximum frame size of the peer's release")]
     TooLarge,
     /// The length in the header is out of range.
-    #[error("a frame claims a payload of {declared} bytes; 1 to {MAX_FRAME_BYTES} are allowed")]
+    #[error("a frame claims a payload of {declared} bytes, which is out of range")]
     BadLength { declared: u32 },
     /// The payload does not match its checksum.
     #[error("a frame's checksum is {found:08x} where its header says {declared:08x}")]
@@ -180,7 +191,7 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
     let frame_start = buffer.len();
     let payload_start = frame_start + HEADER_BYTES;
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
-    let writer = BoundedWriter { max_len: payload_start + MAX_FRAME_BYTES, buffer };
+    let writer = BoundedWriter { max_len: payload_start + max_payload_bytes(version), buffer };
     let encode_result =
         super::with_version(version, || legacy_messages::encode_message(message, writer));
     let failure = match encode_result {
@@ -267,7 +278,7 @@ impl Decoder {
                 continue;
             }
             let length = declared_length as usize;
-            if !(1..=MAX_FRAME_BYTES).contains(&length) {
+            if !(1..=max_payload_bytes(self.version)).contains(&length) {
                 return Err(FrameError::BadLength { declared: declared_length });
             }
             let Some(payload) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + length) else {

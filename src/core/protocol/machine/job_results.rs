@@ -57,10 +57,11 @@ impl Machine {
                     self.hints.on_hints_stored(io!(self), &[target]);
                 }
             }
-            Job::PeerRead { from, id, partition, contested_keys } => peers::on_row_read(
+            Job::PeerRead { from, id, partition, key, contested_keys } => peers::on_row_read(
                 io!(self),
                 (from, id),
                 partition,
+                &key,
                 contested_keys,
                 reply.map(StoreReply::into_payload),
             ),
@@ -149,6 +150,7 @@ impl Machine {
 
     fn on_leaf_change(&mut self, change: &LeafChange) {
         let table = change.key.table();
+        self.node_state.large_rows.on_row_changed(&change.key);
         self.tree_loader.trees.on_change(change, self.cluster.replication_factor_of(table));
         self.note_due_times(change.partition, table, change.due_times);
         if change.new_hash.is_some() {

@@ -7,6 +7,7 @@ use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
 use crate::message::{Message, MessageId};
+use crate::repair::misplaced;
 use crate::replica::peers;
 
 impl Machine {
@@ -24,7 +25,13 @@ impl Machine {
                 // Count a replica read as client load. Unlike a replica write, a read never comes
                 // from a backup restore.
                 self.node_state.budget.on_client_request();
-                let job = Job::PeerRead { from, id, partition, contested_keys: Vec::new() };
+                let job = Job::PeerRead {
+                    from,
+                    id,
+                    partition,
+                    key: key.clone(),
+                    contested_keys: Vec::new(),
+                };
                 let request = StoreRequest::read(partition, key, idempotency.as_slice(), hash_only);
                 io!(self).store(job, request);
             }
@@ -32,7 +39,7 @@ impl Machine {
                 self.node_state.budget.on_client_request();
                 let claimed_keys = if claims_keys { &keys[..] } else { &[] };
                 let contested_keys = self.coordinator.key_claims.claim(from, claimed_keys);
-                let job = Job::PeerRead { from, id, partition, contested_keys };
+                let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
                 io!(self).store(job, StoreRequest::read(partition, key, &keys, hash_only));
             }
             Message::ContestedReadResponse { id, response, key_hashes } => {
@@ -50,6 +57,9 @@ impl Machine {
             Message::ReadResponse { id, response } => match self.take_pending_rpc(from, id) {
                 Some(PendingRpc::Read(request_id)) => {
                     self.coordinator.on_read_response(io!(self), request_id, id, from, response);
+                }
+                Some(PendingRpc::OversizedRow(partition, key)) => {
+                    misplaced::on_primary_state(io!(self), partition, key, response);
                 }
                 Some(PendingRpc::CorruptRow) => {
                     self.corrupt_rows.on_response(io!(self), id, Some(response));
@@ -186,7 +196,7 @@ impl Machine {
                 self.coordinator.on_forward_lost(io!(self), request_id, id, was_never_sent);
             }
             PendingRpc::Hint(delivered_hint) => self.hints.on_lost(node, &delivered_hint),
-            PendingRpc::ReadRepair => {}
+            PendingRpc::ReadRepair | PendingRpc::OversizedRow(..) => {}
             PendingRpc::CorruptRow => self.corrupt_rows.on_response(io!(self), id, None),
             PendingRpc::PeerRequest(caller) => caller.deliver_response(self, (node, id), None),
         }

@@ -58,6 +58,7 @@ impl Machine {
             corrupt_files: 0,
             partitions_without_index: self.tree_loader.overdue_count(now.monotonic_ms) as u64,
             is_disk_full: self.node_state.is_disk_full(),
+            oversized_items: io!(self).oversized_items(),
         };
         (report, std::mem::take(&mut self.node_state.effects))
     }

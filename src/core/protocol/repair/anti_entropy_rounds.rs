@@ -417,9 +417,13 @@ impl AntiEntropy {
             }
             return;
         }
+        let grace_ms = io.extra_repair_timeout_ms();
         let mut working_count = self.working_session_count();
         for session_id in session_ids {
             self.with_session(io, session_id, |ActiveSession { session, .. }| {
+                if session.is_within_grace_period(grace_ms, now_ms) {
+                    return None;
+                }
                 if !session.is_settling() {
                     return session.on_tick(trees, now_ms);
                 }
@@ -487,8 +491,9 @@ impl AntiEntropy {
         let (SyncTarget { peer, partition, .. }, now_ms) = (session.target, io.now.monotonic_ms);
         match action {
             SessionAction::Throttle => {}
-            SessionAction::SendRequest(request) => {
-                if let AntiEntropyRequest::PushRows { rows, .. } = &request {
+            SessionAction::SendRequest(mut request) => {
+                if let AntiEntropyRequest::PushRows { rows, .. } = &mut request {
+                    io.remove_oversized_rows(peer, rows);
                     io.budget.sent.charge(estimate_rows_bytes(rows), now_ms);
                 }
                 io.send_request(peer, AntiEntropyCaller::Session(session_id), request);
@@ -593,6 +598,15 @@ impl AntiEntropy {
         response: AntiEntropyResult,
     ) {
         let now_ms = io.now.monotonic_ms;
+        // If a large row has made its session time out, the next session waits longer.
+        if let Ok(
+            AntiEntropyResponse::LeafDiff { rows, .. }
+            | AntiEntropyResponse::PulledRows { rows, .. },
+        ) = &response
+            && let Some((_, set)) = rows.last()
+        {
+            io.record_row_transfer(set.max_encoded_bytes());
+        }
         self.with_session(io, id, |ActiveSession { session, .. }| match response {
             Ok(response) => session.on_response(response, trees, now_ms),
             Err(Rejection::Overloaded) => Some(session.on_overloaded(now_ms)),

@@ -1,7 +1,8 @@
 //! Hinted handoff: delivers the writes that this node stored on behalf of unreachable replicas.
 //!
 //! [`hint`](crate::hint) chooses the next target. Guarantees: a hint is deleted only after
-//! its target has stored the item durably. Under client load, one batch is delivered at a time.
+//! its target has stored the item durably, or if its row is [oversized](crate::replica::large_rows) and stays
+//! on this node. Under client load, one batch is delivered at a time.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ use crate::effect::{Hint, StoreReply, StoreRequest, StoreResult};
 use crate::hint::{DeliveredHint, HINT_BATCH_SIZE, HINT_INTERVAL_MS, HintScheduler};
 use crate::io::{Io, Job, PendingRpc};
 use crate::message::{Message, Rejection};
+use crate::replica::large_rows::fits_all_formats;
 
 /// Delivery state of the hints that this node holds for other nodes.
 #[derive(Default)]
@@ -145,6 +147,12 @@ impl HintedHandoff {
             // transfer, and any rows left here are handed off as misplaced.
             hints.iter_mut().for_each(|hint_id| hint_id.row = None);
         }
+        // The hint of an oversized row would fail every batch. Discard it, and leave the row to
+        // anti-entropy or the handoff of misplaced rows.
+        for Hint { key, row, .. } in &mut hints {
+            row.take_if(|row| io.check_row_size(target, key, &row.set).is_err());
+        }
+        self.scheduler.extend_deadline(target, io.extra_repair_timeout_ms());
         let obsolete_hints = self.scheduler.on_loaded(target, &hints);
         self.delete_hints(io, obsolete_hints);
         for Hint { id: hint_id, partition, key, row } in hints {
@@ -153,7 +161,8 @@ impl HintedHandoff {
                 id: hint_id,
                 partition,
                 key: key.clone(),
-                hash: Some(row.set.hash()),
+                // Keep a row whose hint for another target may have been discarded.
+                hash: fits_all_formats(row.set.max_encoded_bytes()).then(|| row.set.hash()),
             };
             if is_planted(PlantedBug::HintDroppedEarly) {
                 self.delete_hints(io, vec![delivered_hint.clone()]);

@@ -26,14 +26,16 @@ use crate::anti_entropy::{
 };
 use crate::cluster::{ClusterView, primaries};
 use crate::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
-use crate::io::{InternalEvent, Io, Job};
-use crate::message::Rejection;
+use crate::io::{InternalEvent, Io, Job, PendingRpc};
+use crate::message::{Message, ReadResponse, Rejection};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Number of misplaced items offered to the primaries per batch under client load.
 pub const HANDOFF_BATCH_SIZE: usize = 128;
 /// Delay before the next check after a handoff failed, or after a pass over all misplaced tables.
 const POLL_INTERVAL_MS: u64 = 1_000;
+/// Delay after a pass that found an oversized row, which every pass reads again.
+const OVERSIZED_RETRY_MS: u64 = 30_000;
 
 /// The operation that a handoff of misplaced rows is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,6 +104,35 @@ fn handoff_candidates(
     counted.chain(uncounted).collect()
 }
 
+/// Reads a primary's state of an item whose local row is oversized. Writes do not reach a misplaced
+/// row, so this is how it shrinks after a client has resolved the siblings.
+fn request_primary_state(io: &mut Io<'_>, primary: NodeId, partition: Partition, key: ItemKey) {
+    let caller = PendingRpc::OversizedRow(partition, key.clone());
+    io.send_rpc(primary, caller, |id| Message::Read {
+        id,
+        partition,
+        key,
+        hash_only: false,
+        idempotency: None,
+    });
+}
+
+/// Merges the response to [`request_primary_state`] into the local row.
+pub(crate) fn on_primary_state(
+    io: &mut Io<'_>,
+    partition: Partition,
+    key: ItemKey,
+    response: Result<ReadResponse, Rejection>,
+) {
+    if let Ok(ReadResponse::State(set)) = response
+        && !set.is_empty()
+    {
+        let max_actors = io.cluster.max_actors(&key);
+        let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
+        io.store(Job::LocalReadRepair, request);
+    }
+}
+
 /// Hands off this node's misplaced rows, one table and partition at a time.
 #[derive(Default)]
 pub(crate) struct MisplacedHandoff {
@@ -112,6 +143,8 @@ pub(crate) struct MisplacedHandoff {
     last_attempted: Option<(Partition, TableId)>,
     /// The ids of the deletions that the store has not finished. They can outlast their handoff.
     pending_deletions: BTreeSet<u64>,
+    /// Whether the current pass has kept a row that is too large to send.
+    has_oversized_row: bool,
 }
 
 impl MisplacedHandoff {
@@ -148,7 +181,7 @@ impl MisplacedHandoff {
     ) {
         let now_ms = io.now.monotonic_ms;
         if let Some(handoff) = &self.handoff {
-            if now_ms >= handoff.deadline_ms {
+            if now_ms >= handoff.deadline_ms + io.extra_repair_timeout_ms() {
                 self.end_handoff(io);
             } else if handoff.stage == HandoffStage::Throttled {
                 self.list_next_batch_if_allowed(io);
@@ -171,6 +204,9 @@ impl MisplacedHandoff {
         });
         let Some((partition, table, replication_factor)) = next_candidate else {
             self.last_attempted = None;
+            if std::mem::take(&mut self.has_oversized_row) {
+                self.not_before_ms = now_ms + OVERSIZED_RETRY_MS;
+            }
             return;
         };
         if !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms) {
@@ -318,7 +354,7 @@ impl MisplacedHandoff {
     fn push_rows(
         &mut self,
         io: &mut Io<'_>,
-        rows: Vec<(ItemKey, SiblingSet)>,
+        mut rows: Vec<(ItemKey, SiblingSet)>,
         all_keys_read: bool,
     ) {
         let Some(handoff) = &mut self.handoff else {
@@ -340,6 +376,12 @@ impl MisplacedHandoff {
             return self.end_handoff(io);
         };
         let partition = handoff.partition;
+        for key in io.remove_oversized_rows(primary, &mut rows) {
+            // Exclude the row from the batch, so that it is not deleted.
+            handoff.items.retain(|(other_key, _)| *other_key != key);
+            self.has_oversized_row = true;
+            request_primary_state(io, primary, partition, key);
+        }
         handoff.pushed_keys = rows.iter().map(|(key, _)| key.clone()).collect();
         io.counters.rows_sent += rows.len() as u64;
         if let Some((step_id, _)) = self.enter_stage(io, HandoffStage::PushRows) {

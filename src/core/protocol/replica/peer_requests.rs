@@ -678,7 +678,14 @@ fn vote_response(is_safe_to_purge: bool, matching_indexes: Vec<u32>) -> AntiEntr
     AntiEntropyResponse::Vote { is_safe_to_purge, matching_indexes }
 }
 
-fn send_response(io: &mut Io<'_>, sender: RequestSender, response: AntiEntropyResult) {
+fn send_response(io: &mut Io<'_>, sender: RequestSender, mut response: AntiEntropyResult) {
+    // The response's cursor is past the removed rows, so the peer continues after them.
+    if let Ok(
+        AntiEntropyResponse::LeafDiff { rows, .. } | AntiEntropyResponse::PulledRows { rows, .. },
+    ) = &mut response
+    {
+        io.remove_oversized_rows(sender.0, rows);
+    }
     io.send_response::<AntiEntropyRequest>(sender, response);
 }
 

@@ -47,12 +47,14 @@ pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     partition: Partition,
+    key: &ItemKey,
     contested_keys: Vec<u64>,
     reply: StoreResult<RowOrHash>,
 ) {
     let response = match reply {
         Ok(RowOrHash::Row(row)) => {
-            Ok(ReadResponse::State(row.map(|(row, _)| row.set).unwrap_or_default()))
+            let set = row.map(|(row, _)| row.set).unwrap_or_default();
+            io.check_row_size(from, key, &set).map(|()| ReadResponse::State(set))
         }
         Ok(RowOrHash::Hash(state_hash)) => {
             // Use the empty hash if there is no item state, for example if the row holds only this

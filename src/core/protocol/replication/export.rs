@@ -4,6 +4,7 @@
 //! reads one replica, then a quorum, then all, until it finds the listed state or a newer write.
 
 use kinfold_causality::id::Partition;
+use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
@@ -14,7 +15,9 @@ use crate::changes::{
     MAX_PAGE_ITEMS, TOMBSTONE_EXTRA_RETENTION_MS,
 };
 use crate::effect::{ScanPage, ScanPageRequest, ScanPosition};
+use crate::format::NEWEST;
 use crate::message::{ItemRequest, Rejection, Response};
+use crate::replica::large_rows::max_row_bytes;
 use crate::scan::KeyRange;
 
 /// Maximum number of change feed pages per response. Listing takes one round trip per response, so
@@ -206,9 +209,7 @@ impl Export {
             let start = self.sets.len();
             let end = self.wanted.len().min(start + self.site.chunk_items());
             if start == end || self.response_bytes >= MAX_RESPONSE_BYTES {
-                return ExportStep::Respond(Ok(SourceResponse::Sets(std::mem::take(
-                    &mut self.sets,
-                ))));
+                return self.respond_with_sets();
             }
             self.sets.resize(end, None);
             self.reads = (start..end).map(|index| (index, self.first_quorum(index))).collect();
@@ -216,6 +217,25 @@ impl Export {
         let reads =
             self.reads.iter().map(|(index, r)| self.site.read(&self.wanted[*index].0.key, *r));
         ExportStep::ReadItems(reads.collect())
+    }
+
+    /// Responds with the sets that fit in a response. The destination requests the others again.
+    fn respond_with_sets(&mut self) -> ExportStep {
+        let mut sets = std::mem::take(&mut self.sets);
+        let mut total_bytes = 0;
+        let first_excess = sets.iter().position(|set| {
+            total_bytes += set.as_ref().map_or(0, SiblingSet::max_encoded_bytes);
+            Limit::RowBytes.count_if(total_bytes > max_row_bytes(NEWEST))
+        });
+        if first_excess == Some(0) {
+            return ExportStep::Respond(Err(Rejection::NotReady(format!(
+                "the item {:?} is too large to transfer; read it, and write one merged value with \
+                 its context",
+                self.wanted[0].0.key
+            ))));
+        }
+        sets.truncate(first_excess.unwrap_or(sets.len()));
+        ExportStep::Respond(Ok(SourceResponse::Sets(sets)))
     }
 
     /// Returns how many replicas to read first. An old state needs a quorum: its replica may have

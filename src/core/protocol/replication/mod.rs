@@ -35,8 +35,11 @@ pub use self::checkpoint::Checkpoint;
 pub use self::export::{Export, ExportStep};
 pub use self::puller::{PullAction, PullError, Puller, SourceStatus};
 pub use self::wire::{SourceRequest, SourceResponse};
+use crate::format::frame::LARGE_FRAMES_MIN_VERSION;
+use crate::format::{FIRST_VERSION, NEWEST};
 use crate::machine::Machine;
 use crate::message::{ItemOperation, ItemRequest};
+use crate::replica::large_rows::{max_row_bytes, transfer_time_ms};
 
 /// Timeout of requests to the local cluster. Two of them fit into one request between clusters.
 const LOCAL_TIMEOUT_MS: u64 = 5_000;
@@ -60,6 +63,8 @@ pub struct Site {
     /// The table's N, or the number of nodes if that is lower.
     pub replicas: u32,
     pub are_all_nodes_up: bool,
+    /// The size of the largest sibling set that all nodes can exchange.
+    pub max_row_bytes: usize,
 }
 
 impl Machine {
@@ -68,6 +73,7 @@ impl Machine {
         let (table, ring) = (self.cluster.table(table)?, self.cluster.read_ring()?);
         let nodes = ring.preference_list(Partition(0));
         let mut members = self.cluster.membership.members();
+        let has_large_frames = self.cluster.membership.all_support_format(LARGE_FRAMES_MIN_VERSION);
         Some(Site {
             table: table.clone(),
             partitions: ring.layout().partitions(),
@@ -75,6 +81,7 @@ impl Machine {
             are_all_nodes_up: members.all(|member| {
                 member.status == MemberStatus::Removed || self.cluster.is_up(member.node)
             }),
+            max_row_bytes: max_row_bytes(if has_large_frames { NEWEST } else { FIRST_VERSION }),
         })
     }
 }
@@ -95,6 +102,7 @@ impl Site {
         let (_, partition_key, sort_key) = key.parts();
         let position = RingPosition::from_key(&self.table.name, &partition_key);
         let table_w = self.table.definition.w.resolve(self.table.definition.n);
+        let timeout_ms = LOCAL_TIMEOUT_MS + transfer_time_ms(operation.size_bytes());
         ItemRequest {
             table: self.table.id,
             partition: position.partition(self.partitions),
@@ -103,7 +111,7 @@ impl Site {
             r: self.quorum(),
             w: table_w.unwrap_or(1).clamp(self.quorum(), self.replicas / 2 + 1),
             strict_quorum: self.table.definition.strict,
-            timeout_ms: LOCAL_TIMEOUT_MS,
+            timeout_ms,
             idempotency: None,
             expires_at_us: None,
         }

@@ -15,9 +15,7 @@ use super::join::{forgets_superseded_sibling, join};
 use super::wire::{ListedItem, MAX_FETCH_ITEMS, Position, SourceRequest, SourceResponse};
 use super::{CLOCK_TOLERANCE_US, Checkpoint, Site};
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
-use crate::format::frame::MAX_FRAME_BYTES;
 use crate::message::{ItemOperation, ItemRequest, Response};
-use crate::replica::MAX_SIBLING_SET_BYTES;
 
 /// Maximum number of pages in the pipeline: one for each stage.
 const MAX_PAGES: usize = 4;
@@ -35,13 +33,10 @@ const BACKLOG_PER_CHUNK: usize = 256;
 /// Size of the sibling sets in a stage at which the stage before it stops.
 const MAX_STAGE_BYTES: usize = 16 << 20;
 
-/// Maximum size of an item with the siblings of both clusters. Replicas must be able to exchange it
-/// in one frame, after the smaller items of a page.
-const MAX_JOINED_BYTES: usize = MAX_FRAME_BYTES - (6 << 20);
-
-/// Size up to which a fetched item fits beside all siblings that local clients can write. A larger
-/// one is measured first, because the comparison may have failed or read an outdated state.
-const MAX_UNMEASURED_BYTES: usize = MAX_JOINED_BYTES - MAX_SIBLING_SET_BYTES;
+/// Size up to which a fetched item fits in a frame of any format, beside all siblings that local
+/// clients can write. A larger one is measured first, because the comparison may have failed or read
+/// an outdated state.
+const MAX_UNMEASURED_BYTES: usize = 18 << 20;
 
 /// Interval between listings while the source changes. Adds to the lag, but batches the changes.
 const MIN_POLL_INTERVAL_US: u64 = 50_000;
@@ -441,11 +436,11 @@ impl Puller {
             item.set.sync(&set);
         }
         let bytes = item.set.max_encoded_bytes();
-        if bytes <= MAX_JOINED_BYTES {
+        if bytes <= self.site.max_row_bytes {
             self.storing.push(item);
         } else {
             let key = item.listed.key;
-            let error = PullError::ItemTooLarge { key, bytes, max_bytes: MAX_JOINED_BYTES };
+            let error = PullError::ItemTooLarge { key, bytes, max_bytes: self.site.max_row_bytes };
             self.deferred_error.get_or_insert(error);
         }
         Ok(())

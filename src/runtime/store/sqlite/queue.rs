@@ -1,8 +1,9 @@
 //! A bounded queue that passes requests to the store's threads.
 //!
 //! Guarantees: every accepted item is delivered exactly once and in order, even after the queue is
-//! closed. Pushing never blocks. Both the item count and the total size are bounded, but an empty
-//! queue accepts an item of any size, so that oversized requests can still run.
+//! closed. Pushing never blocks. Both the item count and the total size are bounded. One item that
+//! exceeds the size limit by itself is accepted in addition, so that it neither starves nor displaces
+//! others.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard};
@@ -18,7 +19,9 @@ pub struct Queue<T> {
 
 struct QueueState<T> {
     items: VecDeque<(T, usize)>,
+    /// The total size of the items, except for an oversized one.
     queued_bytes: usize,
+    has_oversized_item: bool,
     /// Number of blocked consumers. If it is zero, a push skips the wake-up system call.
     waiting_consumers: usize,
     is_closed: bool,
@@ -37,6 +40,7 @@ impl<T> Queue<T> {
             inner: Mutex::new(QueueState {
                 items: VecDeque::new(),
                 queued_bytes: 0,
+                has_oversized_item: false,
                 waiting_consumers: 0,
                 is_closed: false,
             }),
@@ -57,11 +61,20 @@ impl<T> Queue<T> {
             return Err(PushError::Closed(item));
         }
         let exceeds_item_limit = inner.items.len() >= self.max_items;
-        let exceeds_byte_limit = inner.queued_bytes.saturating_add(bytes) > self.max_bytes;
-        if exceeds_item_limit || (exceeds_byte_limit && !inner.items.is_empty()) {
+        let is_oversized = bytes > self.max_bytes;
+        let exceeds_byte_limit = if is_oversized {
+            inner.has_oversized_item
+        } else {
+            inner.queued_bytes.saturating_add(bytes) > self.max_bytes
+        };
+        if exceeds_item_limit || exceeds_byte_limit {
             return Err(PushError::Full(item));
         }
-        inner.queued_bytes += bytes;
+        if is_oversized {
+            inner.has_oversized_item = true;
+        } else {
+            inner.queued_bytes += bytes;
+        }
         inner.items.push_back((item, bytes));
         let has_waiters = inner.waiting_consumers > 0;
         drop(inner);
@@ -84,12 +97,15 @@ impl<T> Queue<T> {
             inner.waiting_consumers -= 1;
         }
         let count = inner.items.len().min(max_count);
-        let mut bytes = 0;
-        batch.extend(inner.items.drain(..count).map(|(item, size)| {
-            bytes += size;
+        let QueueState { items, queued_bytes, has_oversized_item, .. } = &mut *inner;
+        batch.extend(items.drain(..count).map(|(item, size)| {
+            if size > self.max_bytes {
+                *has_oversized_item = false;
+            } else {
+                *queued_bytes -= size;
+            }
             item
         }));
-        inner.queued_bytes -= bytes;
         true
     }
 
@@ -141,10 +157,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enforces_limits_but_accepts_oversized_item_when_empty() {
+    fn oversized_item_neither_starves_nor_displaces_others() {
+        let queue = Queue::new(9, 10);
+        for _ in 0..2 {
+            let accepted = [5, 11, 11, 5, 1].map(|bytes| queue.push((), bytes).is_ok());
+            assert_eq!(accepted, [true, true, false, true, false]);
+            assert!(queue.pop_batch(9, &mut VecDeque::new()));
+        }
+    }
+
+    #[test]
+    fn enforces_limits_but_accepts_one_oversized_item() {
         let queue = Queue::new(2, 10);
         assert!(queue.push('a', 11).is_ok());
-        assert!(matches!(queue.push('b', 1), Err(PushError::Full('b'))));
+        assert!(matches!(queue.push('b', 11), Err(PushError::Full('b'))));
         let mut popped_items = VecDeque::new();
         assert!(queue.pop_batch(9, &mut popped_items));
         assert!(queue.push('c', 5).is_ok());

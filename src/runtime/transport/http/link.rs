@@ -1,7 +1,8 @@
 //! The outbound message queue for one peer address.
 //!
 //! Guarantees: the queue is FIFO, holds at most [`MAX_QUEUED_MESSAGES`] messages and
-//! [`MAX_QUEUED_BYTES`] bytes of frames, and accepts no messages once closed.
+//! [`MAX_QUEUED_BYTES`] bytes of frames, plus [`MAX_LARGE_QUEUED_BYTES`] of large frames. It
+//! accepts no messages once closed.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,10 +10,15 @@ use std::sync::Mutex;
 use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::NodeId;
 use kinfold_protocol::effect::Address;
+use kinfold_protocol::format::frame::{HEADER_BYTES, MAX_FRAME_BYTES};
 use kinfold_protocol::message::Message;
 use tokio::sync::Notify;
 
 use super::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, lock};
+
+/// Capacity for large frames: one of the maximum size. They are counted separately, so that they
+/// neither displace other messages nor wait for an empty queue.
+const MAX_LARGE_QUEUED_BYTES: usize = HEADER_BYTES + MAX_FRAME_BYTES;
 
 /// An outbound message waiting to be written to a peer.
 #[derive(Debug)]
@@ -38,7 +44,19 @@ pub(super) enum EnqueueResult {
 struct SendQueue {
     messages: VecDeque<QueuedMessage>,
     queued_bytes: usize,
+    large_queued_bytes: usize,
     is_closed: bool,
+}
+
+impl SendQueue {
+    /// Returns the byte count that includes frames of this size, and its limit.
+    fn budget_for(&mut self, frame_bytes: usize) -> (&mut usize, usize) {
+        if frame_bytes > MAX_QUEUED_BYTES / 2 {
+            (&mut self.large_queued_bytes, MAX_LARGE_QUEUED_BYTES)
+        } else {
+            (&mut self.queued_bytes, MAX_QUEUED_BYTES)
+        }
+    }
 }
 
 pub(super) struct Link {
@@ -66,7 +84,7 @@ impl Link {
     /// Returns the number of queued messages and their total size in bytes.
     pub fn queue_size(&self) -> (usize, usize) {
         let queue = lock(&self.queue);
-        (queue.messages.len(), queue.queued_bytes)
+        (queue.messages.len(), queue.queued_bytes + queue.large_queued_bytes)
     }
 
     pub fn enqueue(&self, queued_message: QueuedMessage) -> EnqueueResult {
@@ -74,12 +92,14 @@ impl Link {
         if queue.is_closed {
             return EnqueueResult::Closed(queued_message);
         }
-        if queue.messages.len() >= MAX_QUEUED_MESSAGES
-            || queue.queued_bytes + queued_message.frame_bytes > MAX_QUEUED_BYTES
+        let message_count = queue.messages.len();
+        let (used_bytes, max_bytes) = queue.budget_for(queued_message.frame_bytes);
+        if message_count >= MAX_QUEUED_MESSAGES
+            || *used_bytes + queued_message.frame_bytes > max_bytes
         {
             return EnqueueResult::Full(queued_message);
         }
-        queue.queued_bytes += queued_message.frame_bytes;
+        *used_bytes += queued_message.frame_bytes;
         queue.messages.push_back(queued_message);
         let was_empty = queue.messages.len() == 1;
         drop(queue);
@@ -101,9 +121,10 @@ impl Link {
                 break;
             };
             dequeued_bytes += queued_message.frame_bytes;
+            let (used_bytes, _) = queue.budget_for(queued_message.frame_bytes);
+            *used_bytes -= queued_message.frame_bytes;
             batch.push(queued_message);
         }
-        queue.queued_bytes -= dequeued_bytes;
     }
 
     /// Waits until the queue has become non-empty since the last call. May wake spuriously.
@@ -129,5 +150,27 @@ impl Link {
         let mut queue = lock(&self.queue);
         queue.is_closed = queue.messages.is_empty();
         queue.is_closed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_protocol::message::MessageId;
+
+    use super::*;
+
+    #[test]
+    fn large_frames_have_a_separate_limit() {
+        let link = Link::new("a:1".into());
+        let enqueue = |frame_bytes| {
+            let message = Message::Probe { id: MessageId(1) };
+            let message = QueuedMessage { to: None, message, frame_bytes, queue_timer: None };
+            matches!(link.enqueue(message), EnqueueResult::Queued)
+        };
+        let half = MAX_QUEUED_BYTES / 2;
+        let sizes = [half, MAX_LARGE_QUEUED_BYTES, half + 1, half, 1];
+        assert_eq!(sizes.map(enqueue), [true, true, false, true, false]);
+        link.dequeue_batch(usize::MAX, &mut Vec::new());
+        assert_eq!(link.queue_size(), (0, 0));
     }
 }

@@ -89,7 +89,7 @@ fn has_value(sim: &mut Simulation, node: usize, index: usize) -> bool {
     matches!(response, Response::Siblings { set, .. } if set.has_versions())
 }
 
-fn report(sim: &mut Simulation, node: usize, acknowledge: bool) -> StorageReport {
+pub(super) fn report(sim: &mut Simulation, node: usize, acknowledge: bool) -> StorageReport {
     let (now, request) = (sim.now(node), StorageReportRequest { acknowledge });
     let (report, effects) =
         sim.nodes[node].machine.as_mut().expect("up").storage_report(now, &request);

@@ -1,5 +1,7 @@
 //! Transfers of whole partitions: their rate, their status, and what an interruption costs.
 
+mod large_rows;
+
 use bytes::Bytes;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};

@@ -108,6 +108,16 @@ fn oversized_message_leaves_buffer_unchanged() {
 }
 
 #[test]
+fn earlier_formats_keep_their_frame_size_limit() {
+    let message = samples::module_transfer_message(LEGACY_MAX_FRAME_BYTES);
+    let version = LARGE_FRAMES_MIN_VERSION - 1;
+    assert_eq!(encode(&message, version, &mut BytesMut::new()), Err(FrameError::TooLarge));
+    let header = &encode_frames(&[message])[..HEADER_BYTES];
+    assert_eq!(decode_one(header, LARGE_FRAMES_MIN_VERSION), Ok(None));
+    assert!(matches!(decode_one(header, version), Err(FrameError::BadLength { .. })));
+}
+
+#[test]
 fn declared_length_does_not_preallocate() {
     let mut decoder = Decoder::new(NEWEST);
     let header = u32::try_from(MAX_FRAME_BYTES).expect("small").to_be_bytes();

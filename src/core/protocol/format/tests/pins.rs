@@ -135,8 +135,13 @@ fn storage_messages() -> [Message; 3] {
         tables: [TableId(4)].into(),
         is_extent_unknown: true,
     };
-    let report =
-        StorageReport { loss, corrupt_files: 5, partitions_without_index: 6, is_disk_full: true };
+    let report = StorageReport {
+        loss,
+        corrupt_files: 5,
+        partitions_without_index: 6,
+        is_disk_full: true,
+        oversized_items: vec![ItemKey::new(TableId(3), b"key", None)],
+    };
     let (id, request) = (MessageId(1), StorageReportRequest { acknowledge: true });
     let comparisons = AntiEntropyResponse::RootComparisons(vec![RootComparison::NoIndex]);
     [

@@ -81,6 +81,12 @@ pub(super) fn respond_with_changes(
 }
 
 fn send_response(io: &mut Io<'_>, sender: RequestSender, response: Result<ChangeBatch, Rejection>) {
+    let response = response.and_then(|batch| {
+        for row in &batch.rows {
+            io.check_row_size(sender.0, &row.key, &row.set)?;
+        }
+        Ok(batch)
+    });
     io.send_response::<changes::ChangeLogRequest>(sender, response);
 }
 

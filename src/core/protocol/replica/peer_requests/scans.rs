@@ -94,5 +94,13 @@ pub(super) fn send_scan_response(
     sender: RequestSender,
     response: Result<scan::ScanResponse, Rejection>,
 ) {
+    let response = response.and_then(|batch| {
+        for row in &batch.rows {
+            if let Some(set) = &row.set {
+                io.check_row_size(sender.0, &row.key, set)?;
+            }
+        }
+        Ok(batch)
+    });
     io.send_response::<scan::ScanRequest>(sender, response);
 }

@@ -44,7 +44,9 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let table = TestNode::new().cluster.tables()["t"].clone();
-        let site = Site { table, partitions: 1, replicas: 3, are_all_nodes_up: true };
+        let max_row_bytes = crate::replica::large_rows::max_row_bytes(crate::format::FIRST_VERSION);
+        let site =
+            Site { table, partitions: 1, replicas: 3, are_all_nodes_up: true, max_row_bytes };
         Cluster { site, items: BTreeMap::new(), log: Vec::new(), needed_replicas: 1 }
     }
 

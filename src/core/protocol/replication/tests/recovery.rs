@@ -1,5 +1,7 @@
 //! Tests of outages, clock steps, and items that the clusters cannot simply join.
 
+use kinfold_causality::limits::{Limit, Limits, with_limits};
+
 use bytes::Bytes;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::siblings::Version;
@@ -118,6 +120,19 @@ fn oversized_join_holds_the_checkpoint_until_either_site_resolves_its_siblings()
         link.run(a, b);
         assert_eq!(first_item(b).len(), 6);
     }
+}
+
+#[test]
+fn large_items_are_fetched_separately() {
+    let (a, b) = (&mut Cluster::new(), &mut Cluster::new());
+    let mut link = Link::new(a, b);
+    for key in [b"a", b"b", b"c"] {
+        a.write(key, &write(1, &SiblingSet::new(), Some(vec![0; 6_000].into()), 1));
+    }
+    with_limits(Limits::PRODUCTION.with(Limit::RowBytes, 10_000), || {
+        link.run(a, b);
+        assert_eq!((b.items.len(), Limit::RowBytes.reached_count()), (3, 2));
+    });
 }
 
 #[test]
