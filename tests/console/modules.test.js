@@ -145,6 +145,28 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
   await check();
 });
 
+test('incomplete checks are shown as warnings', async () => {
+  const { page, check } = await open(browser, a);
+  const module = await (await send(a, 'GET', 'v1/reconcilers/lww')).json();
+  const laws = { verdict: 'no counterexample', text: 'the check was cut short', cut_short: true };
+  module.versions = [{ ...module.versions[0], current: false, laws }];
+  await page.route('**/v1/reconcilers/lww', (route) => route.fulfill({ json: module }));
+  const json = { coverage: { complete: false, text: 'tested: 64' }, warnings: ['incomplete'] };
+  await page.route('**/rollback', (route) => route.fulfill({ json }));
+  await page.goto(`${a.page}/console#/modules/lww`);
+  await page.locator('.warn', { hasText: laws.text }).waitFor();
+
+  page.removeAllListeners('dialog');
+  const message = page.waitForEvent('dialog').then(async (alert) => {
+    await alert.dismiss();
+    return alert.message();
+  });
+  await page.getByRole('button', { name: /^Roll back…/u }).click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Roll back' }).click();
+  assert.match(await message, /incomplete\s+tested: 64/u);
+  await check();
+});
+
 test('a dry run can be stopped', async () => {
   const { page, check } = await open(browser, a, '#/modules?table=carts');
   // Stall the request so that the dry run cannot finish.

@@ -78,6 +78,49 @@ fn module_update_that_changes_reads_requires_confirmation() {
 }
 
 #[test]
+fn changes_report_their_coverage_and_warn_if_it_is_incomplete() {
+    let cluster = shared_cluster();
+    let client = cluster.client(0);
+    upload_module(&cluster, "tenants", "", "cart-union.wasm").assert_status(201);
+    let definition = json!({"reconciler": "tenants", "n": 1, "sort_keys": true});
+    for table in ["idle", "busy"] {
+        client.put(&format!("/v1/tables/{table}"), definition.to_string()).assert_status(201);
+    }
+    let write_items = |keys: std::ops::Range<u32>| {
+        for key in keys {
+            client
+                .put(&format!("/v1/tables/busy/items/cart/{key}"), r#"{"fig":1}"#)
+                .assert_status(204);
+        }
+    };
+    write_items(0..3);
+    let response =
+        upload_module(&cluster, "tenants", "", "lww.wasm").assert_status(201).json_body();
+    assert_eq!(
+        response["coverage"]["text"],
+        "stored items tested: 3; tables tested in full: 2 of 2"
+    );
+    assert_eq!((&response["coverage"]["complete"], response.get("warnings")), (&json!(true), None));
+
+    // A sample takes 64 conflict-free items from a page.
+    write_items(3..65);
+    let response =
+        client.post("/v1/reconcilers/tenants/rollback", "{}").assert_status(200).json_body();
+    assert_eq!(response["coverage"]["incomplete_tables"], json!(["busy"]));
+    for command in [
+        &["reconciler", "push", &prebuilt_module_path("lww.wasm"), "--name", "tenants"][..],
+        &["reconciler", "rollback", "tenants"],
+        &["table", "set", "busy", "--reconciler", "lww"],
+    ] {
+        let output = cluster.nodes[0].cli(command);
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        for text in ["stored items tested: ", "warning: the check of stored items was incomplete"] {
+            assert!(output.stderr.contains(text), "{command:?}: {}", output.stderr);
+        }
+    }
+}
+
+#[test]
 fn states_stay_readable_across_module_versions() {
     let cluster = shared_cluster();
     upload_module(&cluster, "bag", "", "or-cart.wasm").assert_status(201);

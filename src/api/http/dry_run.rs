@@ -25,8 +25,8 @@ use kinfold_node::dry_run::comparison::{
     ModuleCostSamples, Percentiles, ReadResultPreview, SiblingPreview, ValuePreview,
 };
 use kinfold_node::dry_run::{
-    CandidateModule, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress, DryRunReport,
-    InvalidItem, MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
+    CandidateModule, Coverage, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress,
+    DryRunReport, InvalidItem, MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
 };
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::message::Rejection;
@@ -377,6 +377,24 @@ pub(super) fn rejection_with_reports(
     Problem::from(error).with_field("trials", reports)
 }
 
+/// Converts the coverage of a preflight check to JSON, or returns `None` if no check ran. Includes
+/// names and counts only if the caller may read all affected tables.
+pub(super) fn coverage_to_json(caller: &Caller<'_>, coverage: &Coverage) -> Option<Value> {
+    if coverage.is_empty() {
+        return None;
+    }
+    if !coverage.tables().all(|table| caller.is_allowed(Action::Read, Scope::Table(table))) {
+        return Some(json!({"complete": coverage.is_complete()}));
+    }
+    Some(json!({
+        "complete": coverage.is_complete(),
+        "items_tested": coverage.items_tested(),
+        "tables": coverage.tables().count(),
+        "incomplete_tables": Vec::from_iter(coverage.incomplete_tables()),
+        "text": coverage.to_string(),
+    }))
+}
+
 /// Builds the error for stored items that fail validation. Names them only if the caller may read
 /// all of their tables.
 fn invalid_items_problem(
@@ -464,7 +482,7 @@ fn candidate_to_json(report: &DryRunReport) -> Option<Value> {
         "eager": candidate.merges_eagerly(),
         "summary": candidate.summary.as_ref(),
         "version": candidate.version.as_ref(),
-        "laws": law_check_to_json(&candidate.law_check),
+        "laws": law_check_to_json(candidate),
         "stored": !report.is_upload,
     }))
 }

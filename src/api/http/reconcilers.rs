@@ -20,6 +20,7 @@ use kinfold_cluster::catalog::{
 };
 use kinfold_jobs::Cluster;
 use kinfold_jobs::maintenance::module_migration::{MigrationStatus, migration_statuses};
+use kinfold_node::dry_run::Coverage;
 use kinfold_node::{LastFailure, ModuleHealth, Node, UploadOptions};
 use serde_json::{Value, json};
 
@@ -51,8 +52,8 @@ pub(super) fn kind_label(kind: ModuleKind) -> &'static str {
 }
 
 /// Converts a module's law check result to JSON.
-pub(super) fn law_check_to_json(law_check: &LawCheckResult) -> Value {
-    match law_check {
+pub(super) fn law_check_to_json(module: &ModuleInfo) -> Value {
+    let mut laws = match &module.law_check {
         LawCheckResult::NoCounterexample { cases } => json!({
             "verdict": "no counterexample",
             "cases": cases,
@@ -72,7 +73,13 @@ pub(super) fn law_check_to_json(law_check: &LawCheckResult) -> Value {
             "counterexample": counterexample.as_ref(),
             "text": "accepted despite a law violation; writes merge siblings only if a table sets fold_above",
         }),
+    };
+    if module.is_law_check_cut_short {
+        let text = laws["text"].as_str().unwrap_or_default();
+        laws["text"] = format!("{text}; the check was cut short by its fuel or time limit").into();
+        laws["cut_short"] = true.into();
     }
+    laws
 }
 
 fn digest_to_json(digest: Option<Digest>) -> Value {
@@ -140,7 +147,7 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),
         "built_in": module.built_in,
-        "laws": law_check_to_json(&module.law_check),
+        "laws": law_check_to_json(module),
         "folds": health["folds"],
         "failures": health["failures"],
         "health": health,
@@ -380,22 +387,25 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     let status = if upload.was_changed { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
-    let mut laws = law_check_to_json(&module.law_check);
-    if upload.is_check_cut_short {
-        let text = laws["text"].as_str().unwrap_or_default();
-        laws["text"] = format!("{text}; the check was cut short by its fuel or time limit").into();
-        laws["cut_short"] = true.into();
+    let mut document = json!({
+        "name": name,
+        "digest": module.digest.to_string(),
+        "size_bytes": module.size_bytes,
+        "kind": kind_label(module.kind),
+        "laws": law_check_to_json(module),
+    });
+    add_coverage(&mut document, request, &upload.coverage);
+    Ok(crate::json_response(status, &document))
+}
+
+/// Adds the coverage of a preflight check to a response, with a warning if it is incomplete.
+fn add_coverage(document: &mut Value, request: &ApiRequest<'_>, coverage: &Coverage) {
+    if let Some(coverage) = dry_run::coverage_to_json(request.caller, coverage) {
+        document["coverage"] = coverage;
     }
-    Ok(crate::json_response(
-        status,
-        &json!({
-            "name": name,
-            "digest": module.digest.to_string(),
-            "size_bytes": module.size_bytes,
-            "kind": kind_label(module.kind),
-            "laws": laws,
-        }),
-    ))
+    if let Some(warning) = coverage.warning() {
+        document["warnings"] = json!([warning]);
+    }
 }
 
 /// Handles `POST /v1/reconcilers/{name}/rollback`. The body names a `digest`, or is `{}` for the
@@ -424,9 +434,10 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
         )));
     }
     let change = CatalogChange::RollBack { name: name.as_str().into(), digest };
+    let mut coverage = Coverage::default();
     if query.get("confirm") != Some(name.as_str()) {
         let dry_run_result = node.preflight_catalog_change(&change, &name).await;
-        dry_run_result
+        coverage = dry_run_result
             .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     }
     let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
@@ -444,6 +455,7 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
         "to": digest_to_json(change_outcome.current_digest),
         "changed": change_outcome.was_changed,
     });
+    add_coverage(&mut document, request, &coverage);
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 

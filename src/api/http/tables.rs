@@ -208,6 +208,7 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "name": {"type": "string"}, "warnings": {"type": "array", "items": {"type": "string"}},
+        "coverage": {"$ref": "Coverage"},
         "unconfirmed": {
           "type": "array", "items": {"type": "string"},
           "description": [
@@ -277,7 +278,8 @@ async fn create_or_update(
     {
         return Err(invalid_table(format_args!("name is {body_name}, but the path says {name:?}")));
     }
-    // Ignore the read-only `folds_with` field, so that PUT accepts the output of GET.
+    // Ignore read-only fields, so that PUT accepts the output of GET and of an earlier change.
+    body.remove("coverage");
     body.remove("folds_with");
 
     if request.parts.method == Method::PUT {
@@ -313,7 +315,7 @@ async fn create_or_update(
         file_edit: None,
     };
     let is_confirmed = query.get("confirm") == Some(name.as_str());
-    let mut warnings = table_checks::check_change(node, &change, is_confirmed)
+    let (mut warnings, coverage) = table_checks::check_change(node, &change, is_confirmed)
         .await
         .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     warnings.extend(omission_warning);
@@ -332,7 +334,8 @@ async fn create_or_update(
         warnings
             .push(format!("standbys may not follow the table yet; repeat the request: {error}"));
     }
-    Ok(change_response(node, &name, &definition, &change_outcome, &warnings))
+    let coverage = dry_run::coverage_to_json(request.caller, &coverage);
+    Ok(change_response(node, &name, &definition, &change_outcome, &warnings, coverage))
 }
 
 /// Returns whether the request has `If-None-Match: *`.
@@ -391,11 +394,13 @@ fn change_response(
     definition: &TableDefinition,
     change_outcome: &ChangeOutcome,
     warnings: &[String],
+    coverage: Option<Value>,
 ) -> hyper::Response<crate::Body> {
     let mut document = describe_table(node, name, definition);
     if definition.moved_to.is_some() || definition.read_only {
         document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
     }
+    document.extend(coverage.map(|coverage| ("coverage".into(), coverage)));
     if !warnings.is_empty() {
         document.insert("warnings".into(), json!(warnings));
     }

@@ -102,7 +102,10 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
         if comparison.modules.get(name) != Some(&module.digest) {
             let request = push::upload_request(name, module.bytes.clone())?;
             let reply = client.send(args.confirm(request, name)).await?;
-            push::expect_uploaded(&output, reply, name, &module.path)?;
+            let upload = push::expect_uploaded(&output, reply, name, &module.path)?;
+            if upload["laws"]["cut_short"] == true {
+                output::warn(&format!("module {name}: {}", output::cell(&upload["laws"]["text"])));
+            }
             output.report(&format!("uploaded module {name} ({})", module.digest))?;
             push::warn_about_pinned_tables(&client, name).await;
         }

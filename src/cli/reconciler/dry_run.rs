@@ -17,6 +17,7 @@ use super::{format_law_check, short_digest};
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
 use crate::cli::{GlobalArgs, item};
+use kinfold_base::logging;
 
 pub const EXAMPLES: &str = "\
 Changes nothing and does not store the module. Merges stored siblings with both this module
@@ -174,11 +175,17 @@ fn check_report(report: &Value, table: &str) -> Result<(), CliError> {
     })
 }
 
-/// Returns the response if a table or module change was applied. If the change needs confirmation,
-/// first prints the dry run findings, which do not fit in a one-line error.
+/// Returns the response if a table or module change was applied, and prints the coverage of its
+/// check to stderr. If the change needs confirmation, first prints the dry run findings, which do
+/// not fit in a one-line error.
 pub fn expect_change_applied(output: &Output, reply: Reply) -> Result<Reply, CliError> {
     if reply.problem().code != "needs_confirm" {
-        return expect_success(reply);
+        let reply = expect_success(reply)?;
+        let response: Value = reply.json()?;
+        if let Some(coverage) = response["coverage"]["text"].as_str() {
+            logging::print_to_stderr(&format!("kinfold: {coverage}"));
+        }
+        return Ok(reply);
     }
     let problem: Value = reply.json()?;
     let dry_runs = array_field(&problem, "trials");

@@ -117,14 +117,15 @@ fn format_kind(module: &Value) -> String {
 
 /// Summarizes the result of a module's merge property tests (the law check) in one phrase.
 fn format_law_check(laws: &Value) -> String {
-    match (&laws["verdict"], &laws["law"], &laws["cases"]) {
-        (_, Value::String(law), _) => format!("VIOLATED: not {law}"),
-        (_, _, Value::Number(cases)) if laws["cut_short"] == true => format!(
-            "no counterexample in {cases} cases; the check was cut short by its fuel or time limit"
-        ),
+    let result = match (&laws["verdict"], &laws["law"], &laws["cases"]) {
+        (_, Value::String(law), _) => return format!("VIOLATED: not {law}"),
         (_, _, Value::Number(cases)) => format!("no counterexample in {cases} cases"),
         (verdict, ..) => cell(verdict),
+    };
+    if laws["cut_short"] == true {
+        return format!("{result}; the check was cut short by its fuel or time limit");
     }
+    result
 }
 
 #[cfg(test)]

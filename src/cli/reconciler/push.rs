@@ -12,6 +12,7 @@ use super::{expect_change_applied, format_law_check, reconciler_path, short_dige
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, Output, cell};
+use crate::cli::table::set::print_warnings;
 use crate::cli::{GlobalArgs, item};
 
 pub const EXAMPLES: &str = "\
@@ -92,7 +93,8 @@ pub fn upload_request(name: &str, bytes: Bytes) -> Result<Request, CliError> {
     Ok(request.query("timeout_ms", PROPAGATION_TIMEOUT_MS))
 }
 
-/// Returns the description of an uploaded module. Prints the findings if it was rejected.
+/// Returns the description of an uploaded module. Prints any warnings, or the findings if it was
+/// rejected.
 pub fn expect_uploaded(
     output: &Output,
     reply: Reply,
@@ -102,7 +104,9 @@ pub fn expect_uploaded(
     if reply.problem().code == "law_violated" {
         return Err(report_law_violation(output, &reply, name, file)?);
     }
-    Ok(expect_change_applied(output, reply)?.json()?)
+    let response = expect_change_applied(output, reply)?.json()?;
+    print_warnings(&response);
+    Ok(response)
 }
 
 /// Warns about the tables that ignore a new version of the module `name`, and returns their names.

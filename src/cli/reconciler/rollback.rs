@@ -9,6 +9,7 @@ use crate::cli::GlobalArgs;
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, cell};
+use crate::cli::table::set::print_warnings;
 
 pub const EXAMPLES: &str = "\
 Tables that use the module switch to the earlier version, unless they pin a digest. A second
@@ -45,6 +46,7 @@ pub async fn run(global_args: &GlobalArgs, args: RollbackArgs) -> Result<(), Cli
     let request = Request::post(format!("{}/rollback", reconciler_path(name)), body.to_string());
     let request = args.confirmation.apply(request.content_type("application/json")?, name)?;
     let response: Value = expect_change_applied(&output, client.send(request).await?)?.json()?;
+    print_warnings(&response);
     if output.json {
         return output.json(&response);
     }

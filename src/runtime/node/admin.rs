@@ -22,7 +22,7 @@ use kinfold_protocol::message::Rejection;
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use tokio::sync::oneshot;
 
-use crate::dry_run::{DryRunReport, InvalidItem};
+use crate::dry_run::{Coverage, DryRunReport, InvalidItem};
 use crate::table_names::TableNameError;
 use crate::{ModuleError, Node, UploadCheck, ValidatedUpload, lock};
 
@@ -32,8 +32,8 @@ pub struct UploadResult {
     pub module: ModuleInfo,
     /// False if the upload changed nothing, because the same module was already current.
     pub was_changed: bool,
-    /// Whether the law check ran out of fuel or time before it had tried all its cases.
-    pub is_check_cut_short: bool,
+    /// The extent of the check on stored items.
+    pub coverage: Coverage,
 }
 
 /// Options for a module upload.
@@ -298,7 +298,10 @@ impl Node {
         let ValidatedUpload { info: module, is_cut_short } = match existing {
             // Skip validation for a module that is already in the catalog. Still replicate the
             // change, because this upload may be a retry after a failed or lost response.
-            Some(module) => ValidatedUpload { info: module.clone(), is_cut_short: false },
+            Some(module) => ValidatedUpload {
+                info: module.clone(),
+                is_cut_short: module.is_law_check_cut_short,
+            },
             None => {
                 let is_at_reconciler_limit = catalog.reconcilers().count() >= MAX_RECONCILERS;
                 if is_at_reconciler_limit && catalog.reconciler(name).is_none() {
@@ -321,17 +324,19 @@ impl Node {
         } else {
             CatalogChange::SetReconciler { name: name.into(), module: added_module }
         };
+        let mut coverage = Coverage::default();
         if !options.is_confirmed {
             if !options.keep_current_version {
                 ensure_stays_checked(&self.catalog(), name, &module)?;
             }
-            self.preflight_catalog_change(&change, name).await?;
+            coverage = self.preflight_catalog_change(&change, name).await?;
         }
         let outcome = self.replicate_catalog_change(change, timeout_ms).await?;
         Ok(UploadResult {
-            module,
+            // Return the flag even if the catalog cannot store it yet.
+            module: ModuleInfo { is_law_check_cut_short: is_cut_short, ..module },
             was_changed: outcome.was_changed,
-            is_check_cut_short: is_cut_short,
+            coverage,
         })
     }
 
@@ -360,9 +365,14 @@ impl Node {
             modules.install(digest, &bytes)?;
             Ok(module)
         });
-        let module = map_join_error(validation_task.await)??;
+        let mut upload = map_join_error(validation_task.await)??;
+        if upload.is_cut_short {
+            tracing::warn!(%digest, "the law check was cut short by its fuel or time limit");
+            upload.info.is_law_check_cut_short =
+                self.all_members_support(ModuleInfo::CUT_SHORT_FORMAT_VERSION);
+        }
         self.announce_loaded_modules(vec![digest]);
-        Ok(module)
+        Ok(upload)
     }
 
     /// Reports to the state machine which modules are loaded, and which of them deduplicate

@@ -25,7 +25,7 @@ use kinfold_base::backoff::Backoff;
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind, Table};
+use kinfold_cluster::catalog::{Digest, ModuleInfo, ModuleKind, Table};
 use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
@@ -33,6 +33,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::comparison::{DryRunResults, ModuleComparator};
 use self::operations::OperationComparator;
+pub use self::preflight::coverage::Coverage;
 pub use self::preflight::validation::InvalidItem;
 use crate::{AdminError, ModuleRegistry, Node};
 
@@ -318,20 +319,18 @@ fn merge_batches(
     progress: &Arc<watch::Sender<DryRunProgress>>,
     mut batches: mpsc::Receiver<RowBatch>,
     deadline_ms: u64,
-) -> (DryRunResults, LawCheckResult) {
-    let PreparedDryRun { comparator, candidate, law_check_seed, permit } = prepared_run;
+) -> (DryRunResults, ModuleInfo) {
+    let PreparedDryRun { comparator, mut candidate, law_check_seed, permit } = prepared_run;
     let mut throttle = DutyCycleThrottle::default();
     let mut results = DryRunResults::default();
-    let mut law_check_result = candidate.law_check;
     if let Some(seed) = law_check_seed {
         let start_us = clock.now().wall_us;
         progress.send_modify(|progress| progress.is_checking_merge_laws = true);
         let progress_sender = progress.clone();
         let is_client_connected = move || !progress_sender.is_closed();
-        law_check_result =
-            cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
-                comparator.sandbox.check_laws(candidate.digest, seed)
-            });
+        cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
+            comparator.sandbox.check_laws(&mut candidate, seed);
+        });
         progress.send_modify(|progress| progress.is_checking_merge_laws = false);
         throttle.record_work(elapsed_since(clock, start_us).min(MAX_PAGE_DELAY));
     }
@@ -348,7 +347,7 @@ fn merge_batches(
         }
     }
     drop(permit);
-    (results, law_check_result)
+    (results, candidate)
 }
 
 /// Returns the sibling sets that a module would process: only items with conflicts, or all items if
@@ -377,8 +376,8 @@ impl DryRunScanner {
     async fn run(mut self, prepared_run: PreparedDryRun) -> Result<DryRunReport, AdminError> {
         let start_ms = self.node.services.clock.now().monotonic_ms;
         let deadline_ms = start_ms + MAX_DURATION.as_millis() as u64;
-        let mut candidate = prepared_run.candidate.clone();
-        let is_data_type = candidate.kind.takes_operations() || self.table.is_data_type();
+        let is_data_type =
+            prepared_run.candidate.kind.takes_operations() || self.table.is_data_type();
         // Buffer one batch while another is being merged.
         let (batch_sender, batches) = mpsc::channel(1);
         let (clock, progress) = (self.node.services.clock.clone(), self.progress.clone());
@@ -417,11 +416,10 @@ impl DryRunScanner {
             }
         }
         drop(batch_sender);
-        let (results, law_check_result) = crate::admin::map_join_error(merge_task.await)?;
+        let (results, candidate) = crate::admin::map_join_error(merge_task.await)?;
         if results.items_tested() < items_selected {
             report.stop_reason = Some(StopReason::Timeout);
         }
-        candidate.law_check = law_check_result;
         report.candidate = Some(candidate);
         report.results = results;
         let now_ms = self.node.services.clock.now().monotonic_ms;

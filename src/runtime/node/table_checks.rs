@@ -5,10 +5,12 @@ use kinfold_cluster::catalog::{
     Catalog, CatalogChange, Table, TableDefinition, table_changes, table_spec,
 };
 
+use crate::dry_run::Coverage;
 use crate::{AdminError, Node, cluster_events};
 
 /// Checks a [`CatalogChange::SetTable`] before it is published, and returns the warnings for the
-/// operator. The caller holds [`Node::table_edit_lock`].
+/// operator and the extent of the check on stored items. The caller holds
+/// [`Node::table_edit_lock`].
 ///
 /// # Errors
 ///
@@ -18,7 +20,7 @@ pub async fn check_change(
     node: &Node,
     change: &CatalogChange,
     is_confirmed: bool,
-) -> Result<Vec<String>, AdminError> {
+) -> Result<(Vec<String>, Coverage), AdminError> {
     let CatalogChange::SetTable { name, definition, .. } = change else {
         unreachable!("expected a SetTable change");
     };
@@ -39,10 +41,13 @@ pub async fn check_change(
     if let Some(table) = &table {
         warnings.extend(check_impact_on_items(node, table, definition, is_confirmed).await?);
     }
-    if !is_confirmed {
-        node.preflight_catalog_change(change, name).await?;
-    }
-    Ok(warnings)
+    let coverage = if is_confirmed {
+        Coverage::default()
+    } else {
+        node.preflight_catalog_change(change, name).await?
+    };
+    warnings.extend(coverage.warning());
+    Ok((warnings, coverage))
 }
 
 /// Checks how a table definition change affects stored items. Rejects an unconfirmed change that

@@ -63,12 +63,10 @@ impl DryRunSandbox {
         Ok(info)
     }
 
-    /// Property-tests a prepared module's merge laws, as is done for uploads. May block for several
-    /// seconds.
-    pub fn check_laws(&self, digest: Digest, seed: u64) -> LawCheckResult {
-        let Some(module) = self.modules.get(&digest) else {
-            return LawCheckResult::Unchecked;
-        };
+    /// Property-tests a prepared module's merge laws, as is done for uploads, and records the result
+    /// in `info`. May block for several seconds.
+    pub fn check_laws(&self, info: &mut ModuleInfo, seed: u64) {
+        let Some(module) = self.modules.get(&info.digest) else { return };
         let report = laws::check(
             &self.sandbox,
             module,
@@ -76,7 +74,8 @@ impl DryRunSandbox {
             Settings::new(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
-        laws::to_law_check_result(&report.verdict)
+        info.law_check = laws::to_law_check_result(&report.verdict);
+        info.is_law_check_cut_short = report.is_cut_short;
     }
 
     /// Computes the result that a read would return: merges multiple siblings, passes a single one

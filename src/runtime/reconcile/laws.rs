@@ -80,6 +80,7 @@ pub fn check(
         if matches!(validation.verdict, Verdict::Violated(_)) {
             return validation;
         }
+        report.is_cut_short |= validation.is_cut_short;
         report.notes.extend(validation.notes);
     }
     report

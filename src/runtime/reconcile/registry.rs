@@ -324,6 +324,7 @@ pub(super) fn describe_module(
         law_check: law_check_result,
         built_in: built_in_binary(module.digest()).is_some(),
         interfaces: module.interfaces(),
+        is_law_check_cut_short: false,
     }
 }
 

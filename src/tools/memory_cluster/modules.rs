@@ -64,7 +64,7 @@ impl ModuleRegistry for FakeModules {
     }
 
     /// Fakes module validation: `bytes` ending in "data type" count as a CRDT, and `bytes` ending
-    /// in "unlawful" violate the merge laws.
+    /// in "unlawful" violate the merge laws. The check of those ending in "slow" is cut short.
     fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError> {
         if !bytes.starts_with(b"\0asm") {
             return Err(ModuleError::Invalid("it does not begin with \\0asm".into()));
@@ -87,7 +87,7 @@ impl ModuleRegistry for FakeModules {
                 counterexample: "a, b".into(),
             };
         }
-        Ok(ValidatedUpload { info: module, is_cut_short: false })
+        Ok(ValidatedUpload { info: module, is_cut_short: bytes.ends_with(b"slow") })
     }
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {

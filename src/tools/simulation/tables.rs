@@ -169,6 +169,7 @@ pub(super) fn module_info(digest: Digest, kind: ModuleKind, summary: &str) -> Mo
         law_check: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: true,
         interfaces: Default::default(),
+        is_law_check_cut_short: false,
     }
 }
 

@@ -65,7 +65,7 @@ export async function runDryRun(name, candidate, { limit, signal, container }) {
 export function renderLawStatus(laws) {
   const severities = /** @type {{ [verdict: string]: 'good' | 'warn' | 'bad' }} */ ({
     'built in': 'good',
-    'no counterexample': 'good',
+    'no counterexample': laws.cut_short ? 'warn' : 'good',
     unlawful: 'bad',
   });
   const texts = /** @type {{ [verdict: string]: string }} */ ({
@@ -273,6 +273,16 @@ export function renderImpact(problem) {
       renderExamples('Would change', report.different, report.differences),
     ),
   );
+}
+
+/**
+ * Warns if a change was applied although only some of the stored items were tested.
+ * @param {{ coverage?: { complete: boolean, text?: string }, warnings?: string[] }} response
+ */
+export function warnIfIncomplete({ coverage, warnings = [] }) {
+  if (!coverage || coverage.complete) return;
+  const paragraphs = ['Applied with a warning.', ...warnings, coverage.text];
+  window.alert(paragraphs.filter(Boolean).join('\n\n'));
 }
 
 /**

@@ -11,7 +11,7 @@ import {
   statusBadge,
   table,
 } from './dom.js';
-import { renderImpact, renderLawStatus } from './dry-run.js';
+import { renderImpact, renderLawStatus, warnIfIncomplete } from './dry-run.js';
 import { logSection } from './module-logs.js';
 import { formatBytes, pluralize, digest, formatNumber, renderText, renderTime } from './text.js';
 import {
@@ -112,7 +112,7 @@ function versionsTable(module) {
         action: async (signal, isConfirmed) => {
           const name = encodeURIComponent(module.name);
           const path = `v1/reconcilers/${name}/rollback${isConfirmed ? `?confirm=${name}` : ''}`;
-          await sendJson('POST', path, { digest: version.digest }, signal);
+          warnIfIncomplete(await sendJson('POST', path, { digest: version.digest }, signal));
           announce('Module rolled back.');
           window.dispatchEvent(new Event('hashchange'));
         },

@@ -1,10 +1,16 @@
 /**
  * The Modules page, which lists modules, dry-runs them on stored items and uploads them.
  */
-import { fetchJson, isCancelled, apiPath, Problem, send, sendJson } from './api.js';
+import { fetchJson, isCancelled, apiPath, Problem, sendJson } from './api.js';
 import { renderViolation, violationFromProblem } from './counterexample.js';
 import { announce, field, h, replace, statusBadge, table } from './dom.js';
-import { renderImpact, renderLawStatus, renderReport, runDryRun } from './dry-run.js';
+import {
+  renderImpact,
+  renderLawStatus,
+  renderReport,
+  runDryRun,
+  warnIfIncomplete,
+} from './dry-run.js';
 import { failureCount } from './modules.js';
 import { formatBytes, pluralize, formatNumber, renderText } from './text.js';
 import {
@@ -118,7 +124,7 @@ function openUploadDialog(file, tables, selectedTable, container) {
       const path = `v1/reconcilers/${encodeURIComponent(moduleName)}${confirmQuery(moduleName)}`;
       const headers = { 'Content-Type': 'application/wasm' };
       try {
-        await send(path, { method: 'PUT', headers, body: file, signal });
+        warnIfIncomplete(await fetchJson(path, { method: 'PUT', headers, body: file, signal }));
       } catch (error) {
         const example = error instanceof Problem && error.document.counterexample;
         if (example) {
@@ -135,7 +141,7 @@ function openUploadDialog(file, tables, selectedTable, container) {
       isUploaded = true;
       if (selectedTable && assignCheckbox.checked) {
         const path = `${apiPath(selectedTable.name)}${confirmQuery(selectedTable.name)}`;
-        await sendJson('PATCH', path, { reconciler: moduleName }, signal);
+        warnIfIncomplete(await sendJson('PATCH', path, { reconciler: moduleName }, signal));
       }
       announce('Module uploaded.');
       location.hash = moduleUrl(moduleName);

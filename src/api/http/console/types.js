@@ -98,7 +98,7 @@
  * }} Counterexample
  *
  * @typedef {{ verdict: string, text: string, cases?: number, law?: string,
- *   counterexample?: string }} Laws
+ *   counterexample?: string, cut_short?: boolean }} Laws
  *
  * @typedef {{
  *   folds: number, failures: number, refusals?: number, spared: number, failing_items: number,

@@ -241,12 +241,28 @@ impl Endpoint {
         }
       }
     },
+    "Coverage": {
+      "type": "object",
+      "description": [
+        "The extent of the check on stored items, if one ran. Only `complete` is shown without read",
+        "permission."
+      ],
+      "properties": {
+        "complete": {"type": "boolean", "description": "Whether every stored item was tested."},
+        "items_tested": {"type": "integer"},
+        "tables": {"type": "integer", "description": "The number of affected tables."},
+        "incomplete_tables": {"type": "array", "items": {"type": "string"}},
+        "text": {"type": "string"}
+      },
+      "required": ["complete"]
+    },
     "Upload": {
       "type": "object",
       "properties": {
         "name": {"type": "string"}, "digest": {"$ref": "Digest"},
         "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
-        "laws": {"$ref": "Laws"}
+        "laws": {"$ref": "Laws"}, "coverage": {"$ref": "Coverage"},
+        "warnings": {"type": "array", "items": {"type": "string"}}
       },
       "required": ["name", "digest", "size_bytes", "kind", "laws"]
     }
@@ -290,6 +306,8 @@ impl Endpoint {
               {
                 "type": "object",
                 "properties": {
+                  "coverage": {"$ref": "Coverage"},
+                  "warnings": {"type": "array", "items": {"type": "string"}},
                   "rolled_back": {
                     "type": "object",
                     "properties": {

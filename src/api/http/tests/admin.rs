@@ -277,6 +277,18 @@ async fn risky_table_changes_return_warnings() {
 }
 
 #[tokio::test]
+async fn law_check_that_was_cut_short_is_remembered() {
+    let server = serve().await;
+    let path = "/v1/reconcilers/mine";
+    for status in [201, 200] {
+        let reply = server.put(path, &[("content-type", "application/wasm")], "\0asm slow").await;
+        reply.assert_status(status);
+        assert_eq!(reply.json()["laws"]["cut_short"], true);
+        assert_eq!(server.get(path).await.json()["versions"][0]["laws"], reply.json()["laws"]);
+    }
+}
+
+#[tokio::test]
 async fn modules_are_uploaded_listed_and_rolled_back() {
     let server = serve().await;
     let path = "/v1/reconcilers/mine";

@@ -109,9 +109,19 @@ pub struct ModuleInfo {
         deserialize_with = "format::since::<INTERFACES_FORMAT_VERSION, _, _>"
     )]
     pub interfaces: ModuleInterfaces,
+    /// Whether the law check ran out of fuel or time, so that `law_check` covers only some of its
+    /// cases. Always false for a module that was uploaded while a member ran a release before 0.6.
+    #[serde(
+        skip_serializing_if = "format::needs::<8, _>",
+        deserialize_with = "format::since::<8, _, _>"
+    )]
+    pub is_law_check_cut_short: bool,
 }
 
 impl ModuleInfo {
+    /// The format version that introduced [`Self::is_law_check_cut_short`].
+    pub const CUT_SHORT_FORMAT_VERSION: u32 = 8;
+
     /// Describes a user's module that is unchecked and has no summary or optional feature.
     pub fn new(digest: Digest, size_bytes: u64, kind: ModuleKind, version: &str) -> Self {
         ModuleInfo {
@@ -124,6 +134,7 @@ impl ModuleInfo {
             law_check: LawCheckResult::Unchecked,
             built_in: false,
             interfaces: ModuleInterfaces::default(),
+            is_law_check_cut_short: false,
         }
     }
 
@@ -141,7 +152,9 @@ impl ModuleInfo {
     /// Returns the newest feature that the module uses and the format version that introduced it,
     /// or `None` if all releases support the module.
     pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {
-        if self.is_loaded_on_demand() {
+        if self.is_law_check_cut_short {
+            Some(("a module whose law check was cut short", Self::CUT_SHORT_FORMAT_VERSION))
+        } else if self.is_loaded_on_demand() {
             Some(ON_DEMAND_FEATURE)
         } else if self.interfaces.validate {
             Some(("a module that exports `validate`", INTERFACES_FORMAT_VERSION))

@@ -386,6 +386,17 @@ fn validator_cannot_be_reconciler() {
 }
 
 #[test]
+fn law_check_that_was_cut_short_is_stored_in_format_8() {
+    let module = ModuleInfo { is_law_check_cut_short: true, ..module("slow") };
+    let change = CatalogChange::SetReconciler { name: "m".into(), module };
+    let mut catalog = Catalog::default();
+    catalog.apply(&change, &origin(1)).unwrap();
+    let (version, bytes) = format::encode_oldest(&catalog, format::FIRST_VERSION);
+    assert_eq!((version, catalog.min_format_version()), (8, 8));
+    assert_eq!(format::decode::<Catalog>(&bytes, version).unwrap(), catalog);
+}
+
+#[test]
 fn validate_and_migration_interfaces_require_format_6() {
     let interfaces = ModuleInterfaces { validate: false, migration: true };
     for module in [validator_only_module("a"), ModuleInfo { interfaces, ..strict_type_module("b") }]

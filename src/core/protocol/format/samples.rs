@@ -188,6 +188,7 @@ fn module_info(version_text: &str, kind: ModuleKind, law_check: LawCheckResult) 
         version: Arc::from(version_text),
         built_in: law_check == LawCheckResult::BuiltIn,
         interfaces: Default::default(),
+        is_law_check_cut_short: false,
         law_check,
     }
 }

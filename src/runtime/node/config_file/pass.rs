@@ -278,23 +278,26 @@ impl<'p> Pass<'p> {
         let (node, file) = (self.node, &self.file.path);
         let (name, definition) = table_of(change);
         let catalog = node.catalog();
-        let warnings = table_checks::check_change(node, change, false).await;
-        let warnings = warnings.map_err(|error| match unconfirmed_impact(&error) {
+        let result = table_checks::check_change(node, change, false).await;
+        let result = result.map_err(|error| match unconfirmed_impact(&error) {
             Some(impact) => Unapplied::Rejected(format!(
                 "{impact}; undo the edit, or force it with `kinfold config apply {file} --confirm {name}`"
             )),
             None => classify(node, &error),
         });
-        if let Err(rejection @ Unapplied::Rejected(_)) = &warnings {
+        if let Err(rejection @ Unapplied::Rejected(_)) = &result {
             self.checks.tables.insert(name.clone(), (change.clone(), Some(rejection.clone())));
         }
-        let warnings = warnings?;
+        let (warnings, coverage) = result?;
 
         let previous = self.checks.tables.insert(name.clone(), (change.clone(), None));
         let is_retry = previous.is_some_and(|(previous, _)| previous == *change);
         if !is_retry && catalog.table(name) != Some(definition) {
             let description = cluster_events::describe_catalog_change(&catalog, change);
             tracing::info!(by = file, "the config file changes {description}");
+            if !coverage.is_empty() {
+                tracing::info!(file, table = %name, "{coverage}");
+            }
             for warning in warnings.iter().filter(|_| !self.file.is_example) {
                 tracing::warn!(file, table = %name, "{warning}");
             }

@@ -50,3 +50,17 @@ async fn items_that_fail_a_new_schema_are_named_only_with_read_permission() {
         assert_eq!(format!("{response:?}").contains("secret"), is_named);
     }
 }
+
+#[tokio::test]
+async fn coverage_has_counts_only_with_read_permission() {
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let admin = server.create_key(1, &["read,write,define:*"]).await;
+    let definer = server.create_key(2, &["define:*"]).await;
+    server.send_with_key(Method::PUT, "/v1/tables/raw/items/k", &admin, "1").await;
+    for (key, kind, count) in [(admin, "number", Some(1)), (definer, "integer", None)] {
+        let patch = json!({"json_schema": {"type": kind}}).to_string();
+        let response = server.send_with_key(Method::PATCH, "/v1/tables/raw", &key, &patch).await;
+        assert_eq!(response.json()["coverage"]["complete"], true);
+        assert_eq!(response.json()["coverage"]["items_tested"].as_u64(), count);
+    }
+}

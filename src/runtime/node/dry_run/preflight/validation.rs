@@ -15,7 +15,8 @@ use kinfold_protocol::render_with_module;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 use serde_json::value::RawValue;
 
-use super::{ItemSample, SAMPLING_TIMEOUT, TableChange};
+use super::sampling::{ItemSample, SampleRequest, in_test_order};
+use super::{Coverage, SAMPLING_TIMEOUT, TableChange};
 use crate::dry_run::comparison::DEFAULT_EXAMPLE_COUNT;
 use crate::dry_run::{DutyCycleThrottle, elapsed_since, invalid_module_error, load_module_bytes};
 use crate::{AdminError, ModuleRegistry, Node};
@@ -38,6 +39,8 @@ pub struct InvalidItem {
 /// The result of validating a sample.
 #[derive(Default)]
 struct Findings {
+    /// Whether every item of the table was validated.
+    is_complete: bool,
     checked_count: u64,
     invalid_count: u64,
     examples: Vec<InvalidItem>,
@@ -50,39 +53,33 @@ impl Node {
         &self,
         changes: Vec<TableChange>,
         name: &str,
+        coverage: &mut Coverage,
     ) -> Result<(), AdminError> {
         if changes.is_empty() {
             return Ok(());
         }
         let _guard = self.lock_preflight().await?;
-        let table_count = changes.len() as u32;
-        let (mut summaries, mut items) = (Vec::new(), Vec::new());
-        let mut checker = SampleChecker::default();
-        for change in changes {
-            let table = change.old_table.clone();
-            let sample = self.sample_items(table.id, SAMPLING_TIMEOUT / table_count, true).await;
-            if sample.items_scanned == 0 {
-                if !sample.is_complete && self.may_hold_items(table.id).await {
-                    return Err(AdminError::Busy(
-                        "no stored items could be read for validation, and nothing was changed; try \
-                         again, or confirm the change to skip the check",
-                    ));
-                }
-                continue;
+        let tables = Vec::from_iter(changes.iter().map(|change| change.old_table.clone()));
+        let requests = Vec::from_iter(
+            tables.iter().map(|table| SampleRequest { table: table.id, is_exhaustive: true }),
+        );
+        let mut samples = self.sample_items(&requests, SAMPLING_TIMEOUT).await;
+        for (table, sample) in tables.iter().zip(&mut samples) {
+            if sample.items_scanned == 0 && !sample.is_complete {
+                self.ensure_nothing_to_test(table.id).await?;
+                sample.is_complete = true;
             }
-            let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
-            let task = self.runtime.spawn_blocking(move || {
-                checker.compile_modules(&*modules, &change)?;
-                let findings = checker.check_sample(
-                    &change,
-                    &sample,
-                    &*clock,
-                    VALIDATION_TIMEOUT / table_count,
-                );
-                Ok::<_, AdminError>((checker, findings))
-            });
-            let findings;
-            (checker, findings) = crate::admin::map_join_error(task.await)??;
+        }
+
+        let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
+        let task = self.runtime.spawn_blocking(move || {
+            SampleChecker::default().check_samples(&*modules, &changes, &samples, &*clock)
+        });
+        let findings = crate::admin::map_join_error(task.await)??;
+
+        let (mut summaries, mut items) = (Vec::new(), Vec::new());
+        for (table, findings) in tables.iter().zip(findings) {
+            coverage.record(&table.name, findings.checked_count, findings.is_complete);
             if findings.invalid_count > 0 {
                 summaries.push(format!(
                     "{} of {} sampled items of the table {} would fail validation",
@@ -151,15 +148,45 @@ impl SampleChecker {
         Ok(())
     }
 
-    fn check_sample(
+    /// Validates sampled items until [`VALIDATION_TIMEOUT`], and returns each table's findings.
+    fn check_samples(
+        &mut self,
+        modules: &dyn ModuleRegistry,
+        changes: &[TableChange],
+        samples: &[ItemSample],
+        clock: &dyn Clock,
+    ) -> Result<Vec<Findings>, AdminError> {
+        for (change, _) in changes.iter().zip(samples).filter(|(_, sample)| sample.item_count() > 0)
+        {
+            self.compile_modules(modules, change)?;
+        }
+        let mut findings = Vec::from_iter(changes.iter().map(|_| Findings::default()));
+        let mut throttle = DutyCycleThrottle::default();
+        let deadline_ms = clock.now().monotonic_ms + VALIDATION_TIMEOUT.as_millis() as u64;
+        for (index, (_, key, set)) in in_test_order(samples) {
+            let start_us = clock.now().wall_us;
+            self.check_item(&changes[index], key, set, &mut findings[index]);
+            if clock.now().monotonic_ms >= deadline_ms {
+                break;
+            }
+            throttle.record_work(elapsed_since(clock, start_us));
+        }
+        for (findings, sample) in findings.iter_mut().zip(samples) {
+            findings.is_complete =
+                sample.is_complete && findings.checked_count == sample.item_count();
+        }
+        Ok(findings)
+    }
+
+    fn check_item(
         &self,
         change: &TableChange,
-        sample: &ItemSample,
-        clock: &dyn Clock,
-        time_budget: Duration,
-    ) -> Findings {
+        key: &ItemKey,
+        set: &SiblingSet,
+        findings: &mut Findings,
+    ) {
         let (table, has_new_schema) = (&*change.new_table, change.has_new_schema());
-        let check_value = |key: &ItemKey, value: &[u8]| {
+        let check_value = |value: &[u8]| {
             if has_new_schema {
                 table.definition.check_json_schema(value)?;
             }
@@ -167,30 +194,19 @@ impl SampleChecker {
                 .new_validator()
                 .map_or(Ok(()), |digest| self.run_validator(digest, table, key, value))
         };
-        let (mut findings, mut throttle) = (Findings::default(), DutyCycleThrottle::default());
-        let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
-        for (_, key, set) in sample.conflicts.iter().chain(&sample.non_conflicts) {
-            let start_us = clock.now().wall_us;
-            let values = self.values(table, key, set);
-            let failure =
-                values.iter().find_map(|value| Some((value, check_value(key, value).err()?)));
-            findings.checked_count += 1;
-            findings.invalid_count += u64::from(failure.is_some());
-            if let Some((value, reason)) = failure
-                && findings.examples.len() < DEFAULT_EXAMPLE_COUNT
-            {
-                findings.examples.push(InvalidItem {
-                    table: table.name.clone(),
-                    name: dynamodb_item_name(table, value).unwrap_or_else(|| item_name(key)),
-                    reason: reason.chars().take(MAX_REASON_CHARS).collect(),
-                });
-            }
-            if clock.now().monotonic_ms >= deadline_ms {
-                break;
-            }
-            throttle.record_work(elapsed_since(clock, start_us));
+        let values = self.values(table, key, set);
+        let failure = values.iter().find_map(|value| Some((value, check_value(value).err()?)));
+        findings.checked_count += 1;
+        findings.invalid_count += u64::from(failure.is_some());
+        if let Some((value, reason)) = failure
+            && findings.examples.len() < DEFAULT_EXAMPLE_COUNT
+        {
+            findings.examples.push(InvalidItem {
+                table: table.name.clone(),
+                name: dynamodb_item_name(table, value).unwrap_or_else(|| item_name(key)),
+                reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+            });
         }
-        findings
     }
 
     /// Returns the view of a data type, and otherwise each sibling: merged values are not validated.

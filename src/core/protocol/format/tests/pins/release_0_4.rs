@@ -46,6 +46,7 @@ fn catalog() -> Catalog {
             law_check: LawCheckResult::Unchecked,
             built_in: false,
             interfaces,
+            is_law_check_cut_short: false,
         },
     };
     let uploads = [
