@@ -1,29 +1,32 @@
 //! `yjs`: a Yjs document. States, views and operations are all Yjs updates in the v1 encoding.
 //!
-//! A merge loads the updates into a new `yrs` document, which discards deleted content. An update
-//! whose dependencies are missing stays in the state until they arrive.
+//! A merge takes the union of the updates, and discards deleted content. An update whose
+//! dependencies are missing stays in the state until they arrive. The `yrs` library provides the
+//! JSON view and the samples, and is the reference for the tests.
 
+mod block;
+mod compact;
+mod document;
+mod encode;
 mod samples;
 #[cfg(test)]
 mod tests;
+mod update;
 mod wire;
 
 use std::collections::HashMap;
-use std::error::Error;
 
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, Outcome, Sibling, Strict, Syncable, View,
 };
 use yrs::types::ToJson;
 use yrs::updates::decoder::Decode;
-use yrs::updates::encoder::Encode;
 use yrs::{
     Any, ArrayRef, ClientID, Doc, GetString, Map, MapRef, OffsetKind, Options, Out, ReadTxn,
-    StateVector, TextRef, Transact, Update,
+    TextRef, Transact,
 };
 
-/// The number of updates that `yrs` merges at once, because it sorts them again for every block.
-const MERGE_WIDTH: usize = 16;
+use crate::update::Update;
 
 /// The built-in `yjs` data type.
 pub struct Yjs;
@@ -34,58 +37,9 @@ fn new_document(client: u64) -> Doc {
     Doc::with_options(Options { offset_kind: OffsetKind::Utf16, ..options })
 }
 
-/// Validates an update, and decodes it with opaque values.
-fn decode(update: &[u8]) -> Result<Update, String> {
-    Update::decode_v1(&wire::wrap_values(update)?).map_err(wire::malformed)
-}
-
-/// Returns the union of some updates. It does not depend on their order or grouping.
-fn union<'a>(updates: impl IntoIterator<Item = &'a [u8]>) -> Result<Update, String> {
-    let mut updates = updates.into_iter().map(decode).collect::<Result<Vec<_>, _>>()?;
-    while updates.len() > 1 {
-        let mut rest = std::mem::take(&mut updates).into_iter().peekable();
-        while rest.peek().is_some() {
-            updates.push(Update::merge_updates(rest.by_ref().take(MERGE_WIDTH)));
-        }
-    }
-    Ok(updates.pop().unwrap_or_default())
-}
-
 /// Returns the state that contains all of `updates`.
 fn merge(updates: &[&[u8]]) -> Result<Vec<u8>, String> {
-    let state = match collect_garbage(union(updates.iter().copied())?) {
-        Ok(state) => state,
-        // Yjs ignores an item whose parent is not a shared type, but `yrs` stops there. Rejecting it
-        // could block the update that supplies the parent, so keep everything.
-        Err(_) => union(updates.iter().copied())?.encode_v1(),
-    };
-    wire::unwrap_values(&state)
-}
-
-/// Encodes an update without the content that it deletes.
-fn collect_garbage(update: Update) -> Result<Vec<u8>, Box<dyn Error>> {
-    let (state_vector, ids) = (update.state_vector(), update.insertions(true));
-    let has_gaps = ids
-        .iter()
-        .any(|(client, ranges)| ranges.iter().any(|range| range.end > state_vector.get(client)));
-    if !has_gaps {
-        return load_and_encode(update);
-    }
-    // `yrs` applies the blocks after a gap in some orders but not in others. Let them wait.
-    let update = update.encode_v1();
-    let applied = load_and_encode(Update::decode_v1(&wire::before_gaps(&update)?)?)?;
-    let waiting = yrs::diff_updates_v1(&update, &state_vector.encode_v1())?;
-    Ok(yrs::merge_updates_v1([applied, waiting])?)
-}
-
-fn load_and_encode(update: Update) -> Result<Vec<u8>, Box<dyn Error>> {
-    let document = new_document(0);
-    document.transact_mut().apply_update(update)?;
-    let state = document.transact().encode_state_as_update_v1(&StateVector::default());
-    // The instance ends with this call, so freeing each block would only waste fuel.
-    #[cfg(target_arch = "wasm32")]
-    std::mem::forget(document);
-    Ok(state)
+    Ok(encode::update(&compact::compact(Update::union(updates.iter().copied())?)))
 }
 
 impl DataType for Yjs {
@@ -114,29 +68,36 @@ impl DataType for Yjs {
 
 impl Syncable for Yjs {
     fn combine(updates: &[Vec<u8>]) -> Result<Vec<u8>, String> {
-        wire::unwrap_values(&union(updates.iter().map(Vec::as_slice))?.encode_v1())
+        Ok(encode::update(&Update::union(updates.iter().map(Vec::as_slice))?))
     }
 
     fn summarize(view: &[u8]) -> Result<Vec<u8>, String> {
-        Ok(decode(view)?.state_vector().encode_v1())
+        Ok(encode::state_vector(&Update::union([view])?.state_vector()))
     }
 
     fn diff(view: &[u8], state_vector: &[u8]) -> Result<Vec<u8>, String> {
-        wire::validate_state_vector(state_vector)?;
-        let diff = yrs::diff_updates_v1(&wire::wrap_values(view)?, state_vector);
-        wire::unwrap_values(&diff.map_err(wire::malformed)?)
+        let state_vector = wire::decode_state_vector(state_vector)?;
+        let mut update = Update::union([view])?;
+        update.subtract(&state_vector);
+        Ok(encode::update(&update))
     }
 
     fn inspect(view: &[u8]) -> Result<Vec<u8>, String> {
         wire::validate(view)?;
         let (document, update) =
-            (new_document(0), Update::decode_v1(view).map_err(wire::malformed)?);
+            (new_document(0), yrs::Update::decode_v1(view).map_err(wire::malformed)?);
         let mut transaction = document.transact_mut();
         transaction.apply_update(update).map_err(wire::malformed)?;
         let roots = transaction.root_refs();
         let roots = roots.map(|(name, root)| (name.to_owned(), root_to_json(root, &transaction)));
         let mut json = String::new();
         Any::from(HashMap::from_iter(roots)).to_json(&mut json);
+        // The instance ends with this call, and a commit can take quadratic memory to join blocks.
+        #[cfg(target_arch = "wasm32")]
+        {
+            std::mem::forget(transaction);
+            std::mem::forget(document);
+        }
         Ok(json.into_bytes())
     }
 }

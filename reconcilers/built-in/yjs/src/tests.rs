@@ -1,8 +1,11 @@
-//! Tests the merge laws and hostile input. `tests/yjs` tests the module with the real Yjs.
+//! Tests the merge laws and hostile input, and compares the results with those of `yrs`.
+//! `tests/yjs` tests the module with the real Yjs.
 
 use kinfold_reconciler::SampleRng;
 use kinfold_reconciler::testing::{conclude, report_data_type};
 use proptest::prelude::*;
+use yrs::updates::encoder::Encode;
+use yrs::{Array, ArrayPrelim, MapPrelim, StateVector, Text, TransactionMut};
 
 use super::*;
 
@@ -13,15 +16,127 @@ fn passes_law_check() {
     }
 }
 
+fn apply_to(document: &Doc, update: &[u8]) {
+    let update = yrs::Update::decode_v1(update).expect("valid");
+    document.transact_mut().apply_update(update).expect("valid");
+}
+
+fn state_of(document: &Doc) -> Vec<u8> {
+    document.transact().encode_state_as_update_v1(&StateVector::default())
+}
+
+/// Returns the state of a `yrs` document that has loaded `updates`.
+fn reference_state(updates: &[&[u8]]) -> Vec<u8> {
+    let document = new_document(0);
+    apply_to(&document, &yrs::merge_updates_v1(updates).expect("valid"));
+    state_of(&document)
+}
+
+/// Makes a random edit of a map, or of a shared type nested in it.
+fn edit_map(map: &MapRef, transaction: &mut TransactionMut<'_>, rng: &mut SampleRng) {
+    let key = rng.pick(&["a", "b"]);
+    match (map.get(transaction, key), rng.below(12)) {
+        (_, 0) => _ = map.remove(transaction, key),
+        (Some(Out::YMap(nested)), 3..) => edit_map(&nested, transaction, rng),
+        (Some(Out::YArray(array)), choice @ 3..) => {
+            let at = rng.below(u64::from(array.len(transaction)) + 1) as u32;
+            if choice < 6 && at > 0 {
+                array.remove(transaction, at - 1);
+            } else {
+                array.insert_range(transaction, at, ["x", "yz"]);
+            }
+        }
+        (_, 1..3) => _ = map.insert(transaction, key, "value"),
+        (_, 3..8) => _ = map.insert(transaction, key, MapPrelim::default()),
+        _ => _ = map.insert(transaction, key, ArrayPrelim::from([1, 200, 3])),
+    }
+}
+
+#[test]
+fn split_surrogate_pairs_become_replacement_characters() {
+    let document = new_document(1);
+    document.get_or_insert_text("text").push(&mut document.transact_mut(), "😀😀ñ€😀a");
+    let state = state_of(&document);
+    for start in 0..9 {
+        for len in 1..=9 - start {
+            let deletion = [0, 1, 1, 1, start, len];
+            assert_eq!(merge(&[&state, &deletion]), Ok(reference_state(&[&state, &deletion])));
+        }
+    }
+}
+
+#[test]
+fn update_cannot_replace_stored_content() {
+    let [state, update] = ["ab", "xyz"].map(|text| {
+        let document = new_document(1);
+        document.get_or_insert_text("text").push(&mut document.transact_mut(), text);
+        state_of(&document)
+    });
+    let merged = merge(&[&state, &update]).expect("valid");
+    assert_eq!(Yjs::inspect(&merged).expect("valid"), br#"{"text":"abz"}"#);
+}
+
+#[test]
+fn blocks_that_depend_on_each_other_stay_pending() {
+    let after = |client, other| [1, client, 0, wire::HAS_ORIGIN | wire::STRING, other, 0, 1, b'a'];
+    let update = [&[2][..], &after(2, 1), &after(1, 2), &[0]].concat();
+    assert_eq!(merge(&[&update]), Ok(update));
+}
+
+#[test]
+fn block_with_an_invalid_parent_does_not_prevent_shrinking() {
+    let text = [1, 1, 1, 0, wire::STRING, 1, 1, b't', 2, b'a', b'b', 0];
+    let child_of_text = [1, 1, 2, 0, wire::STRING, 0, 1, 0, 1, b'x', 0];
+    let state = merge(&[&text, &child_of_text]).expect("valid");
+    let state = merge(&[&state, &[0, 1, 1, 1, 1, 1]]).expect("valid");
+    assert!(!state.contains(&b'b'));
+    assert_eq!(Yjs::inspect(&state).expect("valid"), br#"{"t":"a"}"#);
+}
+
 proptest! {
+    #[test]
+    fn states_and_diffs_match_yrs(seed: u64) {
+        let updates = samples::session(seed, 60);
+        let updates = Vec::from_iter(updates.iter().map(Vec::as_slice));
+        let state = merge(&updates).expect("valid");
+        assert_eq!(state, reference_state(&updates));
+
+        let earlier = reference_state(&updates[..30]);
+        let expected = yrs::Update::decode_v1(&earlier).expect("valid").state_vector();
+        let summary = Yjs::summarize(&earlier).expect("valid");
+        assert_eq!(StateVector::decode_v1(&summary).expect("valid"), expected);
+        let expected = yrs::diff_updates_v1(&state, &expected.encode_v1()).expect("valid");
+        // Decoding drops a redundant flag that `yrs` sets on part of a map entry.
+        let expected = yrs::Update::decode_v1(&expected).expect("valid").encode_v1();
+        assert_eq!(Yjs::diff(&state, &summary), Ok(expected));
+    }
+
+    #[test]
+    fn siblings_with_nested_types_match_yrs(seed: u64) {
+        let (mut rng, clients) = (SampleRng::new(seed), [1, 2, 3, 4].map(new_document));
+        for _ in 0..60 {
+            let [client, other] = [(); 2].map(|()| &clients[rng.below(4) as usize]);
+            if rng.below(3) == 0 {
+                apply_to(client, &state_of(other));
+            }
+            edit_map(&client.get_or_insert_map("map"), &mut client.transact_mut(), &mut rng);
+        }
+        let states = clients.each_ref().map(state_of);
+        let states = states.each_ref().map(Vec::as_slice);
+        let expected = reference_state(&states);
+        assert_eq!(merge(&states).expect("valid"), expected);
+        let step = merge(&states[2..]).expect("valid");
+        assert_eq!(merge(&[&step, states[1], states[0]]), Ok(expected));
+    }
+
     #[test]
     fn updates_apply_in_any_order_and_more_than_once(seed: u64) {
         let (mut rng, mut updates) = (SampleRng::new(seed), samples::session(seed, 30));
         let apply = |state: Vec<u8>, update: &Vec<u8>| merge(&[&state, update]).expect("valid");
-        let expected = updates.iter().fold(Update::EMPTY_V1.to_vec(), apply);
+        let expected = updates.iter().fold(yrs::Update::EMPTY_V1.to_vec(), apply);
         updates.extend_from_within(..10);
         updates.sort_by_cached_key(|_| rng.roll());
-        assert_eq!(updates.iter().fold(Update::EMPTY_V1.to_vec(), apply), expected);
+        assert_eq!(updates.iter().fold(yrs::Update::EMPTY_V1.to_vec(), apply), expected);
         assert_eq!(merge(&[&Yjs::combine(&updates).expect("valid")]), Ok(expected));
     }
 

@@ -1,5 +1,7 @@
 //! Bounds the fuel and memory of common calls. The bounds leave about a fifth for compiler changes.
 
+mod yjs;
+
 use bytes::Bytes;
 use kinfold_laws::SampleRng;
 
