@@ -229,7 +229,7 @@ fn explains_missing_module() {
     let explanation = explain(node, &path, "");
     assert_eq!(
         (&explanation["outcome"], &explanation["status"]),
-        (&json!("missing"), &json!(300)),
+        (&json!("missing"), &json!(503)),
         "{explanation}"
     );
     assert_eq!(explanation["fuel"], 0);
@@ -237,6 +237,11 @@ fn explains_missing_module() {
         explanation["reason"].as_str().is_some_and(|reason| reason.contains("not arrived")),
         "{explanation}"
     );
+    // Only reads that bypass the module succeed.
+    for path in [path.as_str(), "/v1/tables/bereft/items"] {
+        node.http().get(path).assert_error(503, "not_ready");
+        node.http().get(&format!("{path}?siblings=true")).assert_status(200);
+    }
 }
 
 #[test]

@@ -107,8 +107,8 @@ fn restarted_node_fetches_missed_module_version() {
     let second_upload = cluster.client(0).upload_module("mine", "test/misbehave.core.wasm");
     assert_ne!(first_upload["digest"], second_upload["digest"]);
     cluster.restart(2);
-    // While catching up, the node may merge with the old or the new module version, or return
-    // unmerged siblings.
+    // While catching up, the node may merge with the old or the new module version, or reject
+    // the read.
     let second_reconciler = format!("mine@{}", second_upload["digest"].as_str().expect("text"));
     let first_reconciler = format!("mine@{}", first_upload["digest"].as_str().expect("text"));
     wait_until("the node merges with the new version", || {
@@ -123,12 +123,10 @@ fn restarted_node_fetches_missed_module_version() {
                 assert_eq!(reply.text(), "xx");
                 reconciler == second_reconciler
             }
-            300 => {
-                let reason = reply.header("kinfold-reconcile-error").expect("a reason");
-                assert!(reason.contains("has not arrived"), "{reason}");
+            _ => {
+                reply.assert_status(503);
                 false
             }
-            _ => false,
         }
     });
 }

@@ -55,10 +55,7 @@ fn create_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
             let response = node.http().get(&probe);
             match response.status.as_u16() {
                 200 => Ok(()),
-                // A node returns siblings until it has fetched and compiled the module.
-                300 => {
-                    Err(response.header("kinfold-reconcile-error").expect("a reason").to_owned())
-                }
+                300 => panic!("{} reported a conflict: {}", node.name, response.text()),
                 404 => Err(response.assert_error(404, "no_such_table")),
                 _ => Err(response.text()),
             }

@@ -94,13 +94,19 @@ fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<Str
 fn outcome(explanation: &Explanation) -> &'static str {
     let outcome = explanation.merge.map(|merge| merge.outcome);
     match (&explanation.response, outcome) {
+        (_, Some(MergeOutcome::Missing)) => "missing",
+        (_, Some(MergeOutcome::Overloaded)) => "overloaded",
+        // The read met its quorum, but the reconciler is not in this node's catalog.
+        (NodeResponse::Rejected(_), _)
+            if explanation.module.is_none() && !explanation.set.is_empty() =>
+        {
+            "missing"
+        }
         (NodeResponse::Rejected(_), _) => "refused",
         (NodeResponse::Absent { .. }, Some(_)) => "deleted",
         (NodeResponse::Absent { .. }, None) if explanation.set.is_empty() => "absent",
         (NodeResponse::Absent { .. }, None) => "deleted",
         (NodeResponse::Siblings { .. }, Some(MergeOutcome::Unresolved)) => "unresolved",
-        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Missing)) => "missing",
-        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Overloaded)) => "overloaded",
         (NodeResponse::Siblings { .. }, Some(MergeOutcome::Quarantined)) => "quarantined",
         (NodeResponse::Siblings { .. }, Some(_)) => "failed",
         (NodeResponse::Siblings { .. }, None) => "siblings",
@@ -176,6 +182,7 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
                  written."
             )
         }
+        "missing" => format!("{replica_summary} responded with {siblings}{reason_suffix}."),
         "unresolved" => {
             format!("{replica_summary} responded; {module} declines to merge {siblings}{cost}.")
         }

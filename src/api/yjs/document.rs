@@ -41,6 +41,7 @@ pub struct Document {
 
 /// Fails unless the table's settings allow rooms.
 pub fn check_table(table: &Table) -> Result<(), Problem> {
+    kinfold_protocol::ensure_reconciler_known(table)?;
     let definition = &table.definition;
     let reason = if !table.is_data_type() {
         "its reconciler is not yjs"

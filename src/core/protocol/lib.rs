@@ -105,7 +105,7 @@ mod item;
 pub mod jobs;
 pub mod strict_tables;
 pub use cluster::ReadinessError;
-pub use item::rendering::render_with_module;
+pub use item::rendering::{ensure_reconciler_known, render_with_module};
 pub mod machine;
 pub mod message;
 pub mod module_logs;

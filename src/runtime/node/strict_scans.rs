@@ -108,30 +108,39 @@ impl Node {
         }
     }
 
-    /// Renders a data type's stored state as the value that clients see, or returns the module's
-    /// error.
+    /// Renders a data type's stored state as the value that clients see. Fails with
+    /// [`Rejection::ReconcileFailed`] if the module does, and retryably if it could not run.
     pub async fn render_item(
         &self,
         table: &Table,
         key: &ItemKey,
         set: SiblingSet,
-    ) -> Result<ValueResponse, String> {
+    ) -> Result<ValueResponse, Rejection> {
         let (table, key, module_runner) =
             (table.clone(), key.clone(), self.services.module_runner.clone());
         let render_task = self.runtime.spawn_blocking(move || {
-            render_with_module(&table, &key, set, |request| {
+            let mut did_run = true;
+            let response = render_with_module(&table, &key, set, |request| {
                 let (sender, receiver) = mpsc::channel();
                 let on_complete = move |reply, _| drop(sender.send(reply));
                 module_runner.submit(request.clone(), Box::new(on_complete));
-                receiver.recv().unwrap_or(ModuleResponse::Overloaded)
-            })
+                let reply = receiver.recv().unwrap_or(ModuleResponse::Overloaded);
+                did_run = !matches!(reply, ModuleResponse::Missing | ModuleResponse::Overloaded);
+                reply
+            });
+            did_run.then_some(response)
         });
-        match render_task.await {
-            Ok(Response::Value(value)) => Ok(value),
-            Ok(Response::Siblings { reason, .. }) => Err(reason.unwrap_or_default()),
-            Ok(_) => Err("the module rendered no value".to_owned()),
-            Err(error) => Err(error.to_string()),
-        }
+        let reason = match render_task.await {
+            Ok(Some(Response::Value(value))) => return Ok(value),
+            Ok(None) => {
+                let reason = "the table's module is busy or has not arrived yet";
+                return Err(Rejection::NotReady(reason.to_owned()));
+            }
+            Ok(Some(Response::Siblings { reason, .. })) => reason.unwrap_or_default(),
+            Ok(Some(_)) => "the module rendered no value".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(Rejection::ReconcileFailed(reason))
     }
 
     /// Returns the rejection for a Raft group whose majority did not respond.

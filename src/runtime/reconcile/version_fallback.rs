@@ -139,10 +139,16 @@ fn failure_reason(reply: &ModuleResponse) -> Option<&str> {
     }
 }
 
+fn is_for_data_type(request: &ModuleRequest) -> bool {
+    request.render || request.operation.is_some()
+}
+
 /// A request that the current module version rejected, held while other versions are tried.
 struct PendingFallback {
     request: ModuleRequest,
     original_response: ModuleResponse,
+    /// The response for a version that this node could not run, if there was one.
+    unavailable_response: Option<ModuleResponse>,
     fuel_consumed: u64,
     callback: ModuleCallback,
 }
@@ -172,7 +178,7 @@ impl VersionFallbackRunner {
             }
             return callback(original_response, fuel_consumed);
         }
-        let is_data_type = request.render || request.operation.is_some();
+        let is_data_type = is_for_data_type(&request);
         let cached_is_regressed =
             lock(&self.tracker).cached_is_regressed(&request, self.clock.now());
         // Return the failure without trying other module versions if the item was checked recently
@@ -181,8 +187,13 @@ impl VersionFallbackRunner {
         if cached_is_regressed.is_some_and(|is_regressed| !is_data_type || !is_regressed) {
             return callback(original_response, fuel_consumed);
         }
-        let pending_fallback =
-            PendingFallback { request, original_response, fuel_consumed, callback };
+        let pending_fallback = PendingFallback {
+            request,
+            original_response,
+            unavailable_response: None,
+            fuel_consumed,
+            callback,
+        };
         self.try_fallback_version(pending_fallback, 0);
     }
 
@@ -191,6 +202,12 @@ impl VersionFallbackRunner {
     fn try_fallback_version(&self, pending_fallback: PendingFallback, index: usize) {
         let Some(fallback_digest) = pending_fallback.request.fallback_digests.get(index).copied()
         else {
+            // A version that did not run may accept the state, so the client must retry.
+            if is_for_data_type(&pending_fallback.request)
+                && let Some(response) = pending_fallback.unavailable_response
+            {
+                return (pending_fallback.callback)(response, pending_fallback.fuel_consumed);
+            }
             self.record_rejection(&pending_fallback, false);
             return (pending_fallback.callback)(
                 pending_fallback.original_response,
@@ -209,11 +226,13 @@ impl VersionFallbackRunner {
             let mut pending_fallback = pending_fallback;
             pending_fallback.fuel_consumed += fuel;
             if !matches!(reply, ModuleResponse::Done { .. } | ModuleResponse::BadOperation { .. }) {
+                if matches!(reply, ModuleResponse::Missing | ModuleResponse::Overloaded) {
+                    pending_fallback.unavailable_response = Some(reply);
+                }
                 return runner.try_fallback_version(pending_fallback, index + 1);
             }
             runner.record_rejection(&pending_fallback, true);
-            let is_data_type =
-                pending_fallback.request.render || pending_fallback.request.operation.is_some();
+            let is_data_type = is_for_data_type(&pending_fallback.request);
             let response = if is_data_type { reply } else { pending_fallback.original_response };
             (pending_fallback.callback)(response, pending_fallback.fuel_consumed);
         };
@@ -248,5 +267,47 @@ impl ModuleRunner for VersionFallbackRunner {
             health.entry(digest).or_default().regressed_items = items;
         }
         health
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use kinfold_base::clock::ManualClock;
+
+    use super::*;
+    use crate::samples;
+
+    /// Rejects every item in the current version, and gives a preset response in the others.
+    struct StubRunner(Mutex<ModuleResponse>);
+
+    impl ModuleRunner for StubRunner {
+        fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
+            let response = if request.is_fallback_module {
+                self.0.lock().unwrap().clone()
+            } else {
+                ModuleResponse::Rejected("unknown state".to_owned())
+            };
+            callback(response, 0);
+        }
+    }
+
+    #[test]
+    fn unavailable_version_does_not_count_as_rejecting_the_state() {
+        let stub = Arc::new(StubRunner(Mutex::new(ModuleResponse::Missing)));
+        let runner = VersionFallbackRunner::new(stub.clone(), Arc::new(ManualClock::default()));
+        let request = ModuleRequest {
+            render: true,
+            fallback_digests: [Digest::of(b"old")].into(),
+            ..samples::merge(Digest::of(b"new"), Vec::new())
+        };
+        let done = ModuleResponse::Done { value: None, view: None };
+        for response in [ModuleResponse::Missing, ModuleResponse::Overloaded, done] {
+            *stub.0.lock().unwrap() = response.clone();
+            let (sender, receiver) = mpsc::channel();
+            runner.submit(request.clone(), Box::new(move |reply, _| sender.send(reply).unwrap()));
+            assert_eq!(receiver.recv(), Ok(response));
+        }
     }
 }

@@ -107,7 +107,11 @@ impl Simulation {
         let Some(machine) = &mut self.nodes[node].machine else {
             return;
         };
+        let is_module_unavailable = crate::module_runner::is_module_unavailable(&input);
         let mut effects = machine.step(now, input);
+        if is_module_unavailable {
+            self.check_no_conflict_reported(node, &effects);
+        }
         let due_crash = match self.nodes[node].scheduled_crash {
             Some(crash) if crash.events_until_crash == 0 => Some(crash),
             _ => None,

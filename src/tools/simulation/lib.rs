@@ -573,5 +573,6 @@ mod tests {
     mod repair;
     mod transcripts;
     mod transfers;
+    mod unavailable_modules;
     mod zones;
 }

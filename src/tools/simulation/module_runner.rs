@@ -1,12 +1,15 @@
 //! Runs merge modules in the simulation and injects module failures.
 //!
 //! Nodes use the native reconcilers or the user's module under test. During a module fault, all of
-//! one node's module calls trap, decline to merge or report a missing module.
+//! one node's module calls trap, decline to merge, or find the module missing or its queue full.
+//!
+//! Invariant: a module call that did not run never causes a response with unmerged siblings.
 
 use std::rc::Rc;
 
 use kinfold_cluster::catalog::Catalog;
-use kinfold_protocol::effect::{JobId, ModuleRequest, ModuleResponse};
+use kinfold_protocol::effect::{Effect, Input, JobId, ModuleRequest, ModuleResponse};
+use kinfold_protocol::message::{Message, Response};
 
 use crate::module_simulation::ledger::VersionLedger;
 use crate::random::Choose;
@@ -21,6 +24,7 @@ pub(super) enum ModuleBehavior {
     Trap,
     Decline,
     Missing,
+    Overloaded,
 }
 
 /// The tables and merge modules of a simulated cluster.
@@ -50,7 +54,33 @@ impl Default for Scenario {
     }
 }
 
+/// Returns whether this input reports that a module call did not run.
+pub(super) fn is_module_unavailable(input: &Input) -> bool {
+    matches!(
+        input,
+        Input::ModuleResult { reply: ModuleResponse::Missing | ModuleResponse::Overloaded, .. }
+    )
+}
+
 impl Simulation {
+    /// Checks the effects of a module call that did not run.
+    pub(super) fn check_no_conflict_reported(&mut self, node: usize, effects: &[Effect]) {
+        let is_conflict =
+            |response: &Response| matches!(response, Response::Siblings { raw: false, .. });
+        let reports_conflict = |effect: &Effect| match effect {
+            Effect::Respond { response, .. } => is_conflict(response),
+            Effect::Send { message: Message::ForwardResponse { response, .. }, .. } => {
+                is_conflict(response)
+            }
+            _ => false,
+        };
+        if effects.iter().any(reports_conflict) {
+            self.report_violation(0, None, || {
+                format!("n{node} reported a conflict because it could not run the module")
+            });
+        }
+    }
+
     pub(super) fn run_module(&mut self, node: usize, job: JobId, request: &ModuleRequest) {
         let (incarnation, at_ms) = (self.nodes[node].incarnation, self.now_ms);
         let reply = match self.nodes[node].module_behavior {
@@ -63,6 +93,7 @@ impl Simulation {
             ModuleBehavior::Trap => ModuleResponse::Failed("a simulated trap".to_owned(), None),
             ModuleBehavior::Decline => ModuleResponse::Unresolved,
             ModuleBehavior::Missing => ModuleResponse::Missing,
+            ModuleBehavior::Overloaded => ModuleResponse::Overloaded,
         };
         let delay_ms = self.rng.below(5) * self.slowdown_factor(node);
         self.schedule(delay_ms, node, SimEvent::ModuleCompleted(job, reply));

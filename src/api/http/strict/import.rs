@@ -8,6 +8,8 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
+use kinfold_protocol::ensure_reconciler_known;
+use kinfold_protocol::message::Rejection;
 use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
 use kinfold_replication::standby::broadcast_batch;
 use kinfold_strict::evaluate::MAX_VERSION_LEAD_US;
@@ -137,15 +139,17 @@ async fn with_rendered_view(
     set: &SiblingSet,
     item: Item,
 ) -> Result<Item, Problem> {
+    ensure_reconciler_known(table)?;
     if !table.is_data_type() {
         return Ok(item);
     }
     let view = node.render_item(table, key, set.clone()).await;
-    let view = view.map_err(|reason| {
-        Problem::new(
+    let view = view.map_err(|rejection| match rejection {
+        Rejection::ReconcileFailed(reason) => Problem::new(
             ErrorCode::ReconcileFailed,
             format_args!("{key:?} cannot be rendered by the table's data type: {reason}"),
-        )
+        ),
+        rejection => rejection.into(),
     })?;
     Ok(Item {
         state: (view.value != item.value).then(|| item.value.clone()),

@@ -289,7 +289,7 @@ impl ItemCoordinator {
 
 impl PendingRequest {
     /// Replaces a node-specific error, such as overload, with a quorum error that says the write
-    /// may have been stored. Does so only if another coordinator may have applied the write.
+    /// may have been stored. Does so only if some coordinator may have applied the write.
     pub(super) fn mark_if_indeterminate(&self, response: Response) -> Response {
         let has_pending_forward =
             matches!(self.stage, RequestStage::Forwarded) && !self.pending_rpcs.is_empty();
@@ -300,6 +300,7 @@ impl PendingRequest {
                         Rejection::quorum_unmet(needed, got, true)
                     }
                     Rejection::Overloaded
+                    | Rejection::MergeTimedOut
                     | Rejection::NotReady(_)
                     | Rejection::Storage(_)
                     | Rejection::ReconcileFailed(_)

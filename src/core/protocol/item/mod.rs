@@ -154,7 +154,8 @@ struct PendingRequest {
     forwarded_at_ms: u64,
     /// When the latest peer request was sent, or else when the request started.
     last_rpc_at_ms: u64,
-    /// Whether a node that the request was forwarded to may have applied it without responding.
+    /// Whether a node that the request was forwarded to may have applied it without responding, or
+    /// the write is stored and only its response remains to be rendered.
     may_be_applied: bool,
     /// The state of the group commit that this request runs; `None` for a client's request.
     group: Option<Box<Group>>,
@@ -490,7 +491,6 @@ impl ItemCoordinator {
             let origin = pending_request.origin;
             let response = match pending_request.trace {
                 Some(_) => self.attach_explanation(io, id, response),
-                None if pending_request.forwarded_to.is_empty() => response,
                 None => pending_request.mark_if_indeterminate(response),
             };
             self.respond(io, origin, response);

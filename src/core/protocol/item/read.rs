@@ -257,6 +257,10 @@ impl ItemCoordinator {
         if pending_request.group.is_some() {
             return self.load_row(io, id, set);
         }
+        // A write that reads the item for its response is stored, even if the item cannot be
+        // rendered. Its rejection must not make a client or a forwarding node apply it again.
+        pending_request.may_be_applied |=
+            pending_request.success_response.is_some() || pending_request.is_duplicate;
         match &pending_request.item.operation {
             ItemOperation::Get { raw: true } => {
                 let is_absent =

@@ -1,7 +1,8 @@
 //! Turns a sibling set into a client response, for both GETs and scans.
 //!
-//! Rendering never modifies the item. Siblings that cannot be merged are returned unmerged, with
-//! the reason.
+//! Rendering never modifies the item. If the module fails or declines to merge, the siblings are
+//! returned with the reason. If this node cannot run the module, the read is rejected instead:
+//! clients treat a conflict as final, but retry a rejection.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
 use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
-use crate::message::{Response, ValueResponse};
+use crate::message::{Rejection, Response, ValueResponse};
 
 /// The media type of a CRDT's internal state, which clients never see.
 pub(crate) const STATE_CONTENT_TYPE: &str = "application/octet-stream";
@@ -62,6 +63,43 @@ pub(crate) fn render_item(
     hash: StateHash,
     now_us: u64,
 ) -> RenderStep {
+    if let Err(rejection) = ensure_reconciler_known(table)
+        && may_need_module(&set)
+        && !table.has_expired(&set, now_us)
+    {
+        return RenderStep::Respond(Response::Rejected(rejection));
+    }
+    plan_rendering(table, key, set, hash, now_us)
+}
+
+/// Fails if the table names a reconciler that is not in this node's catalog.
+pub fn ensure_reconciler_known(table: &Table) -> Result<(), Rejection> {
+    unknown_reconciler_reason(table).map_or(Ok(()), |reason| Err(Rejection::NotReady(reason)))
+}
+
+fn unknown_reconciler_reason(table: &Table) -> Option<String> {
+    let name = table.definition.reconciler.as_ref().filter(|_| table.module.is_none())?;
+    Some(if table.reconciler_deleted {
+        format!("the reconciler {name} was deleted; upload it again, or give the table another")
+    } else {
+        format!("the reconciler {name} is not known on this node yet")
+    })
+}
+
+/// Returns whether the item has a conflict, or a value that could be a data type's internal state.
+fn may_need_module(set: &SiblingSet) -> bool {
+    let may_be_state = |version: &Version| &*version.content_type == STATE_CONTENT_TYPE;
+    !set.is_absent() && (set.len() > 1 || set.siblings().any(|(_, version)| may_be_state(version)))
+}
+
+/// Like [`render_item`], but returns the stored values if the table's reconciler is unknown.
+fn plan_rendering(
+    table: &Table,
+    key: &ItemKey,
+    set: SiblingSet,
+    hash: StateHash,
+    now_us: u64,
+) -> RenderStep {
     let is_data_type = table.is_data_type();
     if table.has_expired(&set, now_us) {
         let context = Some(set.context().after_expiry());
@@ -78,17 +116,7 @@ pub(crate) fn render_item(
         return RenderStep::Respond(value_response(set, hash));
     }
     let Some(module) = &table.module else {
-        // Return the siblings unmerged, with a reason if the table has a reconciler that is
-        // unavailable on this node.
-        let reason = table.definition.reconciler.as_ref().map(|name| {
-            if table.reconciler_deleted {
-                format!(
-                    "the reconciler {name} was deleted; upload it again, or give the table another"
-                )
-            } else {
-                format!("the reconciler {name} is not known on this node yet")
-            }
-        });
+        let reason = unknown_reconciler_reason(table);
         return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
     };
     let request = module_request(table, key, module, &set);
@@ -101,7 +129,7 @@ pub(crate) fn render_item(
 }
 
 /// Returns the read response for a sibling set, ignoring expiry. Calls `run_module` if a merge is
-/// needed.
+/// needed. Never returns a rejection: without the module, tools such as backups keep the siblings.
 pub fn render_with_module(
     table: &Table,
     key: &ItemKey,
@@ -109,9 +137,16 @@ pub fn render_with_module(
     run_module: impl FnOnce(&ModuleRequest) -> ModuleResponse,
 ) -> Response {
     let hash = set.hash();
-    match render_item(table, key, set, hash, 0) {
+    match plan_rendering(table, key, set, hash, 0) {
         RenderStep::Respond(response) => response,
-        RenderStep::Merge(set, request) => merged_response(table, set, run_module(&request), 0),
+        RenderStep::Merge(set, request) => {
+            match merged_response(table, set.clone(), run_module(&request), 0) {
+                Response::Rejected(rejection) => {
+                    Response::Siblings { set, reason: Some(rejection.to_string()), raw: false }
+                }
+                response => response,
+            }
+        }
     }
 }
 
@@ -176,7 +211,7 @@ pub(super) fn merged_expiry(table: &Table, set: &SiblingSet) -> Option<Expiry> {
 }
 
 /// Builds the response from a merge result. If the merge failed, returns the siblings and the
-/// reason.
+/// reason. If the module did not run, returns a retryable rejection.
 pub(crate) fn merged_response(
     table: &Table,
     set: SiblingSet,
@@ -220,12 +255,14 @@ pub(crate) fn merged_response(
         }
         ModuleResponse::Unresolved => "the reconciler declines to merge the siblings".to_owned(),
         ModuleResponse::Missing => {
-            "the reconciler's module has not arrived on this node yet".to_owned()
+            let reason = "the reconciler's module has not arrived or is still compiling; retry, \
+                          or read the stored values with siblings=true";
+            return Response::Rejected(Rejection::NotReady(reason.to_owned()));
         }
         ModuleResponse::Failed(reason, _)
         | ModuleResponse::Rejected(reason)
         | ModuleResponse::BadOperation { reason, .. } => reason,
-        ModuleResponse::Overloaded => "too many merges are queued on this node".to_owned(),
+        ModuleResponse::Overloaded => return Response::Rejected(Rejection::Overloaded),
         ModuleResponse::Quarantined(reason) => {
             format!("the reconciler is quarantined on this node: {reason}")
         }

@@ -40,8 +40,9 @@ pub const MAX_CONSUMERS: usize = 16_384;
 const MAX_PAGE_BYTES: usize = 4 << 20;
 /// Time after which a non-empty page is returned even if more changes are available.
 const MAX_PAGE_MS: u64 = 1_000;
-/// Time limit for merging the siblings of all items on a page.
-const MERGE_TIMEOUT_MS: u64 = 5_000;
+/// Time limit for merging the siblings of all items on a page. It is generous because large merges
+/// queue, and a page that exceeds it is rejected as a whole.
+const MERGE_TIMEOUT_MS: u64 = 30_000;
 /// How long a change feed request retries primaries that are not ready. A primary enables its
 /// change log shortly after starting, or after learning that the table has a change feed.
 const RETRY_TIMEOUT_MS: u64 = 3_000;
@@ -335,8 +336,13 @@ impl ChangeFeedCoordinator {
             return;
         };
         if renderer.submit_merges(io, |index| Job::ChangeFeedMerge(consumer_id, index)) {
+            let (items, rejection) = renderer.take_items();
+            if let Some(rejection) = rejection {
+                // The cursor is past all fetched rows, so a short page would skip changes.
+                return self.finish_request(io, consumer_id, Err(rejection));
+            }
             let changes = ChangeFeedPage {
-                items: renderer.take_items(),
+                items,
                 has_more: consumer.sources.iter().any(|source| !source.is_fully_read),
                 cursor: consumer.cursor(),
             };
@@ -399,7 +405,7 @@ impl ChangeFeedCoordinator {
                 ConsumerStage::Backoff => self.fetch_next(io, consumer_id),
                 ConsumerStage::LongPolling => self.render_page(io, consumer_id),
                 ConsumerStage::Rendering(renderer) => {
-                    renderer.on_timeout(io, &consumer.table);
+                    renderer.on_timeout();
                     self.merge_next(io, consumer_id);
                 }
             }

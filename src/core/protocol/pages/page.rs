@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kinfold_causality::id::NodeId;
+use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::Table;
 
@@ -54,6 +54,8 @@ struct PendingPage {
     pending_rpcs: Vec<MessageId>,
     /// The items collected so far, in scan order.
     items: Vec<JoinedRow>,
+    /// The partition of each item, so that the page can end after any of them.
+    item_partitions: Vec<Partition>,
     /// Number of rows scanned for this page, including tombstones and expired items.
     rows_scanned: usize,
     buffered_bytes: u64,
@@ -108,6 +110,7 @@ impl ScanCoordinator {
             range_read: None,
             pending_rpcs: Vec::new(),
             items: Vec::new(),
+            item_partitions: Vec::new(),
             rows_scanned: 0,
             buffered_bytes: 0,
             source_node: None,
@@ -236,6 +239,7 @@ impl ScanCoordinator {
                 pending_page.buffered_bytes += row_bytes;
                 self.buffered_bytes += row_bytes;
                 pending_page.items.push(row);
+                pending_page.item_partitions.push(pending_page.position.partition);
             }
             pending_page.position.after = Some(key);
         }
@@ -287,10 +291,20 @@ impl ScanCoordinator {
         };
         let job_for_item = |index| Job::ScanMerge(page_id, index);
         if pending_page.renderer.submit_merges(io, job_for_item) {
-            let items = pending_page.renderer.take_items().into_iter();
+            let (items, rejection) = pending_page.renderer.take_items();
+            if let Some(rejection) = rejection {
+                // Return a short page if possible, so that a scan with slow merges makes progress.
+                let Some(last_item) = items.last() else {
+                    return self.finish_page(io, page_id, Err(rejection));
+                };
+                pending_page.next_position = Some(ScanPosition {
+                    partition: pending_page.item_partitions[items.len() - 1],
+                    after: Some(last_item.key.clone()),
+                });
+            }
             let is_visible = |item: &PageItem| !matches!(item.response, Response::Absent { .. });
             let page = ScanPage {
-                items: items.filter(is_visible).collect(),
+                items: items.into_iter().filter(is_visible).collect(),
                 next_position: pending_page.next_position.take(),
                 rows_scanned: pending_page.rows_scanned as u64,
                 source_node: pending_page.source_node,
@@ -369,7 +383,7 @@ impl ScanCoordinator {
                 continue;
             }
             let Some(_) = &pending_page.range_read else {
-                pending_page.renderer.on_timeout(io, &pending_page.table);
+                pending_page.renderer.on_timeout();
                 self.merge_next(io, page_id);
                 continue;
             };

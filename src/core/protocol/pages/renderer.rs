@@ -1,7 +1,7 @@
 //! Renders the items of a scan or change feed page, merging siblings with bounded concurrency.
 //!
-//! Each item is rendered as for a GET. If a merge times out, the siblings are returned unmerged,
-//! with the reason.
+//! Each item is rendered as for a GET. Rendering stops at the first item for which a GET would be
+//! rejected: its module is missing, the merge queue is full, or its merge timed out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,7 @@ use kinfold_cluster::catalog::Table;
 use crate::effect::{ModuleRequest, ModuleResponse, PageItem};
 use crate::io::{Io, Job};
 use crate::item::rendering::{RenderStep, merged_response, render_item};
-use crate::message::Response;
+use crate::message::{Rejection, Response};
 
 /// Maximum concurrent merges per page: enough to use a small host's threads, without filling the
 /// module queue.
@@ -47,8 +47,8 @@ impl PageRenderer {
             RenderStep::Respond(response) => response,
             RenderStep::Merge(set, request) => {
                 self.merge_queue.push_back((self.items.len(), set, request));
-                // Use `Absent` as a placeholder until the merge result arrives.
-                Response::Absent { context: None }
+                // The merge result replaces this response if it arrives in time.
+                Response::Rejected(Rejection::MergeTimedOut)
             }
         };
         self.items.push(PageItem { key, written_at_us, state_hash, response, is_expired });
@@ -77,24 +77,33 @@ impl PageRenderer {
     ) {
         if let Some(set) = self.merges_in_flight.remove(&index) {
             let response = merged_response(table, set, reply, io.cluster_time_us());
+            if matches!(response, Response::Rejected(_)) {
+                // All queued merges are for later items, which will not be returned.
+                self.merge_queue.clear();
+            }
             if let Some(item) = self.items.get_mut(index) {
                 item.response = response;
             }
         }
     }
 
-    /// Fails all outstanding merges, so that those items are returned as siblings.
-    pub fn on_timeout(&mut self, io: &Io<'_>, table: &Table) {
-        let queued_merges = std::mem::take(&mut self.merge_queue).into_iter();
-        self.merges_in_flight.extend(queued_merges.map(|(index, set, _)| (index, set)));
-        for index in self.merges_in_flight.keys().copied().collect::<Vec<_>>() {
-            let reason = "the reconciler did not respond in time".to_owned();
-            self.on_module_response(io, table, index, ModuleResponse::Failed(reason, None));
-        }
+    /// Abandons all outstanding merges.
+    pub fn on_timeout(&mut self) {
+        self.merge_queue.clear();
+        self.merges_in_flight.clear();
     }
 
-    /// Takes the rendered items. Call once all merges are done.
-    pub fn take_items(&mut self) -> Vec<PageItem> {
-        std::mem::take(&mut self.items)
+    /// Takes the items before the first one that could not be rendered, and that item's rejection,
+    /// if any. Call once all merges are done.
+    pub fn take_items(&mut self) -> (Vec<PageItem>, Option<Rejection>) {
+        let mut items = std::mem::take(&mut self.items);
+        for (index, item) in items.iter().enumerate() {
+            if let Response::Rejected(rejection) = &item.response {
+                let rejection = rejection.clone();
+                items.truncate(index);
+                return (items, Some(rejection));
+            }
+        }
+        (items, None)
     }
 }

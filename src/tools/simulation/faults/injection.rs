@@ -178,8 +178,9 @@ impl Nemesis {
                 return None;
             }
             FaultKind::ModuleFailure => {
+                let unavailable = [ModuleBehavior::Missing, ModuleBehavior::Overloaded][node % 2];
                 sim.nodes[node].module_behavior =
-                    [ModuleBehavior::Trap, ModuleBehavior::Decline, ModuleBehavior::Missing]
+                    [ModuleBehavior::Trap, ModuleBehavior::Decline, unavailable]
                         [self.rng.below(3) as usize];
                 HealAction::RestoreModules(node)
             }
