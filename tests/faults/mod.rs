@@ -20,6 +20,7 @@ mod delayed_requests;
 mod disk_loss;
 mod disks;
 mod external_readers;
+mod full_items;
 pub mod heal;
 mod hot_items;
 mod isolation;
