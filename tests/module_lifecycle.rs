@@ -316,3 +316,32 @@ fn failing_module_is_quarantined_until_probe_or_rollback() {
     assert_eq!(response["health"]["quarantined_since"], Value::Null);
     assert_eq!(cluster.client(0).get_text(&healthy_item), "xx");
 }
+
+#[test]
+fn status_names_unmerged_items_until_a_remedy_is_applied() {
+    let table = "[tables.t]\nreconciler = 'cart-union'\nn = 1\n";
+    let limited = format!("{table}[sandbox]\nfuel = 100_000\n");
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(&limited));
+    let (node, client) = (&cluster.nodes[0], cluster.client(0));
+    let warnings = || node.try_cluster_status().expect("a status")["warnings"].to_string();
+    let cart = Value::from_iter((0..10_000).map(|id| (format!("product-{id}"), 1))).to_string();
+    let path = |key: &str| format!("{}?timeout_ms=60000", item_url("t", key));
+    let [context, ..] = ["overwritten", "deleted", "kept"].map(|key| {
+        for _ in 0..2 {
+            client.put(&path(key), cart.clone()).assert_status(204);
+        }
+        let reply = wait_for_response(300, || client.get(&path(key)));
+        assert!(warnings().contains(&format!("t/{key}")), "{}", warnings());
+        reply.header("kinfold-context").expect("a context").to_owned()
+    });
+
+    client.put_with_context(&path("overwritten"), "{}", &context).assert_status(204);
+    client.delete(&path("deleted")).assert_status(204);
+    assert!(warnings().contains("cannot merge some items (t/kept)"), "{}", warnings());
+
+    node.stop();
+    node.configure(&cluster.seeds(), table);
+    cluster.restart(0);
+    assert!(wait_for_merged_value(&cluster, 0, &path("kept")).0 == cart);
+    assert_eq!(warnings(), "null");
+}

@@ -35,6 +35,7 @@ use crate::replica::MintParams;
 use crate::replica::large_rows::LargeRows;
 use crate::rpc::{RegisteredRpc, RpcCaller};
 use crate::trees::ReplicationFactor;
+use crate::unmerged_items::UnmergedItems;
 use crate::write_validation::CheckCall;
 
 /// The random number generator that the runtime injects.
@@ -80,8 +81,8 @@ pub(super) enum Job {
         from: NodeId,
         id: MessageId,
         partition: Partition,
-        /// Hashes of the idempotency keys that another coordinator has claimed.
         key: ItemKey,
+        /// Hashes of the idempotency keys that another coordinator has claimed.
         contested_keys: Vec<u64>,
     },
     PeerWrite {
@@ -203,6 +204,7 @@ pub(super) struct NodeState {
     pub counters: Counters,
     pub data_loss: DataLossLog,
     pub large_rows: LargeRows,
+    pub unmerged_items: UnmergedItems,
     pub effects: Vec<Effect>,
     internal_events: VecDeque<InternalEvent>,
     pending_rpcs: PendingMap<MessageId, (NodeId, PendingRpc)>,
@@ -226,6 +228,7 @@ impl NodeState {
             counters: Counters::default(),
             data_loss: DataLossLog::default(),
             large_rows: LargeRows::default(),
+            unmerged_items: UnmergedItems::default(),
             effects: Vec::new(),
             internal_events: VecDeque::new(),
             pending_rpcs: PendingMap::new(),

@@ -11,6 +11,7 @@ use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::replica::large_rows::MAX_OVERSIZED_ITEMS;
 use crate::rpc::PeerRpc;
+use crate::unmerged_items::MAX_UNMERGED_ITEMS;
 
 /// Requests a node's [`StorageReport`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,6 +31,8 @@ pub struct StorageReport {
     pub is_disk_full: bool,
     /// The items that are too large to send to some peer.
     pub oversized_items: Vec<ItemKey>,
+    /// The items on which their table's module failed during a read.
+    pub unmerged_items: Vec<ItemKey>,
 }
 
 impl PeerRpc for StorageReportRequest {
@@ -43,6 +46,7 @@ impl PeerRpc for StorageReportRequest {
     fn is_response_well_formed(report: &StorageReport) -> bool {
         report.loss.items.len() <= MAX_LISTED_ITEMS
             && report.oversized_items.len() <= MAX_OVERSIZED_ITEMS
+            && report.unmerged_items.len() <= MAX_UNMERGED_ITEMS
     }
 
     fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {

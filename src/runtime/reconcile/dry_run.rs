@@ -148,7 +148,7 @@ impl DryRunSandbox {
         let Some(module) = self.modules.get(&request.digest) else {
             return (ModuleResponse::Missing, ModuleCost::default());
         };
-        let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+        let call = CallContext::new(&request.table, &request.key, request.max_read_bytes());
         let (started_us, fuel_before) = (self.clock.now().wall_us, thread_fuel_consumed());
         let reply = match work(&call, module) {
             Ok(reply) => reply,
@@ -184,9 +184,9 @@ impl DryRunSandbox {
     ) -> Result<ModuleResponse, CallError> {
         let view: Option<RenderedView> = match &value {
             Some(state) if module.kind().takes_operations() => {
-                let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+                let call = CallContext::new(&request.table, &request.key, request.max_read_bytes());
                 let state = self.sandbox.migrate(module, &call, state.clone())?;
-                Some(self.sandbox.render(module, &state, request.max_output_bytes)?)
+                Some(self.sandbox.render(module, &state, request.max_read_bytes())?)
             }
             _ => None,
         };

@@ -96,7 +96,7 @@ fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", and ")
 }
 
-/// Describes each member's lost data, corrupt files, oversized items and missing index.
+/// Describes each member's lost data, corrupt files, oversized or unmerged items and missing index.
 pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, report) in reports {
@@ -106,6 +106,7 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
             partitions_without_index,
             is_disk_full,
             oversized_items,
+            unmerged_items,
         } = report;
         if !loss.is_empty() {
             warnings.push(format!(
@@ -127,6 +128,15 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
                  ({}); upgrade all nodes, or read each item from a node that has it, with the \
                  highest r that succeeds, and write or delete it with that context",
                 list_items(&items, oversized_items.len() as u64)
+            ));
+        }
+        if !unmerged_items.is_empty() {
+            let items = readable_items(node, request, unmerged_items);
+            warnings.push(format!(
+                "{name} cannot merge some items ({}); a read shows the reason. Remove the [sandbox] \
+                 limit that they exceed, fix the module, or overwrite or delete each with the \
+                 context of that read",
+                list_items(&items, unmerged_items.len() as u64)
             ));
         }
         if *partitions_without_index > 0 {

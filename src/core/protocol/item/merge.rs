@@ -38,7 +38,10 @@ impl ItemCoordinator {
         };
         let now_us = io.cluster_time_us();
         match render_item(&pending_request.table, &pending_request.item.key, set, hash, now_us) {
-            RenderStep::Respond(response) => self.respond_once(io, id, response),
+            RenderStep::Respond(response) => {
+                io.unmerged_items.remove(&pending_request.item.key);
+                self.respond_once(io, id, response);
+            }
             RenderStep::Merge(set, request) => {
                 pending_request.start_job(RequestStage::MergingForRead { set });
                 io.counters.read_merges += 1;
@@ -156,6 +159,8 @@ impl ItemCoordinator {
             }
             RequestStage::MergingForRead { set } => {
                 pending_request.trace_merge(&reply, cost);
+                let now_ms = io.now.monotonic_ms;
+                io.unmerged_items.on_merge(&pending_request.item.key, &reply, now_ms);
                 let response =
                     merged_response(&pending_request.table, set, reply, io.cluster_time_us());
                 self.respond_once(io, id, response);

@@ -151,6 +151,7 @@ impl Machine {
     fn on_leaf_change(&mut self, change: &LeafChange) {
         let table = change.key.table();
         self.node_state.large_rows.on_row_changed(&change.key);
+        self.node_state.unmerged_items.remove(&change.key);
         self.tree_loader.trees.on_change(change, self.cluster.replication_factor_of(table));
         self.note_due_times(change.partition, table, change.due_times);
         if change.new_hash.is_some() {

@@ -53,12 +53,20 @@ impl Machine {
         } else {
             self.node_state.data_loss.loss().clone()
         };
+        let unmerged_items = self
+            .node_state
+            .unmerged_items
+            .recent(now.monotonic_ms)
+            .filter(|key| self.cluster.table(key.table()).is_some())
+            .cloned()
+            .collect();
         let report = StorageReport {
             loss,
             corrupt_files: 0,
             partitions_without_index: self.tree_loader.overdue_count(now.monotonic_ms) as u64,
             is_disk_full: self.node_state.is_disk_full(),
             oversized_items: io!(self).oversized_items(),
+            unmerged_items,
         };
         (report, std::mem::take(&mut self.node_state.effects))
     }

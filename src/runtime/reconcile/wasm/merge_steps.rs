@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use kinfold_causality::siblings::Version;
 use kinfold_protocol::effect::ModuleSibling;
+use kinfold_protocol::merged_content_type;
 
 use super::abi::MergeOutcome;
 use super::failure::CallError;
@@ -58,5 +59,8 @@ pub(super) fn reduce(
 fn intermediate_sibling(inputs: &[ModuleSibling], value: Option<Bytes>) -> ModuleSibling {
     let newest = inputs.iter().max_by_key(|input| (input.version.written_at_us, input.dot));
     let newest = newest.expect("a step has siblings");
-    ModuleSibling { dot: newest.dot, version: Version { value, ..newest.version.clone() } }
+    let content_type = value.as_ref().map(|value| merged_content_type(inputs, value));
+    let version =
+        Version::new(value, content_type.unwrap_or_default(), newest.version.written_at_us);
+    ModuleSibling { dot: newest.dot, version }
 }

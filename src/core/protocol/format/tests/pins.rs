@@ -140,6 +140,7 @@ fn storage_messages() -> [Message; 3] {
         corrupt_files: 5,
         partitions_without_index: 6,
         is_disk_full: true,
+        unmerged_items: vec![ItemKey::new(TableId(4), b"key", None)],
         oversized_items: vec![ItemKey::new(TableId(3), b"key", None)],
     };
     let (id, request) = (MessageId(1), StorageReportRequest { acknowledge: true });
