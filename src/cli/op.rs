@@ -17,6 +17,7 @@ Prints the item's new value. --json prints the same fields as `get --json`. If t
 Examples:
   kinfold op carts alice '{\"add\":\"apple\",\"quantity\":2}'
   kinfold op carts alice '{\"remove\":\"apple\"}'
+  kinfold op carts alice '{\"clear\":true}'
   kinfold op counters visits '{\"add\":1}'";
 
 /// Apply an operation to an item in a data-type table

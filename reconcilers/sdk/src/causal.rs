@@ -32,6 +32,7 @@
 //!         │ actor index │ actor's newest counter minus the write's │ content │
 //! ```
 
+pub mod clear;
 pub mod encoded;
 
 use std::collections::BTreeMap;

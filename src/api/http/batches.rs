@@ -29,10 +29,11 @@ use crate::access::{Caller, RequiredPermission};
 use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
+use crate::items::delete_warning;
 use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
-use crate::query::{DEFAULT_TIMEOUT_MS, Query};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
 use crate::response_body::ok_response;
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view as strict_without_view;
@@ -160,6 +161,10 @@ impl Endpoint {
       "properties": {
         "body": {"description": "The operation, in the module's format."},
         "body_base64": {"type": "string", "description": "A binary operation, instead of `body`."},
+        "context": {
+          "type": ["string", "null"],
+          "description": "The read whose contents `clear` removes. In strict tables, a condition."
+        },
         "idempotency_key": {"type": "string", "maxLength": 255},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"},
         "expires": {
@@ -268,15 +273,18 @@ async fn handle(
         let result = execute_chunk(node, &to_execute, remaining_ms).await;
         cost.charge(node, to_execute.iter().copied().zip(&result));
         let timed_out = elapsed_ms() >= timeout_ms;
-        let mut result = result.iter();
+        let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
+        let warnings = delete_warnings(node, &to_execute, &result, remaining_ms).await;
+        let mut result = result.iter().zip(warnings);
         for (entry, has_memory) in chunk.iter().zip(has_memory) {
             match (has_memory, allow_reads || entry.kind != EntryKind::Get) {
                 (false, _) => responses.push(&EntryResponse::overloaded(entry)),
                 (true, false) => responses.push(&EntryResponse::too_large(entry)),
                 (true, true) => {
-                    let result = result.next().expect("each executed request has a result");
+                    let (result, warning) =
+                        result.next().expect("each executed request has a result");
                     match entry.check_still_writable(node) {
-                        Ok(()) => responses.push_result(entry, result, timed_out),
+                        Ok(()) => responses.push_result(entry, result, warning, timed_out),
                         Err(problem) => responses.push(&EntryResponse::problem(entry, problem)),
                     }
                 }
@@ -332,6 +340,31 @@ async fn execute_chunk(
         }),
     });
     result.map(|result| result.expect("each request has a result")).collect()
+}
+
+/// Returns the [`delete_warning`] of each executed request, from concurrent reads.
+async fn delete_warnings(
+    node: &Node,
+    executed: &[&ValidatedEntry],
+    results: &[EntryResult],
+    timeout_ms: u64,
+) -> Vec<Option<&'static str>> {
+    let mut checks = Vec::new();
+    for (index, (entry, result)) in executed.iter().zip(results).enumerate() {
+        if let (EntryKind::Delete, NodeRequest::Eventual(item), EntryResult::Eventual(result)) =
+            (entry.kind, &entry.node_request, result)
+        {
+            let quorum =
+                QuorumOptions { r: item.r, w: item.w, strict: item.strict_quorum, timeout_ms };
+            let check = delete_warning::start_check(node, &entry.table, &entry.key, quorum, result);
+            checks.push((index, check));
+        }
+    }
+    let mut warnings = vec![None; results.len()];
+    for (index, check) in checks {
+        warnings[index] = check.await;
+    }
+    warnings
 }
 
 /// Returns the size in bytes of the entry's item if the node tracks the item as large and the
@@ -477,8 +510,14 @@ impl BatchResponseBuilder {
         self.text.extend_from_slice(text);
     }
 
-    fn push_result(&mut self, entry: &ValidatedEntry, result: &EntryResult, timed_out: bool) {
-        let response = EntryResponse::new(entry, result, timed_out);
+    fn push_result(
+        &mut self,
+        entry: &ValidatedEntry,
+        result: &EntryResult,
+        warning: Option<&'static str>,
+        timed_out: bool,
+    ) {
+        let response = EntryResponse::new(entry, result, timed_out).with_warning(warning);
         let text = response.to_json();
         if (self.text.len() + text.len()) as u64 <= MAX_BATCH_BYTES {
             return self.push_text(&response, &text);

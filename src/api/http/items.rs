@@ -5,6 +5,8 @@
 //! always means an operation, so an item whose sort key is `operations` is still reachable with the
 //! other methods.
 
+pub(super) mod clear;
+pub(super) mod delete_warning;
 pub(super) mod edits;
 mod endpoint;
 mod unsupported_headers;
@@ -41,8 +43,8 @@ use crate::query::{Query, QuorumOptions};
 use crate::response_body::no_content;
 use crate::siblings::{self, rfc3339};
 use crate::{
-    ApiRequest, ApiResult, Body, accept, context_token, explain, idempotency, json_body,
-    large_items, path, scans, strict, write_checks,
+    ApiRequest, ApiResult, Body, accept, context_token, explain, idempotency, index_warnings,
+    json_body, large_items, path, scans, strict, write_checks,
 };
 
 const MULTIPART: &str = "multipart/mixed";
@@ -405,13 +407,17 @@ async fn delete(
         &[b"DELETE"],
         None,
     )?;
-    if client_context.is_none() {
-        // Reserve memory for the item: a delete without a causal context reads the item first.
+    if client_context.is_none() || target.table.is_data_type() {
+        // These deletes read the item, for its causal context or for the warning.
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
     let item_op = ItemOperation::Delete { client_context };
     let result = target.submit_write(node, quorum, item_op, idempotency, None).await;
-    to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)
+    let warning =
+        delete_warning::start_check(node, &target.table, &target.key, quorum, &result).await;
+    let response =
+        to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
+    Ok(index_warnings::attach(response, warning))
 }
 
 async fn apply_operation(
@@ -442,16 +448,16 @@ async fn apply_operation(
         expires_text,
     )?;
     target.reserve_memory(node, permit, &mut quorum).await?;
-    // Parse the operation's causal context only for editable data types (such as text and lists);
-    // other types ignore it.
-    let client_context = if target.table.is_editable() {
+    // Operations other than `clear` and edits ignore the causal context.
+    let is_clear = clear::recognize(node, &target.table, &operation)?;
+    let client_context = if is_clear || target.table.is_editable() {
         context_token::from_headers(header_flags, &parts.headers, &target.key)?
     } else {
         None
     };
     let is_minimal = prefers_return(header_flags, &parts.headers, "minimal");
     let omit_view = is_minimal || !target.may_read(request);
-    let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
+    let item_op = edits::build_operation(operation, client_context, omit_view);
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
     if omit_view {
         // A coordinator of an older release returns the value anyway.

@@ -49,6 +49,7 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/bindings/validator.rs"
         "src/bytes.rs"
         "src/causal.rs"
+        "src/causal/clear.rs"
         "src/causal/encoded.rs"
         "src/dice.rs"
         "src/export.rs"

@@ -5,9 +5,13 @@
 //! The module also receives the writes that the client had not seen, so that it can reconstruct the
 //! client's base version.
 //!
-//! Guarantees: the module only gets a state that includes everything the client saw. The context in
-//! a minimal response covers only the client's own copy, so its next edit preserves concurrent
-//! changes.
+//! In a table whose type is not editable, the only edit is a `clear` with a causal context.
+//!
+//! Guarantees for editable types: the module only gets a state that includes everything the client
+//! saw. The context in a minimal response covers only the client's own copy, so its next edit
+//! preserves concurrent changes.
+
+mod clear;
 
 use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context};
@@ -180,7 +184,7 @@ mod tests {
     }
 
     /// Builds a context in which higher node ids have later timestamps.
-    fn context(writes: &[(u64, &[u64])]) -> Context {
+    pub(super) fn context(writes: &[(u64, &[u64])]) -> Context {
         let mut context = Context::new();
         for (node, counters) in writes {
             for counter in *counters {
@@ -190,7 +194,7 @@ mod tests {
         context
     }
 
-    fn edit(seen_writes: &[(u64, &[u64])]) -> DocumentEdit {
+    pub(super) fn edit(seen_writes: &[(u64, &[u64])]) -> DocumentEdit {
         DocumentEdit {
             body: Bytes::new(),
             is_full_document: true,

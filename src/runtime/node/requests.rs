@@ -98,15 +98,21 @@ impl Node {
     /// Fails if any member's release predates scans and batches. `feature` names the operation in
     /// the error.
     pub fn require_scan_support(&self, feature: &str) -> Result<(), Rejection> {
+        self.require_format(SCAN_FORMAT_VERSION, feature)
+    }
+
+    /// Fails if any member's release predates this format version. `feature` is a plural noun that
+    /// names the requests in the error.
+    pub fn require_format(&self, format_version: u32, feature: &str) -> Result<(), Rejection> {
         let machine = self.machine.lock();
-        let outdated_members = machine.membership().members_below_format(SCAN_FORMAT_VERSION);
+        let outdated_members = machine.membership().members_below_format(format_version);
         let names: Vec<&str> = outdated_members.map(|member| &*member.name).collect();
         if names.is_empty() {
             return Ok(());
         }
         Err(Rejection::NotReady(format!(
             "{feature} need kinfold {} on every node; upgrade {} first",
-            format::release_name(SCAN_FORMAT_VERSION),
+            format::release_name(format_version),
             names.join(", ")
         )))
     }

@@ -32,6 +32,18 @@ pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
     entry.map(|(_, latest_build)| *latest_build)
 }
 
+/// The digests of the released and latest builds of the types that have the operation `clear`.
+static CLEARABLE_DIGESTS: LazyLock<Vec<Digest>> = LazyLock::new(|| {
+    let builds = built_ins().iter().chain(LATEST_BUILT_INS);
+    let clearable = builds.filter(|(name, _)| matches!(*name, "or-cart" | "or-set" | "lww-map"));
+    clearable.map(|(_, bytes)| Digest::of(bytes)).collect()
+});
+
+/// Returns whether `digest` is a built-in data type with the operation `clear`.
+pub fn supports_clear(digest: Digest) -> bool {
+    CLEARABLE_DIGESTS.contains(&digest)
+}
+
 #[cfg(test)]
 mod differential_tests;
 #[cfg(test)]

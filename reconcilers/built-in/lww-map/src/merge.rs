@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `{"set":{"name":"Ada","age":36}}` | atomically sets the fields to any JSON values |
 //! | `{"unset":["name"]}` | removes the observed writes to the fields |
+//! | `{"clear":true}` | removes all observed writes, or those in a [`ClearScope`] |
 //!
 //! `null` is an ordinary value. A field is replaced entirely; nested objects are not merged.
 //! Unsetting a missing field is not an error, since another client may have unset it first.
@@ -44,6 +45,7 @@ use std::ops::ControlFlow;
 
 use kinfold_reconciler::bytes::append;
 use kinfold_reconciler::causal::Content;
+use kinfold_reconciler::causal::clear::ClearScope;
 use kinfold_reconciler::causal::encoded::{self, Schema};
 use kinfold_reconciler::json::text::{self, Canonical};
 use kinfold_reconciler::operation::Operation;
@@ -53,8 +55,8 @@ use kinfold_reconciler::{
 };
 
 /// The prefix of error messages for invalid operations.
-const EXPECTED: &str = "an operation on a map is {\"set\":{\"name\":\"Ada\",\"age\":36}} \
-                        or {\"unset\":[\"name\"]}";
+const EXPECTED: &str = "an operation on a map is {\"set\":{\"name\":\"Ada\",\"age\":36}}, \
+                        {\"unset\":[\"name\"]} or {\"clear\":true}";
 
 /// The schema of the state: field names with timestamped values.
 struct Fields;
@@ -124,9 +126,16 @@ impl DataType for LwwMap {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let operation = parse(operation)?;
+        if let Some(scope) = ClearScope::decode(operation) {
+            return encoded::clear::<Fields>(state, &event.dot, &scope);
+        }
+        let operation = Operation::parse(operation, EXPECTED)?;
+        if operation.name == "clear" && operation.value == "true" {
+            return encoded::clear::<Fields>(state, &event.dot, &ClearScope::default());
+        }
+        let fields = parse_fields(operation)?;
         let written_at = event.written_at;
-        let updates = operation.iter().map(|(field, value)| {
+        let updates = fields.iter().map(|(field, value)| {
             let value = value.as_ref().map(String::as_bytes);
             (&field[..], value.map(|value| TimestampedValue { written_at, value }))
         });
@@ -186,9 +195,9 @@ impl Strict for LwwMap {}
 impl Deduplicating for LwwMap {}
 
 /// Parses an operation into fields and their new values. `None` unsets the field.
-fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
+fn parse_fields(operation: Operation) -> Result<Vec<(String, Option<String>)>, String> {
     let reject = |reason: &str| Err(format!("{EXPECTED}: {reason}"));
-    let Operation { name, value } = Operation::parse(operation, EXPECTED)?;
+    let Operation { name, value } = operation;
     let fields: Vec<_> = match &name[..] {
         "set" if !value.starts_with('{') => {
             return reject("set takes an object of fields and their values");
@@ -208,6 +217,7 @@ fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
             }
             text::items(&value).map(|field| (text::unquoted(field), None)).collect()
         }
+        "clear" => return reject("clear must be true"),
         _ => return reject(&format!("unknown key {:?}", text::clipped(&name))),
     };
     if fields.is_empty() {

@@ -7,6 +7,7 @@
 //! | `{"add":"apple","quantity":2}` | adds two; the quantity defaults to one |
 //! | `{"set":"apple","quantity":5}` | replaces the observed quantity with five; zero removes the item |
 //! | `{"remove":"apple"}` | removes the observed quantity |
+//! | `{"clear":true}` | removes all observed quantities, or those in a [`ClearScope`] |
 //!
 //! The view maps items to quantities, with keys sorted by UTF-8 bytes: `{"apple":5,"pear":1}`.
 //!
@@ -28,6 +29,7 @@
 //! The merge laws hold because states form a join semilattice and operations only move a state
 //! upwards in it. The siblings' own timestamps and dots are not used.
 
+use kinfold_reconciler::causal::clear::ClearScope;
 use kinfold_reconciler::json::text;
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, SampleRng, Sibling,
@@ -131,19 +133,21 @@ fn apply_operation(
         Operation::Add(item, quantity) => state.add(item, *quantity, actor, counter)?,
         Operation::Set(item, 0) | Operation::Remove(item) => state.remove(item),
         Operation::Set(item, quantity) => state.set(item, *quantity, actor, counter),
+        Operation::Clear(scope) => state.clear(scope, actor),
     }
     Ok(state.encode())
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Operation {
+enum Operation<'a> {
     Add(String, u64),
     Set(String, u64),
     Remove(String),
+    Clear(ClearScope<'a>),
 }
 
-impl Operation {
-    fn parse(json: &[u8]) -> Result<Operation, String> {
+impl<'a> Operation<'a> {
+    fn parse(json: &'a [u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct RawOperation {
@@ -151,12 +155,17 @@ impl Operation {
             set: Option<String>,
             remove: Option<String>,
             quantity: Option<u64>,
+            clear: Option<bool>,
         }
 
+        if let Some(scope) = ClearScope::decode(json) {
+            return Ok(Operation::Clear(scope));
+        }
         let expected = |reason: &str| {
             format!(
                 "an operation on a cart is {{\"add\":\"apple\",\"quantity\":2}}, \
-                 {{\"set\":\"apple\",\"quantity\":5}} or {{\"remove\":\"apple\"}}: {reason}"
+                 {{\"set\":\"apple\",\"quantity\":5}}, {{\"remove\":\"apple\"}} or \
+                 {{\"clear\":true}}: {reason}"
             )
         };
         // Reject arrays, which serde would accept as a struct's fields in order.
@@ -165,6 +174,13 @@ impl Operation {
         }
         let fields: RawOperation =
             serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
+        match fields.clear {
+            // A comma means a second key, even if its value is null.
+            Some(_) if json.contains(&b',') => return Err(expected("clear accepts no other key")),
+            Some(true) => return Ok(Operation::Clear(ClearScope::default())),
+            Some(false) => return Err(expected("clear must be true")),
+            None => {}
+        }
         let quantity = fields.quantity;
         if quantity.is_some_and(|quantity| quantity > MAX_EXACT_JSON_INTEGER) {
             return Err(expected("quantity must be at most 9007199254740991"));
@@ -176,7 +192,7 @@ impl Operation {
             (None, Some(_), None, None) => Err(expected("set requires a quantity")),
             (None, None, Some(item), None) => Ok(Operation::Remove(item)),
             (None, None, Some(_), Some(_)) => Err(expected("remove does not accept a quantity")),
-            _ => Err(expected("expected exactly one of add, set and remove")),
+            _ => Err(expected("expected exactly one of add, set, remove and clear")),
         }
     }
 }

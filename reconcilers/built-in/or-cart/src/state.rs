@@ -61,7 +61,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_reconciler::Event;
-use kinfold_reconciler::names::DedupRecords;
+use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::names::{DedupRecords, Duplicates};
 use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
@@ -193,6 +194,22 @@ impl<'a> State<'a> {
         self.items.remove(item.as_bytes());
     }
 
+    /// Removes the contributions in `scope`, for an operation of `writer`.
+    pub fn clear(&mut self, scope: &ClearScope<'a>, writer: &[u8]) {
+        scope.advance(&mut self.seen, writer);
+        self.items.retain(|_, entries| {
+            entries.retain(|actor, entry| {
+                let last_removed = scope.last_removed(actor);
+                let remains = |contribution: &Contribution| contribution.counter > last_removed;
+                entry.set = entry.set.filter(remains);
+                entry.added.retain(remains);
+                !entry.is_empty()
+            });
+            !entries.is_empty()
+        });
+        self.drop_removed_duplicates();
+    }
+
     /// Returns each item's quantity: the largest concurrent `set` plus all deduplicated additions.
     pub fn quantities(&self) -> impl Iterator<Item = (&'a str, u128)> {
         let duplicated = self.duplicated_amounts();
@@ -221,7 +238,7 @@ impl<'a> State<'a> {
         if duplicates.is_empty() {
             return duplicated;
         }
-        let live_dots = self.live_dots();
+        let live_dots = self.live_dots(&duplicates);
         for group in duplicates.values() {
             let dots =
                 group.iter().map(|(actor, record)| ((*actor, record.counter), record.amount));
@@ -232,12 +249,15 @@ impl<'a> State<'a> {
         duplicated
     }
 
-    /// Returns the dots of all live contributions.
-    fn live_dots(&self) -> BTreeSet<(&'a [u8], u64)> {
+    /// Returns the dots of the live contributions that have the counter of one of `duplicates`.
+    fn live_dots(&self, duplicates: &Duplicates) -> BTreeSet<(&'a [u8], u64)> {
+        let mut counters = BTreeSet::new();
+        counters.extend(duplicates.values().flatten().map(|(_, record)| record.counter));
         let mut dots = BTreeSet::new();
         for (actor, entry) in self.items.values().flat_map(Entries::iter) {
             let contributions = entry.set.iter().chain(&entry.added);
-            dots.extend(contributions.map(|contribution| (*actor, contribution.counter)));
+            let live = contributions.map(|contribution| (*actor, contribution.counter));
+            dots.extend(live.filter(|(_, counter)| counters.contains(counter)));
         }
         dots
     }
@@ -249,7 +269,7 @@ impl<'a> State<'a> {
         if duplicates.is_empty() {
             return;
         }
-        let live_dots = self.live_dots();
+        let live_dots = self.live_dots(&duplicates);
         let mut removed = BTreeMap::new();
         for group in duplicates.values() {
             let dots = || group.iter().map(|(actor, record)| (*actor, record.counter));

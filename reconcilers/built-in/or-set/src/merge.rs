@@ -8,6 +8,7 @@
 //! | `{"remove":"apple"}` | removes the observed additions of the value |
 //! | `{"add_all":["apple","pear"]}` | adds several values atomically |
 //! | `{"remove_all":["apple","pear"]}` | removes the observed additions of several values |
+//! | `{"clear":true}` | removes all observed additions, or those in a [`ClearScope`] |
 //!
 //! `{"add":["apple","pear"]}` adds a single value, the array. Removing a missing value is not an
 //! error, since another client may have removed it first.
@@ -34,6 +35,7 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use kinfold_reconciler::bytes::append;
+use kinfold_reconciler::causal::clear::ClearScope;
 use kinfold_reconciler::causal::encoded::{self, Schema};
 use kinfold_reconciler::json::text::{self, Canonical, Sorter};
 use kinfold_reconciler::operation::Operation;
@@ -45,7 +47,7 @@ use kinfold_reconciler::{
 /// The prefix of error messages for invalid operations.
 const EXPECTED: &str = "an operation on a set is {\"add\":\"apple\"}, {\"remove\":\"apple\"}, \
                         {\"add_all\":[\"apple\",\"pear\"]} or {\"remove_all\":[…]}, \
-                        of any JSON values";
+                        of any JSON values, or {\"clear\":true}";
 
 /// The built-in `or-set` data type.
 pub struct OrSet;
@@ -64,12 +66,19 @@ impl DataType for OrSet {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
+        if let Some(scope) = ClearScope::decode(operation) {
+            return encoded::clear::<Self>(state, &event.dot, &scope);
+        }
         let Operation { name, value } = Operation::parse(operation, EXPECTED)?;
         let updates = match &name[..] {
             "add" => vec![(&value[..], Some(()))],
             "remove" => vec![(&value[..], None)],
             "add_all" => elements(&name, &value)?.map(|element| (element, Some(()))).collect(),
             "remove_all" => elements(&name, &value)?.map(|element| (element, None)).collect(),
+            "clear" if value == "true" => {
+                return encoded::clear::<Self>(state, &event.dot, &ClearScope::default());
+            }
+            "clear" => return Err(format!("{EXPECTED}: clear must be true")),
             _ => {
                 let name = text::clipped(&name);
                 return Err(format!("{EXPECTED}: unknown key {name:?}"));

@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 
+use super::clear::ClearScope;
 use super::{Content, VERSION, advance};
 use crate::bytes::{append, compare};
 use crate::sorted_map::SortedMap;
@@ -139,6 +140,59 @@ fn rewrite<'a, S: Schema>(
         }
     }
     out.extend_from_slice(run);
+    set_key_count(&mut out, count_at, key_count);
+    Ok(out)
+}
+
+/// Removes the writes in `scope`, and returns the new state. Fails if the state is malformed or
+/// already covers the dot.
+pub fn clear<'a, S: Schema>(
+    state: Option<&'a [u8]>,
+    dot: &'a Dot,
+    scope: &ClearScope<'a>,
+) -> Result<Vec<u8>, String> {
+    let state = state.unwrap_or(EMPTY_STATE);
+    let (seen, cursor) = Cursor::<S>::open(state).map_err(invalid_state::<S>)?;
+    let mut new_seen = SortedMap::default();
+    for &(actor, newest) in &seen {
+        *new_seen.get_or_default(actor) = newest;
+    }
+    advance(new_seen.get_or_default(&dot.actor), dot.counter)?;
+    scope.advance(&mut new_seen, &dot.actor);
+    copy_remaining(cursor, &seen, new_seen.iter().as_slice(), scope).map_err(invalid_state::<S>)
+}
+
+/// Copies the writes outside `scope` into a state whose version vector is `new_seen`.
+fn copy_remaining<S: Schema>(
+    mut cursor: Cursor<'_, S>,
+    seen: &[(&[u8], u64)],
+    new_seen: &[(&[u8], u64)],
+    scope: &ClearScope,
+) -> Result<Vec<u8>, Fault> {
+    let actors = Vec::from_iter(seen.iter().map(|(actor, _)| {
+        (find_actor(new_seen, actor).expect("no actor is dropped"), scope.last_removed(actor))
+    }));
+    let (mut out, count_at) = start_state(new_seen, 0, 0);
+    let (mut key_count, mut previous, mut remaining) = (0, None, Vec::new());
+    while let Some(key) = cursor.next_key()? {
+        check_key::<S>(&mut previous, key)?;
+        cursor.read_writes(seen, |write| {
+            let (actor, last_removed) = actors[write.actor];
+            if write.counter > last_removed {
+                remaining.push(EncodedWrite { actor, ..write });
+            }
+        })?;
+        if !remaining.is_empty() {
+            key_count += 1;
+            varint::put_bytes(&mut out, key);
+            varint::put(&mut out, remaining.len() as u64);
+            for write in remaining.drain(..) {
+                varint::put(&mut out, write.actor as u64);
+                varint::put(&mut out, new_seen[write.actor].1 - write.counter);
+                write.content.encode(&mut out);
+            }
+        }
+    }
     set_key_count(&mut out, count_at, key_count);
     Ok(out)
 }

@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 
 use super::MAX_BATCH_REQUESTS;
 use crate::access::Caller;
-use crate::items::edits;
+use crate::items::{clear, edits};
 use crate::lookup_errors::{blocked_table, no_such_table};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::QuorumOptions;
@@ -405,12 +405,11 @@ impl EntryFields<'_> {
     /// Rejects fields that do not apply to this kind of request.
     fn reject_inapplicable_fields(&self, kind: EntryKind) -> Result<(), Problem> {
         let is_write = kind != EntryKind::Get;
-        let takes_context = matches!(kind, EntryKind::Put | EntryKind::Delete | EntryKind::Check);
         let field_presence = [
             ("value", self.value.is_some(), kind == EntryKind::Put),
             ("value_base64", self.value_base64.is_some(), kind == EntryKind::Put),
             ("content_type", self.content_type.is_some(), kind == EntryKind::Put),
-            ("context", self.context.is_some(), takes_context),
+            ("context", self.context.is_some(), is_write),
             ("if_match", self.if_match.is_some(), is_write),
             ("if_none_match", self.if_none_match.is_some(), is_write),
             ("body", self.body.is_some(), kind == EntryKind::Operation),
@@ -460,7 +459,7 @@ impl EntryFields<'_> {
             QuorumOptions::from_params(|name| self.quorum_param(name), 0, &table.definition)?;
         let expiry = self.expires.as_deref();
         let expiry = expiry.map(|expires| expires::parse_if_supported(node, expires));
-        let (item_op, idempotency) = self.item_operation(kind, table, key)?;
+        let (item_op, idempotency) = self.item_operation(node, kind, table, key)?;
         Ok(NodeRequest::Eventual(ItemRequest {
             table: table.id,
             partition,
@@ -503,6 +502,7 @@ impl EntryFields<'_> {
     /// that a write can be retried inside or outside a batch.
     fn item_operation(
         &self,
+        node: &Node,
         kind: EntryKind,
         table: &Table,
         key: &ItemKey,
@@ -535,7 +535,13 @@ impl EntryFields<'_> {
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
                 let idempotency = idempotency(&[b"POST", &operation]);
-                (ItemOperation::ApplyOperation { operation, minimal_response: false }, idempotency)
+                let is_clear = clear::recognize(node, table, &operation)?;
+                if context.is_some() && !is_clear {
+                    return Err(Problem::bad_request(
+                        "context cannot be combined with an operation other than clear",
+                    ));
+                }
+                (edits::build_operation(operation, context, false), idempotency)
             }
         };
         Ok((item_operation, idempotency.transpose()?))

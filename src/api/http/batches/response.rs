@@ -256,6 +256,14 @@ impl<'a> EntryResponse<'a> {
         EntryResponse { has_failed: true, may_have_written, body: EntryBody::Problem(body) }
     }
 
+    /// Adds a warning to a successful response that has none.
+    pub fn with_warning(mut self, warning: Option<&'static str>) -> Self {
+        if let EntryBody::Item(item) = &mut self.body {
+            item.warning = item.warning.or(warning);
+        }
+        self
+    }
+
     /// Returns the warning about a successful write, if there is one.
     pub fn warning(&self) -> Option<&'static str> {
         match &self.body {

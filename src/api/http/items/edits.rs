@@ -45,14 +45,13 @@ pub fn build_put(
 }
 
 /// Builds the item operation for a POST. Without a causal context, the operation applies to the
-/// item's current state.
+/// item's current state. Only edits and `clear` may have one.
 pub fn build_operation(
-    table: &Table,
     operation: Bytes,
     client_context: Option<Context>,
     omit_view: bool,
 ) -> ItemOperation {
-    match client_context.filter(|_| table.is_editable()) {
+    match client_context {
         Some(client_context) => ItemOperation::Edit(DocumentEdit {
             body: operation,
             is_full_document: false,

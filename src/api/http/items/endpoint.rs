@@ -118,7 +118,8 @@ impl Endpoint {
     ],
     "responses": {
       "204": {
-        "description": "Deleted.", "headers": ["Kinfold-Context", "ETag", "Kinfold-Version"]
+        "description": "Deleted.",
+        "headers": ["Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Warning"]
       },
       "400": "BadRequest",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",

@@ -87,13 +87,8 @@ impl ItemCoordinator {
         // Route every retry of a CRDT operation to the same coordinator, so that the coordinator
         // can detect duplicates. Skip this if the table's module detects duplicates itself.
         let needs_single_coordinator = pending_request.item.idempotency.is_some()
-            && match pending_request.item.operation {
-                ItemOperation::ApplyOperation { .. } => {
-                    !io.cluster.deduplicates_operations(&pending_request.table)
-                }
-                ItemOperation::Edit(_) => true,
-                _ => false,
-            };
+            && pending_request.item.operation.is_operation()
+            && !pending_request.is_deduplicated_by_module(io);
         let preference_list = if needs_single_coordinator {
             preference_list.into()
         } else {
@@ -170,10 +165,7 @@ impl ItemCoordinator {
                 && match pending_request.item.operation {
                     ItemOperation::Put { .. }
                     | ItemOperation::Delete { client_context: Some(_) } => true,
-                    ItemOperation::ApplyOperation { .. } => {
-                        io.cluster.deduplicates_operations(&pending_request.table)
-                    }
-                    _ => false,
+                    _ => pending_request.is_deduplicated_by_module(io),
                 }
         })
     }

@@ -233,7 +233,8 @@ impl PendingRequest {
     /// Returns whether this is an operation whose retries the table's module detects; see
     /// [`ClusterView::deduplicates_operations`](crate::cluster::ClusterView::deduplicates_operations).
     pub(super) fn is_deduplicated_by_module(&self, io: &Io<'_>) -> bool {
-        matches!(self.item.operation, ItemOperation::ApplyOperation { .. })
+        self.item.operation.is_operation()
+            && self.document_edit().is_none()
             && io.cluster.deduplicates_operations(&self.table)
     }
 
@@ -261,6 +262,12 @@ impl PendingRequest {
             edit.resolve_base(group.row.set.context(), created_at_us, max_actors, purge_horizon_us)
         });
         let edit_base = edit_base.transpose()?;
+        let body = match &self.item.operation {
+            ItemOperation::Edit(clear) if !self.table.is_editable() => {
+                clear.resolve_clear(group.row.set.context(), max_actors, purge_horizon_us)?.encode()
+            }
+            _ => body.clone(),
+        };
 
         // Mint the dot, for a contested key under the retry actor.
         let key = self.item.idempotency.filter(|_| group.module_deduplicates);
@@ -279,7 +286,6 @@ impl PendingRequest {
         let operation_id = key
             .filter(|_| !is_planted(PlantedBug::OperationIdsOmitted))
             .map(IdempotencyRecord::operation_id);
-        let body = body.clone();
         let call = ModuleRequest {
             operation: Some(Operation { body, edit_base, dot, written_at_us, operation_id }),
             render: self.needs_view(),
@@ -303,9 +309,10 @@ impl PendingRequest {
         self.returns_view() || has_rules(&self.table)
     }
 
+    /// Returns the edit of an editable type, or `None` for any other request, including a `clear`.
     fn document_edit(&self) -> Option<&DocumentEdit> {
         match &self.item.operation {
-            ItemOperation::Edit(edit) => Some(edit),
+            ItemOperation::Edit(edit) if self.table.is_editable() => Some(edit),
             _ => None,
         }
     }

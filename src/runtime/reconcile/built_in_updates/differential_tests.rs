@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use kinfold_laws::SampleRng;
 
-use super::fixture::{Build, START_US, operation};
+use super::fixture::{Build, START_US, clear_scope, operation};
 
 /// The builds of release 0.5, as the reference for operation ids, which the first releases lack.
 const PN_COUNTER_0_5: &[u8] = include_bytes!("../prebuilt/test/0.5/pn-counter.wasm");
@@ -140,6 +140,49 @@ impl Pair {
         }
     }
 
+    /// Clears an earlier read on a replica that may be ahead of it or behind it. Both builds must
+    /// merge the result to the same view as if the read's own state had been cleared.
+    fn check_clears(&self, generate: Generator) {
+        let mut rng = SampleRng::new(1);
+        // Each state comes with its version vector.
+        let mut replicas: [(Option<Bytes>, [u64; REPLICAS]); REPLICAS] = Default::default();
+        let mut reads = Vec::new();
+        let fold =
+            |states: &[Option<Bytes>]| self.call(|build| build.fold(states)).expect("valid states");
+        let view = |states: &[Option<Bytes>]| {
+            let state = fold(states).expect("a state");
+            self.call(|build| build.render(&state)).expect("a valid state")
+        };
+        for counter in 1..200 {
+            let at = rng.below(REPLICAS);
+            let (mut state, mut seen) = replicas[at].clone();
+            if rng.once_in(3) {
+                let (other_state, other_seen) = rng.pick(&replicas).clone();
+                state = fold(&[state, other_state]);
+                seen = std::array::from_fn(|node| seen[node].max(other_seen[node]));
+            }
+            reads.push(rng.pick(&replicas).clone());
+            let mut next = operation(&generate(&mut rng), at as u64, counter, None);
+            let result = if rng.once_in(5) {
+                let (read, read_seen) = rng.pick(&reads[reads.len().saturating_sub(8)..]);
+                next.body = clear_scope(read_seen);
+                let actual = self.latest.apply(state.as_deref(), &next).expect("a valid scope");
+                let clear_all = operation(r#"{"clear":true}"#, REPLICAS as u64, 1, None);
+                let emptied = self.latest.apply(read.as_deref(), &clear_all).ok();
+                assert_eq!(view(&[emptied.clone(), read.clone()]).len(), "{}".len());
+                assert_eq!(view(&[Some(actual.clone()), read.clone()]), view(&[state, emptied]));
+                seen = std::array::from_fn(|node| seen[node].max(read_seen[node]));
+                Some(actual)
+            } else {
+                self.call(|build| build.apply(state.as_deref(), &next))
+            };
+            if result.is_some() {
+                seen[at] = counter;
+                replicas[at] = (result, seen);
+            }
+        }
+    }
+
     /// Takes two actors past the window of 256 operation ids. The ids are unique, because release
     /// 0.5 counts unresolved duplicates towards the window.
     fn check_eviction(&self, generate: Generator) {
@@ -186,6 +229,16 @@ fn or_cart_matches_release_0_5() {
     pair.check_histories(cart_operation, false);
     pair.check_histories(cart_operation, true);
     pair.check_eviction(cart_operation);
+}
+
+#[test]
+fn released_builds_merge_cleared_states() {
+    Pair::with_first_release("or-set").check_clears(set_operation);
+    Pair::with_first_release("lww-map").check_clears(map_operation);
+    let mut carts = Pair::with_first_release("or-cart");
+    carts.check_clears(cart_operation);
+    carts.reference = Build::load(OR_CART_0_5);
+    carts.check_clears(cart_operation);
 }
 
 #[test]

@@ -73,6 +73,16 @@ pub fn operation(body: &str, node: u64, counter: u64, operation_id: Option<u64>)
     }
 }
 
+/// Encodes a `clear` of a read that saw each node's writes up to its counter in `seen`.
+pub fn clear_scope(seen: &[u64]) -> Bytes {
+    let mut scope = b"\0clear\x01".to_vec();
+    for (node, counter) in (0..).zip(seen) {
+        scope.extend(dot(node, *counter).actor.to_bytes());
+        scope.extend(counter.to_be_bytes().repeat(2));
+    }
+    scope.into()
+}
+
 fn dot(node: u64, counter: u64) -> Dot {
     Dot { actor: Actor { node: NodeId(node), epoch: Epoch(9) }, counter }
 }

@@ -110,6 +110,7 @@ fn rejects_invalid_operation_with_expected_format() {
         ("null", "expected a JSON object"),
         ("[\"set\",{}]", "expected a JSON object"),
         ("{}", "this object is empty"),
+        ("{\"clear\":false}", "clear must be true"),
         ("{\"set\":{\"a\":1}", "expected a comma or }"),
         ("{\"put\":{\"a\":1}}", "unknown key \"put\""),
         ("{\"a\":1}", "unknown key \"a\""),

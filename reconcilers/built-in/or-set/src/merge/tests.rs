@@ -100,6 +100,7 @@ fn rejects_invalid_operation_with_expected_format() {
         ("null", "expected a JSON object"),
         ("[\"add\",1]", "expected a JSON object"),
         ("{}", "this object is empty"),
+        ("{\"clear\":false}", "clear must be true"),
         ("{\"add\":}", "invalid character, expected a JSON value"),
         ("{\"add\":1} x", "trailing characters"),
         ("{\"insert\":1}", "unknown key \"insert\""),

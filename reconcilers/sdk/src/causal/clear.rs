@@ -1,0 +1,107 @@
+//! The writes that a `clear` operation removes from an observed-remove CRDT.
+//!
+//! `{"clear":true}` removes all writes in the state. If the client sends a causal context, the node
+//! passes a scope to the built-in modules instead:
+//!
+//! ```text
+//! ┌───────────┬────────────────┬─ each listed actor, ascending ─────────┐
+//! │ "\0clear" │ keeps unlisted │ actor    │ last removed │ last seen    │
+//! │ 6 bytes   │ 00 or 01       │ 16 bytes │ 8, BE        │ 8, BE        │
+//! └───────────┴────────────────┴────────────────────────────────────────┘
+//! ```
+//!
+//! The version vector advances to each actor's last seen counter. A later join therefore also
+//! removes the writes that the client had read but this replica had not received.
+
+use crate::sorted_map::SortedMap;
+use crate::varint::Reader;
+
+const PREFIX: &[u8] = b"\0clear";
+const ACTOR_BYTES: usize = 16;
+
+/// The writes to remove. The default is all writes in the state.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ClearScope<'a> {
+    actors: SortedMap<&'a [u8], Counters>,
+    keeps_unlisted: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Counters {
+    last_removed: u64,
+    last_seen: u64,
+}
+
+impl<'a> ClearScope<'a> {
+    /// Decodes a scope. Returns `None` for any other operation, including a malformed scope.
+    #[inline]
+    pub fn decode(operation: &'a [u8]) -> Option<Self> {
+        let [keeps_unlisted @ (0 | 1), entries @ ..] = operation.strip_prefix(PREFIX)? else {
+            return None;
+        };
+        let mut actors = SortedMap::default();
+        for entry in entries.chunks(ACTOR_BYTES + 2 * size_of::<u64>()) {
+            let (actor, counters) = entry.split_at_checked(ACTOR_BYTES)?;
+            let mut reader = Reader::new(counters);
+            let last_removed = u64::from_be_bytes(reader.array().ok()?);
+            let last_seen = u64::from_be_bytes(reader.array().ok()?);
+            if last_seen > last_removed
+                || !actors.try_push(actor, Counters { last_removed, last_seen })
+            {
+                return None;
+            }
+        }
+        Some(ClearScope { actors, keeps_unlisted: *keeps_unlisted == 1 })
+    }
+
+    /// Returns the counter up to which the writes of `actor` are removed.
+    #[inline]
+    pub fn last_removed(&self, actor: &[u8]) -> u64 {
+        let unlisted = if self.keeps_unlisted { 0 } else { u64::MAX };
+        self.actors.get(actor).map_or(unlisted, |counters| counters.last_removed)
+    }
+
+    /// Adds the writes that the client has seen to a version vector. Skips `writer`, the actor of
+    /// this operation, whose next dot must remain unused.
+    #[inline]
+    pub fn advance(&self, seen: &mut SortedMap<&'a [u8], u64>, writer: &[u8]) {
+        for (actor, counters) in self.actors.iter() {
+            if counters.last_seen > 0 && *actor != writer {
+                let newest = seen.get_or_default(actor);
+                *newest = counters.last_seen.max(*newest);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(actor: u8, last_removed: u64, last_seen: u64) -> Vec<u8> {
+        [&[actor; ACTOR_BYTES][..], &last_removed.to_be_bytes(), &last_seen.to_be_bytes()].concat()
+    }
+
+    #[test]
+    fn advances_only_other_actors_with_seen_writes() {
+        let encoded = [PREFIX, &[1], &entry(1, 5, 3), &entry(2, 4, 0), &entry(3, 9, 9)].concat();
+        let scope = ClearScope::decode(&encoded).unwrap();
+        assert_eq!([1, 2, 4].map(|actor| scope.last_removed(&[actor; ACTOR_BYTES])), [5, 4, 0]);
+        let mut seen = SortedMap::default();
+        scope.advance(&mut seen, &[3; ACTOR_BYTES]);
+        assert_eq!(seen.iter().as_slice(), [(&[1; ACTOR_BYTES][..], 3)]);
+    }
+
+    #[test]
+    fn rejects_malformed_scopes() {
+        for malformed in [
+            PREFIX.to_vec(),
+            [PREFIX, &[2]].concat(),
+            [PREFIX, &[0], &entry(1, 1, 1)[1..]].concat(),
+            [PREFIX, &[0], &entry(1, 1, 2)].concat(),
+            [PREFIX, &[0], &entry(2, 1, 1), &entry(1, 1, 1)].concat(),
+        ] {
+            assert_eq!(ClearScope::decode(&malformed), None, "{malformed:?}");
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Tests the operation `clear`, and the warning about a delete that leaves a data type's contents.
+
+use serde_json::{Value, json};
+
+use super::read_converged_value;
+use crate::common::http::{HttpClient, with_header};
+use crate::common::{
+    Cluster, ClusterConfig, Reply, Request, ResponseExt, item_url, wait_for_response,
+};
+
+const CLEAR: &str = r#"{"clear": true}"#;
+const TYPES: [&str; 3] = ["or-cart", "or-set", "lww-map"];
+
+/// Starts a cluster with one table per type, which has the type's name and these settings.
+fn start(nodes: usize, settings: &str) -> Cluster {
+    let table = |name| format!("[tables.{name}]\nreconciler = \"{name}\"\n{settings}\n");
+    Cluster::start(nodes, ClusterConfig::from_toml(&TYPES.map(table).concat()))
+}
+
+fn add(client: &HttpClient, table: &str, element: &str) {
+    let operation =
+        if table == "lww-map" { json!({"set": {element: 1}}) } else { json!({"add": element}) };
+    client.apply_operation(&item_url(table, "ada"), operation);
+}
+
+/// Returns the view of an item to which each of `elements` was added once.
+fn view(table: &str, elements: &[&str]) -> Value {
+    if table == "or-set" {
+        json!(elements)
+    } else {
+        elements.iter().map(|element| (*element, 1)).collect()
+    }
+}
+
+fn read_context(client: &HttpClient, table: &str) -> String {
+    client.get(&item_url(table, "ada")).assert_status(200).context_token()
+}
+
+fn clear(table: &str, context: &str) -> Request {
+    let path = format!("{}/operations", item_url(table, "ada"));
+    Request::post(path, CLEAR).context(context).expect("a valid header")
+}
+
+/// Sends one request to the batch or transaction endpoint.
+fn send_one(client: &HttpClient, path: &str, request: Value) -> Reply {
+    let batch = Request::post(path, json!({"requests": [request]}).to_string());
+    client.send(with_header(batch, "content-type", "application/json"))
+}
+
+fn batched_operation(table: &str, context: &str, body: Value) -> Value {
+    json!({"operation": {"table": table, "partition_key": "ada", "context": context, "body": body}})
+}
+
+#[test]
+fn clear_removes_what_a_delete_leaves() {
+    let cluster = start(1, "n = 1");
+    let client = cluster.client(0);
+    for table in TYPES {
+        let path = item_url(table, "ada");
+        let delete = |context: &str| {
+            let request = Request::delete(&path).context(context).expect("a valid header");
+            client.send(request).assert_status(204).warnings().collect::<String>()
+        };
+        add(client, table, "television");
+        add(client, table, "pen");
+        let paid = read_context(client, table);
+        add(client, table, "pen");
+
+        let warning = delete(&paid);
+        assert!(warning.starts_with("not_deleted") && warning.contains("clear"), "{warning}");
+        let request = json!({"delete": {"table": table, "partition_key": "ada", "context": paid}});
+        let batch = send_one(client, "/v1/batch", request).json_body();
+        assert_eq!(batch["answers"][0]["warning"], warning);
+
+        let checkout = || with_header(clear(table, &paid), "idempotency-key", "order-1");
+        assert_eq!(client.send(checkout()).json_body(), view(table, &["pen"]));
+        let with_pen = read_context(client, table);
+        add(client, table, "ink");
+        client.send(with_header(checkout(), "prefer", "return=minimal")).assert_status(204);
+        assert_eq!(client.send(clear(table, &paid)).json_body(), view(table, &["ink", "pen"]));
+
+        let batch = |body| send_one(client, "/v1/batch", batched_operation(table, &with_pen, body));
+        batch(json!({"remove": "pen"})).assert_error(400, "bad_request");
+        let cleared = batch(json!({"clear": true})).json_body();
+        assert_eq!(cleared["answers"][0]["value"], view(table, &["ink"]));
+
+        assert_eq!(client.apply_operation(&path, json!({"clear": true})), view(table, &[]));
+        assert_eq!(delete(&read_context(client, table)), "");
+    }
+}
+
+#[test]
+fn clear_works_on_a_replica_that_lacks_what_was_read() {
+    let cluster = start(2, "n = 2\nr = 1\nw = 1");
+    cluster.nodes[1].kill9();
+    let contexts = TYPES.map(|table| {
+        add(cluster.client(0), table, "television");
+        add(cluster.client(0), table, "pen");
+        let paid = read_context(cluster.client(0), table);
+        add(cluster.client(0), table, "pen");
+        paid
+    });
+    cluster.nodes[0].kill9();
+    cluster.nodes[1].start();
+    cluster.wait_for_peer_status(1, 0, false);
+    for (table, paid) in TYPES.into_iter().zip(contexts) {
+        wait_for_response(404, || cluster.client(1).get(&item_url(table, "ada")));
+        add(cluster.client(1), table, "ink");
+        assert_eq!(cluster.client(1).send(clear(table, &paid)).json_body(), view(table, &["ink"]));
+    }
+    cluster.restart(0);
+    assert!(cluster.wait_healthy());
+    for table in TYPES {
+        let merged = read_converged_value(&cluster, &item_url(table, "ada"));
+        assert_eq!(merged, view(table, &["ink", "pen"]));
+    }
+}
+
+#[test]
+fn clear_removes_the_writes_of_truncated_actors() {
+    let cluster = start(3, "max_actors = 2\nw = 3");
+    for table in TYPES {
+        for (node, element) in [(0, "a"), (1, "b"), (2, "c"), (0, "d")] {
+            add(cluster.client(node), table, element);
+        }
+        let paid = read_context(cluster.client(0), table);
+        add(cluster.client(0), table, "pen");
+        assert_eq!(cluster.client(2).send(clear(table, &paid)).json_body(), view(table, &["pen"]));
+    }
+}
+
+#[test]
+fn context_of_a_clear_is_a_condition_in_a_strict_table() {
+    let cluster = start(1, "consistency = \"strict\"");
+    let client = cluster.client(0);
+    for table in TYPES {
+        wait_for_response(404, || client.get(&item_url(table, "ada")));
+        add(client, table, "television");
+        let stale = read_context(client, table);
+        add(client, table, "pen");
+        client.send(clear(table, &stale)).assert_status(412);
+        for (context, status) in [(stale, 409), (read_context(client, table), 200)] {
+            let request = batched_operation(table, &context, json!({"clear": true}));
+            send_one(client, "/v1/transaction", request).assert_status(status);
+        }
+        assert_eq!(client.get(&item_url(table, "ada")).json_body(), view(table, &[]));
+    }
+}
