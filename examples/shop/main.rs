@@ -6,15 +6,14 @@ use serde_json::json;
 
 /// Creates an order from the contents of a customer's cart.
 pub async fn order(shop: &Client, customer: &str, number: &str) -> Result<(), ClientError> {
-    let carts = shop.table("carts");
-    let cart = carts.get(customer).await?;
+    let cart = shop.table("carts").get(customer).await?;
     for goods in cart.values() {
         let key = Key::sorted(customer, number);
         let order = shop.table("events").put(key, goods.bytes.clone());
         order.content_type("application/json").await?;
     }
-    // Delete only the versions read, so that concurrent additions from another device survive.
-    carts.delete(customer).context(cart.context()).await?;
+    // Remove only what was read, so that concurrent additions from another device survive.
+    shop.carts("carts").clear(customer, Some(cart.context())).await?;
     Ok(())
 }
 

@@ -21,8 +21,8 @@ class Shop:
         customer = self.sessions.get(token).value
         cart = self.carts.table.get(customer)
         self.orders.put((customer, number), cart.value)
-        # Delete only the version that was read, so that concurrent additions survive.
-        self.carts.table.delete(customer, context=cart.context)
+        # Remove only what was read, so that concurrent additions survive.
+        self.carts.clear(customer, context=cart.context)
 
 
 if __name__ == "__main__":

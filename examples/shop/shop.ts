@@ -25,7 +25,7 @@ async function visit(customer: string) {
 
   const { value = {}, context } = await carts.table.get(customer);
   await orders.put([customer, new Date().toISOString()], value);
-  await carts.delete(customer, { context }); // additions since the read survive
+  await carts.clear(customer, { context }); // additions since the read survive
 
   const history: unknown[] = [];
   for await (const order of orders.list(customer, { reverse: true })) history.push(order.value);

@@ -665,6 +665,13 @@ fn shop_example_survives_node_restart() {
             people.set("ada", json!({"rounds": round})).await.expect("set");
             shop::order(&shop, "ada", &format!("{round:02}")).await.expect("ordered");
         }
+        // A checkout keeps what was added after its read, even if that read found no cart.
+        for product in ["television", "pen"] {
+            let read = carts.0.get("eve").await.expect("read");
+            carts.add("eve", product, 1).await.expect("added");
+            let remaining = carts.clear("eve", Some(read.context())).await.expect("cleared");
+            assert_eq!(json!(remaining), json!({product: 1}));
+        }
         let mut list = shop.table("events").list("ada").entries();
         let mut orders = Vec::new();
         while let Some(order) = list.next().await.expect("a page") {

@@ -68,6 +68,19 @@ def test_shop_example_output(cluster: Cluster) -> None:
     assert printed == "{'city': 'London', 'name': 'Ada'} [{'apple': 2}]\n"
 
 
+def test_clear_removes_only_what_was_read(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as client:
+        carts = client.cart("carts")
+        absent = carts.table.get("eve")
+        carts.add("eve", "television")
+        assert carts.clear("eve", context=absent) == {"television": 1}
+        paid = carts.table.get("eve")
+        carts.add("eve", "pen")
+        assert carts.table.delete("eve", context=paid).warning.startswith("not_deleted")
+        assert carts.clear("eve", context=paid) == {"pen": 1}
+        assert carts.clear("eve") == {}
+
+
 def shop_class() -> Any:
     path: Path = REPOSITORY / "examples/shop/shop.py"
     spec = importlib.util.spec_from_file_location("shop", path)
@@ -113,5 +126,5 @@ def test_shop_has_no_errors_or_lost_writes_during_restarts(cluster: Cluster) -> 
             for customer in served:
                 assert shop.people.get(customer) == {"name": customer, "vip": True}
                 assert [order.value for order in shop.orders.list(customer)] == [{"apple": 2}]
-                # A restarted node must not resurrect a deleted cart.
+                # A restarted node must not resurrect a cleared cart.
                 assert shop.carts.get(customer) == {}

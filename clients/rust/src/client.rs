@@ -51,7 +51,7 @@ pub(crate) struct ClientState {
     preferred_endpoint: AtomicUsize,
     /// Whether the initial health probe of the endpoints has run.
     pub(crate) has_probed: AtomicBool,
-    /// Whether a `not_indexed` warning was logged. Logging every one could flood the log.
+    /// Whether a warning about a write was logged. Logging every one could flood the log.
     has_logged_warning: AtomicBool,
     pub(crate) ring: RingCache,
     pub(crate) health: EndpointHealth,
@@ -168,9 +168,9 @@ impl Client {
         self.inner.preferred_endpoint.load(Ordering::Relaxed)
     }
 
-    /// Logs the response's `not_indexed` warning, if it is the first that this client receives.
+    /// Logs the response's warning about a write, if it is the first that this client receives.
     pub(crate) fn log_first_warning(&self, reply: &Reply) {
-        if let Some(warning) = reply.index_warning()
+        if let Some(warning) = reply.write_warning()
             && !self.inner.has_logged_warning.swap(true, Ordering::Relaxed)
         {
             tracing::warn!("{warning}");

@@ -12,7 +12,7 @@ use hyper::HeaderMap;
 use hyper::header::{DATE, HeaderValue};
 use tokio::time::Instant;
 
-use crate::headers::{ATTEMPT, SENT, WARNING, is_index_warning};
+use crate::headers::{ATTEMPT, SENT, WARNING, is_write_warning};
 
 /// If the wall clock and the monotonic clock diverge by this much, the wall clock was changed or
 /// the machine was suspended.
@@ -72,7 +72,7 @@ impl ClusterTime {
     ) {
         let mut endpoints = self.endpoints();
         let clock = &mut endpoints[endpoint_index];
-        if headers.get_all(WARNING).iter().any(|warning| !is_index_warning(warning.as_bytes())) {
+        if headers.get_all(WARNING).iter().any(|warning| !is_write_warning(warning.as_bytes())) {
             clock.legacy_until = Some(Instant::now() + LEGACY_NODE_BACKOFF);
         }
         let date = headers.get(DATE);

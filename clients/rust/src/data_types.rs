@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::{Client, ClientError, Item, Key, Table};
+use crate::{Client, ClientError, Context, Item, Key, Table};
 
 /// The contents of a shopping cart: quantity by product.
 pub type Quantities = BTreeMap<String, u64>;
@@ -69,6 +69,21 @@ async fn operate<T: DeserializeOwned + Default>(
     value_or_default(&table.operate(key, operation.to_string()).await?)
 }
 
+async fn clear<T: DeserializeOwned + Default>(
+    table: &Table,
+    key: impl Into<Key>,
+    context: Option<&Context>,
+) -> Result<T, ClientError> {
+    const CLEAR: &str = r#"{"clear":true}"#;
+    let item = match context {
+        // An empty context covers no writes. Omitting it would remove unread contents.
+        Some(context) if context.is_empty() => table.get(key).await?,
+        Some(context) => table.operate(key, CLEAR).context(context).await?,
+        None => table.operate(key, CLEAR).await?,
+    };
+    value_or_default(&item)
+}
+
 impl Carts {
     /// Returns the contents of a cart.
     pub async fn get(&self, key: impl Into<Key>) -> Result<Quantities, ClientError> {
@@ -102,6 +117,16 @@ impl Carts {
         product: &str,
     ) -> Result<Quantities, ClientError> {
         operate(&self.0, key, json!({"remove": product})).await
+    }
+
+    /// Removes all products, or with a `context` only those that its read returned. Returns what
+    /// remains.
+    pub async fn clear(
+        &self,
+        key: impl Into<Key>,
+        context: Option<&Context>,
+    ) -> Result<Quantities, ClientError> {
+        clear(&self.0, key, context).await
     }
 }
 
@@ -158,6 +183,16 @@ impl Sets {
     ) -> Result<Vec<T>, ClientError> {
         operate(&self.0, key, json!({"remove_all": values})).await
     }
+
+    /// Removes all values, or with a `context` only those that its read returned. Returns what
+    /// remains.
+    pub async fn clear<T: DeserializeOwned>(
+        &self,
+        key: impl Into<Key>,
+        context: Option<&Context>,
+    ) -> Result<Vec<T>, ClientError> {
+        clear(&self.0, key, context).await
+    }
 }
 
 impl Maps {
@@ -182,5 +217,15 @@ impl Maps {
         fields: &[&str],
     ) -> Result<Map<String, Value>, ClientError> {
         operate(&self.0, key, json!({"unset": fields})).await
+    }
+
+    /// Removes all fields, or with a `context` only those that its read returned. Returns what
+    /// remains.
+    pub async fn clear(
+        &self,
+        key: impl Into<Key>,
+        context: Option<&Context>,
+    ) -> Result<Map<String, Value>, ClientError> {
+        clear(&self.0, key, context).await
     }
 }

@@ -5,7 +5,7 @@ pub use kinfold_net::headers::{
     SENT, SIBLINGS, VERSION, WARNING, is_json,
 };
 
-/// Returns true if a `Kinfold-Warning` value reports that a stored value was not indexed.
-pub(crate) fn is_index_warning(warning: &[u8]) -> bool {
-    warning.starts_with(b"not_indexed")
+/// Returns true if a `Kinfold-Warning` value is about the effect of a write.
+pub(crate) fn is_write_warning(warning: &[u8]) -> bool {
+    warning.starts_with(b"not_indexed") || warning.starts_with(b"not_deleted")
 }

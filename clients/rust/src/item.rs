@@ -49,7 +49,8 @@ impl Context {
     }
 
     /// Returns the warning about the write that produced this context, if any. It starts with
-    /// `not_indexed` if the value was stored but is missing from the table's indexes.
+    /// `not_indexed` if the value was stored but is missing from the table's indexes, and with
+    /// `not_deleted` if a concurrent operation kept a deleted item.
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }
@@ -70,7 +71,7 @@ impl Context {
             text(ETAG.as_str()),
             version.and_then(|version| version.parse().ok()),
         )
-        .with_warning(reply.index_warning())
+        .with_warning(reply.write_warning())
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
-use crate::headers::{CONTEXT, WARNING, is_index_warning};
+use crate::headers::{CONTEXT, WARNING, is_write_warning};
 use crate::item_json::ItemJson;
 use crate::{ClientError, Context, Found, Item};
 
@@ -144,9 +144,9 @@ impl Reply {
         self.headers.get_all(WARNING).iter().filter_map(|warning| warning.to_str().ok())
     }
 
-    /// Returns the `not_indexed` warning, if the response has one.
-    pub(crate) fn index_warning(&self) -> Option<&str> {
-        self.warnings().find(|warning| is_index_warning(warning.as_bytes()))
+    /// Returns the warning about a write, if the response has one.
+    pub(crate) fn write_warning(&self) -> Option<&str> {
+        self.warnings().find(|warning| is_write_warning(warning.as_bytes()))
     }
 
     /// Parses a successful response as JSON. Fails with the problem of any other response.

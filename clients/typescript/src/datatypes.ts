@@ -1,7 +1,12 @@
 // Handles to tables of the built-in data types. Concurrent operations are merged.
 
 import type { Key } from "./keys.js";
-import type { ConditionalOperateOptions, DeleteOptions, GetOptions } from "./options.js";
+import {
+  type ConditionalOperateOptions,
+  contextToken,
+  type DeleteOptions,
+  type GetOptions,
+} from "./options.js";
 import type { Table } from "./table.js";
 
 class DataType<T> {
@@ -20,7 +25,7 @@ class DataType<T> {
     return (await this.table.get(key, options)).value ?? this.#empty();
   }
 
-  /** Deletes the item. Concurrent writes that the delete has not observed survive. */
+  /** Deletes the item. A concurrent operation keeps all of its contents. */
   async delete(key: Key, options?: DeleteOptions): Promise<void> {
     await this.table.delete(key, options);
   }
@@ -36,8 +41,19 @@ class DataType<T> {
   }
 }
 
+class Collection<T> extends DataType<T> {
+  /** Removes all contents, or with a `context` only those that its read returned. Returns what
+   * remains. */
+  async clear(key: Key, options: ConditionalOperateOptions = {}): Promise<T> {
+    const { context, quorum, signal, timeoutMs } = options;
+    // An empty context covers no writes. Omitting it would remove unread contents.
+    if (contextToken(context) === "") return this.get(key, { quorum, signal, timeoutMs });
+    return this.operate(key, { clear: true }, options);
+  }
+}
+
 /** Shopping carts that map products to quantities. Requires the `or-cart` reconciler. */
-export class Cart extends DataType<Record<string, number>> {
+export class Cart extends Collection<Record<string, number>> {
   /** @internal */
   constructor(table: Table<Record<string, number>>) {
     super(table, () => ({}));
@@ -83,7 +99,7 @@ export class Counter extends DataType<number> {
 }
 
 /** Sets of JSON values, returned in sorted order. Requires the `or-set` reconciler. */
-export class OrSet<T = unknown> extends DataType<T[]> {
+export class OrSet<T = unknown> extends Collection<T[]> {
   /** @internal */
   constructor(table: Table<T[]>) {
     super(table, () => []);
@@ -110,7 +126,7 @@ export class OrSet<T = unknown> extends DataType<T[]> {
 
 /** Maps from field names to JSON values. Requires the `lww-map` reconciler, which resolves
  * concurrent writes per field by last-write-wins. */
-export class LwwMap<T extends object = Record<string, unknown>> extends DataType<Partial<T>> {
+export class LwwMap<T extends object = Record<string, unknown>> extends Collection<Partial<T>> {
   /** @internal */
   constructor(table: Table<Partial<T>>) {
     super(table, () => ({}));

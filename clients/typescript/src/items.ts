@@ -4,7 +4,7 @@ import { fromBase64, toText } from "./bytes.js";
 import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
-import { errorFromReply, indexWarning, isAbsent, jsonBody, type Reply } from "./replies.js";
+import { errorFromReply, isAbsent, jsonBody, type Reply, writeWarning } from "./replies.js";
 import { decode, isJson } from "./values.js";
 
 /** The undecoded body and content type of one sibling. */
@@ -237,7 +237,7 @@ export function parseItem<T>(reply: Reply, table: string, unmerged = false): Ite
     etag: header("etag"),
     version: parseVersion(headers),
     reason: header("kinfold-reconcile-error"),
-    warning: indexWarning(headers),
+    warning: writeWarning(headers),
   });
 }
 

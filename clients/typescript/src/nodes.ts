@@ -9,7 +9,7 @@ import { toText } from "./bytes.js";
 import { ClusterTime } from "./clustertime.js";
 import { HedgeBudget, LatencyEstimator, type RequestKind } from "./hedging.js";
 import type { Reply } from "./replies.js";
-import { indexWarning } from "./replies.js";
+import { writeWarning } from "./replies.js";
 import { primariesOf, type Ring, type RoutingKey, toRing } from "./ring.js";
 import { SuspendDetector } from "./suspend.js";
 import type { TransportFailure } from "./transport.js";
@@ -128,7 +128,7 @@ export class Nodes {
   /** Updates the clock estimate and legacy status from response headers. */
   observe(endpoint: Endpoint, headers: Headers): void {
     this.#time.observe(endpoint.url, headers.get("date"));
-    const warning = indexWarning(headers);
+    const warning = writeWarning(headers);
     if (warning) {
       // Logging every such write could flood the log.
       if (!this.#hasLoggedWarning) console.warn(`kinfold: ${warning}`);

@@ -45,10 +45,10 @@ export function mayBeStored(status: number, body: Problem): boolean {
   return (body.stored ?? (status >= 500 ? "maybe" : "no")) === "maybe";
 }
 
-/** Returns a response's `not_indexed` warning, if it has one. */
-export function indexWarning(headers: Headers): string | undefined {
+/** Returns a response's warning about a write, if it has one. */
+export function writeWarning(headers: Headers): string | undefined {
   const warning = headers.get("kinfold-warning");
-  return warning?.startsWith("not_indexed") ? warning : undefined;
+  return warning && /^not_(indexed|deleted)/.test(warning) ? warning : undefined;
 }
 
 export const SORT_KEY_HINT =

@@ -1,7 +1,7 @@
 // The result of a put or delete.
 
 import { itemError, parseVersion } from "./items.js";
-import { indexWarning, isAbsent, jsonBody, type Reply } from "./replies.js";
+import { isAbsent, jsonBody, type Reply, writeWarning } from "./replies.js";
 
 /** The result of a write to a strict table. */
 export interface Written {
@@ -12,14 +12,15 @@ export interface Written {
   /** The item version. Increases with every write, even across deletes, so it can serve as a
    * fencing token. Undefined in eventual tables. */
   version: number | undefined;
-  /** Starts with `not_indexed` if the write stored a value that the table's indexes omit. */
+  /** Starts with `not_indexed` if the write stored a value that the table's indexes omit, and with
+   * `not_deleted` if a concurrent operation kept a deleted item. */
   warning?: string;
 }
 
 /** Parses the response to a put or delete. Deleting a missing item succeeds. */
 export function parseWriteResult(reply: Reply, table: string): Written {
   const { status, headers } = reply;
-  const warning = indexWarning(headers);
+  const warning = writeWarning(headers);
   const written = {
     context: headers.get("kinfold-context") ?? "",
     etag: headers.get("etag") ?? "",

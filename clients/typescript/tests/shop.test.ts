@@ -52,6 +52,14 @@ test("the shop loses no writes when nodes crash", async () => {
       assert.deepEqual(orders, visits[index]?.history);
       assert.deepEqual(orders, [{ apple: 2 }]);
     }
+
+    // A checkout keeps what was added after its read, even if that read found no cart.
+    const carts = client.cart("carts");
+    for (const product of ["television", "pen"]) {
+      const { context } = await carts.table.get("eve");
+      await carts.add("eve", product);
+      assert.deepEqual(await carts.clear("eve", { context }), { [product]: 1 });
+    }
   } finally {
     await cluster.stop();
   }

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from .async_table import AsyncTable
+from .calls import context_token
 from .keys import Key
 from .options import DeleteOptions, OperateOptions, ReadOptions
 
@@ -33,7 +34,7 @@ class AsyncDataType(Generic[View]):
         return self._view((await self.table.get(key, **options)).value)
 
     async def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
-        """Deletes the item."""
+        """Deletes the item. A concurrent operation keeps all of its contents."""
         await self.table.delete(key, **options)
 
     async def _operate(
@@ -48,7 +49,19 @@ class AsyncDataType(Generic[View]):
         return view
 
 
-class AsyncCart(AsyncDataType[dict[str, int]]):
+class AsyncCollection(AsyncDataType[View]):
+    """Base class of carts, sets and maps."""
+
+    async def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
+        """Removes all contents, or with a `context` only those that its read returned. Returns what
+        remains."""
+        if context_token(options.get("context")) == "":
+            # An empty context covers no writes. Omitting it would remove unread contents.
+            return await self.get(key)
+        return await self._operate(key, {"clear": True}, **options)
+
+
+class AsyncCart(AsyncCollection[dict[str, int]]):
     """Shopping carts that map products to quantities. Requires the `or-cart` reconciler."""
 
     _empty = dict
@@ -90,7 +103,7 @@ class AsyncCounter(AsyncDataType[int]):
         return await self._operate(key, {"set": number, **bound}, **options)
 
 
-class AsyncSet(AsyncDataType[list[Any]]):
+class AsyncSet(AsyncCollection[list[Any]]):
     """Sets of JSON values, returned in sorted order. Requires the `or-set` reconciler."""
 
     _empty = list
@@ -104,7 +117,7 @@ class AsyncSet(AsyncDataType[list[Any]]):
         return await self._operate(key, {"remove_all": values}, **options)
 
 
-class AsyncMap(AsyncDataType[dict[str, Any]]):
+class AsyncMap(AsyncCollection[dict[str, Any]]):
     """Maps from field names to JSON values. Requires the `lww-map` reconciler, which resolves
     concurrent writes per field by last-write-wins."""
 

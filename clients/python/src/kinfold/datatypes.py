@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
+from .calls import context_token
 from .keys import Key
 from .options import DeleteOptions, OperateOptions, ReadOptions
 from .table import Table
@@ -33,7 +34,7 @@ class DataType(Generic[View]):
         return self._view(self.table.get(key, **options).value)
 
     def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
-        """Deletes the item."""
+        """Deletes the item. A concurrent operation keeps all of its contents."""
         self.table.delete(key, **options)
 
     def _operate(self, key: Key, operation: object, **options: Unpack[OperateOptions]) -> View:
@@ -46,7 +47,19 @@ class DataType(Generic[View]):
         return view
 
 
-class Cart(DataType[dict[str, int]]):
+class Collection(DataType[View]):
+    """Base class of carts, sets and maps."""
+
+    def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
+        """Removes all contents, or with a `context` only those that its read returned. Returns what
+        remains."""
+        if context_token(options.get("context")) == "":
+            # An empty context covers no writes. Omitting it would remove unread contents.
+            return self.get(key)
+        return self._operate(key, {"clear": True}, **options)
+
+
+class Cart(Collection[dict[str, int]]):
     """Shopping carts that map products to quantities. Requires the `or-cart` reconciler."""
 
     _empty = dict
@@ -86,7 +99,7 @@ class Counter(DataType[int]):
         return self._operate(key, {"set": number, **bound}, **options)
 
 
-class Set(DataType[list[Any]]):
+class Set(Collection[list[Any]]):
     """Sets of JSON values, returned in sorted order. Requires the `or-set` reconciler."""
 
     _empty = list
@@ -100,7 +113,7 @@ class Set(DataType[list[Any]]):
         return self._operate(key, {"remove_all": values}, **options)
 
 
-class Map(DataType[dict[str, Any]]):
+class Map(Collection[dict[str, Any]]):
     """Maps from field names to JSON values. Requires the `lww-map` reconciler, which resolves
     concurrent writes per field by last-write-wins."""
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from .errors import Conflict, PreconditionFailed, Rejected, error_from_reply, is_absent, json_body
 from .keys import Key, Part
-from .messages import Reply, index_warning
+from .messages import Reply, write_warning
 from .times import parse_timestamp
 from .values import decode, is_json
 
@@ -61,7 +61,8 @@ class Written(str):
     """The item version (strict tables only). Increases with every write, so it can serve as a
     fencing token."""
     warning: str = ""
-    """Starts with `not_indexed` if the write stored a value that the table's indexes omit."""
+    """Starts with `not_indexed` if the write stored a value that the table's indexes omit, and with
+    `not_deleted` if a concurrent operation kept a deleted item."""
 
     def __new__(
         cls, context: str = "", etag: str = "", version: int | None = None, warning: str = ""
@@ -135,7 +136,7 @@ def parse_item(reply: Reply, unmerged: bool = False) -> Item:
         version=parse_version(reply),
         content_type=content_type,
         reason=headers.get("kinfold-reconcile-error", ""),
-        warning=index_warning(headers),
+        warning=write_warning(headers),
     )
 
 
@@ -151,7 +152,7 @@ def parse_write_result(reply: Reply) -> Written:
     context = headers.get("kinfold-context", "")
     if reply.status < 300:
         return Written(
-            context, headers.get("etag", ""), parse_version(reply), index_warning(headers)
+            context, headers.get("etag", ""), parse_version(reply), write_warning(headers)
         )
     if is_absent(reply.status, json_body(reply).get("code")):
         return Written(context)

@@ -64,10 +64,10 @@ def check_headers(headers: Mapping[str, str]) -> None:
             raise ValueError(f"{name} must contain only printable ASCII, got {value!r}")
 
 
-def index_warning(headers: Mapping[str, str]) -> str:
-    """Returns a response's `not_indexed` warning, or "" if it has none."""
+def write_warning(headers: Mapping[str, str]) -> str:
+    """Returns a response's warning about a write, or "" if it has none."""
     warning = headers.get("kinfold-warning", "")
-    return warning if warning.startswith("not_indexed") else ""
+    return warning if warning.startswith(("not_indexed", "not_deleted")) else ""
 
 
 @dataclass(slots=True)

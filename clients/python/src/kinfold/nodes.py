@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from .cluster_time import ClusterTime
 from .hedging import HedgeBudget, LatencyEstimator
-from .messages import Reply, Request, RequestKind, Send, Steps, TransportFailure, index_warning
+from .messages import Reply, Request, RequestKind, Send, Steps, TransportFailure, write_warning
 from .ring import Ring
 
 REFRESH_INTERVAL = 60.0
@@ -102,7 +102,7 @@ class Nodes:
         """Updates the clock estimate and legacy status from response headers."""
         if date := headers.get("date"):
             self._time.observe(endpoint.url, date)
-        if warning := index_warning(headers):
+        if warning := write_warning(headers):
             # Logging every such write could flood the log.
             if not self._has_logged_warning:
                 self._has_logged_warning = True
