@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use kinfold_reconciler::json::text;
 
+use crate::array;
 use crate::draft::Draft;
 use crate::run::ElementKind;
 
@@ -63,7 +64,7 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
             ("insert", ElementKind::Char) => return Err(type_error("a string")),
             ("insert", ElementKind::Value) => step.content = format!("{value}\n"),
             ("insert_all", ElementKind::Value) => {
-                step.content = array_to_lines(value).ok_or_else(|| type_error("an array"))?
+                step.content = array::to_lines(value).ok_or_else(|| type_error("an array"))?
             }
             _ => return Err(format!("unknown key {}", text::clipped(name))),
         }
@@ -77,16 +78,6 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
         | ["at", "move", "to"] => Ok(step),
         _ => Err(format!("{} is not a valid step", text::clipped(json))),
     }
-}
-
-/// Converts a canonical JSON array to one value per line. Returns `None` if `json` is not an array.
-fn array_to_lines(json: &str) -> Option<String> {
-    let lines = || {
-        let mut lines = String::with_capacity(json.len());
-        lines.extend(text::items(json).flat_map(|value| [value, "\n"]));
-        lines
-    };
-    json.starts_with('[').then(lines)
 }
 
 /// Applies the steps in order.
@@ -129,8 +120,7 @@ pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<Cow<'_, str>, St
             "the text has invalid UTF-8 at byte {}; save it as UTF-8",
             error.valid_up_to()
         )),
-        (ElementKind::Value, _) => text::canonical(body)
-            .and_then(|json| array_to_lines(&json).ok_or_else(|| "expected an array".to_owned()))
+        (ElementKind::Value, _) => array::parse(body)
             .map(Cow::Owned)
             .map_err(|error| format!(r#"a list is a JSON array, like ["milk"]: {error}"#)),
     }

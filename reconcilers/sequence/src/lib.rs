@@ -14,6 +14,7 @@
 //! | `draft` | positional edits relative to the version that a client read, their deduplication, and separators between words |
 //! | `diff` | diffs between two versions of a document |
 //! | `change` | parsing edits and applying operations |
+//! | `array` | parsing the JSON arrays of lists |
 //! | `save` | applying full documents |
 //! | `entry` | the identity and merging of list entries |
 //! | `types` | the two data types |
@@ -24,6 +25,7 @@
 
 #![forbid(unsafe_code)]
 
+mod array;
 mod change;
 mod diff;
 mod draft;
