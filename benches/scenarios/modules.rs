@@ -74,6 +74,7 @@ fn apply(operation: Value) -> ItemOperation {
     ItemOperation::ApplyOperation {
         operation: operation.to_string().into(),
         minimal_response: true,
+        incarnation: None,
     }
 }
 

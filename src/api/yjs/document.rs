@@ -1,34 +1,34 @@
 //! Reads and writes the item of a room, and calls its table's module.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_api::problem::{ErrorCode, Problem};
-use kinfold_api::query::{DEFAULT_TIMEOUT_MS, QuorumOptions};
+use kinfold_api::query::{DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, QuorumOptions};
 use kinfold_api::write_checks;
 use kinfold_base::backoff::Backoff;
-use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::incarnation::ItemIncarnation;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask, SyncCall};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
+use kinfold_protocol::read_request;
+
+use crate::outbox::Close;
+use crate::room::{Check, Comparison, Content, Snapshot};
 
 /// The Yjs update that changes nothing.
-pub const EMPTY_UPDATE: Bytes = Bytes::from_static(&[0, 0]);
+const EMPTY_UPDATE: Bytes = Bytes::from_static(&[0, 0]);
 /// How long a call waits for a module that is busy, or is being compiled for its first use.
 const MODULE_TIMEOUT: Duration = Duration::from_secs(30);
 const MODULE_RETRY_DELAYS: Backoff = Backoff::from_millis(5, 250);
-/// How many times larger than a stored item a module's output may be. JSON needs the most.
+/// How many times larger than its input or a stored item a module's output may be. JSON needs the most.
 const MAX_OUTPUT_FACTOR: u64 = 8;
-
-/// The stored document at one time.
-pub struct Snapshot {
-    /// The whole document as one update, or `None` if the item is absent.
-    pub view: Option<Bytes>,
-    pub context: Context,
-}
+/// The slowest rate at which a write merges its document without a timeout.
+const MIN_WRITE_BYTES_PER_MS: usize = 100;
 
 /// The address of a room's item.
 #[derive(Clone)]
@@ -80,9 +80,14 @@ impl Document {
     }
 
     /// Like [`Document::table`], but also fails if the table accepts no writes.
-    pub fn writable_table(&self) -> Result<Arc<Table>, Problem> {
+    fn writable_table(&self) -> Result<Arc<Table>, Problem> {
         let table = self.table()?;
         write_checks::ensure_writable(&table).map(|()| table)
+    }
+
+    /// Returns the size limit of the document, or why it accepts no writes.
+    pub fn write_limit(&self) -> Result<u64, Close> {
+        Ok(self.writable_table()?.definition.max_value_bytes)
     }
 
     /// Fails unless the table's module handles Yjs updates.
@@ -98,14 +103,20 @@ impl Document {
     pub async fn call(&self, call: SyncCall) -> Result<Bytes, Problem> {
         let table = self.table()?;
         let digest = table.module.as_ref().ok_or_else(Problem::no_such_reconciler)?.digest;
+        let size_bytes = table.definition.max_value_bytes.max(call.input_bytes() as u64);
         let (name, key, task) = (table.name.clone(), self.key.clone(), ModuleTask::Sync(call));
         let request = ModuleRequest {
-            max_output_bytes: MAX_OUTPUT_FACTOR * table.definition.max_value_bytes,
+            max_output_bytes: MAX_OUTPUT_FACTOR * size_bytes,
             ..ModuleRequest::without_siblings(digest, name, key, task)
         };
+        self.run_module(request).await
+    }
+
+    async fn run_module(&self, request: ModuleRequest) -> Result<Bytes, Problem> {
         let mut waited = Duration::ZERO;
         for delay in MODULE_RETRY_DELAYS {
             match self.node.call_module(request.clone()).await {
+                ModuleResponse::Done { view: Some(view), .. } => return Ok(view.body),
                 ModuleResponse::Done { value: Some(result), .. } => return Ok(result),
                 ModuleResponse::BadOperation { reason, .. } => {
                     return Err(Problem::new(ErrorCode::BadOperation, reason));
@@ -114,7 +125,7 @@ impl Document {
                     tokio::time::sleep(delay).await;
                     waited += delay;
                 }
-                ModuleResponse::Failed(reason, _) => {
+                ModuleResponse::Failed(reason, _) | ModuleResponse::Rejected(reason) => {
                     return Err(Rejection::ReconcileFailed(reason).into());
                 }
                 _ => break,
@@ -127,9 +138,10 @@ impl Document {
         &self,
         operation: ItemOperation,
         needs_primaries: bool,
+        timeout_ms: u64,
     ) -> Result<Response, Problem> {
         let table = self.table()?;
-        let quorum = QuorumOptions::from_params(|_| None, DEFAULT_TIMEOUT_MS, &table.definition)?;
+        let quorum = QuorumOptions::from_params(|_| None, timeout_ms, &table.definition)?;
         let response = self.node.execute_item(ItemRequest {
             table: table.id,
             partition: self.node.partition(&table.name, &self.room),
@@ -148,50 +160,122 @@ impl Document {
         }
     }
 
-    /// Reads the document at the table's read quorum.
+    /// Reads the item at the table's read quorum, without calling the module.
     pub async fn read(&self) -> Result<Snapshot, Problem> {
-        let get = || ItemOperation::Get { raw: false };
-        match self.execute(get(), false).await? {
+        let read = async |needs_primaries| {
+            let get = ItemOperation::Get { raw: true };
+            self.to_snapshot(self.execute(get, needs_primaries, DEFAULT_TIMEOUT_MS).await?)
+        };
+        match read(false).await? {
             // Fallback nodes do not have the item, so only primaries can say that it is absent.
-            Response::Absent { .. } => to_snapshot(self.execute(get(), true).await?),
-            response => to_snapshot(response),
+            Snapshot { content: None, .. } => read(true).await,
+            snapshot => Ok(snapshot),
         }
     }
 
-    /// Returns the causal context of the item, which costs no module call.
-    pub async fn read_context(&self) -> Result<Context, Problem> {
-        Ok(match self.execute(ItemOperation::Get { raw: true }, false).await? {
-            Response::Siblings { set, .. } => set.context().clone(),
-            response => to_snapshot(response)?.context,
-        })
-    }
-
     /// Stores updates in one write, at the table's write quorum.
-    pub async fn write(&self, mut operations: Vec<Bytes>) -> Result<Snapshot, Problem> {
+    pub async fn write(
+        &self,
+        mut operations: Vec<Bytes>,
+        incarnation: ItemIncarnation,
+        stored_bytes: usize,
+    ) -> Result<Snapshot, Problem> {
         let table = self.writable_table()?;
         let operation = match operations.len() {
             1 => operations.remove(0),
             _ => self.call(SyncCall::Combine { operations }).await?,
         };
         self.node.record_key_access(table.id, &self.room, KeyAccess::Write);
-        let response = self
-            .execute(ItemOperation::ApplyOperation { operation, minimal_response: false }, false)
-            .await?;
+        let merge_ms = ((stored_bytes + operation.len()) / MIN_WRITE_BYTES_PER_MS) as u64;
+        let incarnation = Some(incarnation);
+        let write =
+            ItemOperation::ApplyOperation { operation, minimal_response: false, incarnation };
+        let response =
+            self.execute(write, false, MAX_TIMEOUT_MS.min(DEFAULT_TIMEOUT_MS + merge_ms)).await?;
         write_checks::ensure_still_writable(&self.node, &table)?;
-        to_snapshot(response)
+        self.to_snapshot(response)
     }
-}
 
-fn to_snapshot(response: Response) -> Result<Snapshot, Problem> {
-    match response {
-        Response::Value(value) => Ok(Snapshot { view: Some(value.value), context: value.context }),
-        Response::Absent { context } => {
-            Ok(Snapshot { view: None, context: context.unwrap_or_default() })
+    fn to_snapshot(&self, response: Response) -> Result<Snapshot, Problem> {
+        let (incarnation, expires_at_us, context, content) = match response {
+            Response::Value(value) => {
+                let incarnation = ItemIncarnation::recorded_in(&value.context);
+                (
+                    incarnation,
+                    value.expires_at_us,
+                    value.context,
+                    Some(Content::Merged(value.value)),
+                )
+            }
+            // The coordinator has found that the item has not expired.
+            Response::Siblings { set, .. } => (
+                ItemIncarnation::of(&set, 0),
+                set.expires_at_us(),
+                set.context().clone(),
+                (!set.is_absent()).then_some(Content::Siblings(set)),
+            ),
+            Response::Absent { context } => {
+                let context = context.unwrap_or_default();
+                (ItemIncarnation::after(&context), None, context, None)
+            }
+            _ => {
+                return Err(Problem::new(
+                    ErrorCode::NotReady,
+                    "the document cannot be read; try again",
+                ));
+            }
+        };
+        let ttl_us = expires_at_us.map(|at_us| at_us.saturating_sub(self.node.cluster_time_us()));
+        Ok(Snapshot {
+            content,
+            context,
+            incarnation,
+            expires_in: ttl_us.map(Duration::from_micros),
+        })
+    }
+
+    /// Returns the whole document as one update.
+    pub async fn merge(&self, content: Content) -> Result<Bytes, Problem> {
+        match content {
+            Content::Merged(view) => Ok(view),
+            Content::Siblings(set) => {
+                let table = self.table()?;
+                let module = table.module.as_ref().ok_or_else(Problem::no_such_reconciler)?;
+                self.run_module(read_request(&table, &self.key, module, &set)).await
+            }
         }
-        Response::Siblings { reason: Some(reason), .. } => Err(Problem::new(
-            ErrorCode::NotReady,
-            format_args!("the document cannot be merged: {reason}"),
-        )),
-        _ => Err(Problem::new(ErrorCode::NotReady, "the document cannot be read; try again")),
+    }
+
+    /// Computes what each state vector lacks of the content.
+    pub async fn compare(
+        &self,
+        content: Option<Content>,
+        state_vectors: BTreeSet<Bytes>,
+    ) -> Result<Comparison, Problem> {
+        let view = self.merge(content.unwrap_or(Content::Merged(EMPTY_UPDATE))).await?;
+        let diff = |summary| self.call(SyncCall::Diff { view: view.clone(), summary });
+        let summary = self.call(SyncCall::Summarize { view: view.clone() }).await?;
+        let (deletions, mut missing) = (diff(summary.clone()).await?, BTreeMap::new());
+        for state_vector in state_vectors {
+            let update = diff(state_vector.clone()).await;
+            missing.insert(state_vector, update.map_err(|problem| Close::for_message(&problem)));
+        }
+        Ok(Comparison { size_bytes: view.len(), summary, deletions, missing })
+    }
+
+    /// Validates and combines updates. Returns `None` if they have nothing but stored deletions.
+    pub async fn check(&self, check: Check) -> Result<Option<Bytes>, Problem> {
+        let update = self.call(SyncCall::Combine { operations: check.updates }).await?;
+        let is_known = match check.stored_deletions {
+            _ if update == EMPTY_UPDATE => true,
+            // The first byte of an update without insertions is 0.
+            Some(deletions) if update.starts_with(&[0]) => {
+                let operations = vec![deletions.clone(), update.clone()];
+                update == deletions
+                    || self.call(SyncCall::Combine { operations }).await? == deletions
+            }
+            deletions => deletions.is_some_and(|deletions| deletions == update),
+        };
+        Ok((!is_known).then_some(update))
     }
 }

@@ -26,6 +26,8 @@ pub enum ClientMessage {
     Sync(SyncKind, Bytes),
     Presence(Vec<PresenceEntry>),
     QueryPresence,
+    /// A type that an application or another provider has defined. Servers ignore it.
+    Unknown,
 }
 
 /// One client's presence, which Yjs calls its awareness state.
@@ -67,12 +69,13 @@ fn put_bytes(output: &mut Vec<u8>, bytes: &[u8]) {
 /// `message`, which would keep a socket's whole read buffer alive.
 pub fn decode(message: &[u8]) -> Option<ClientMessage> {
     let (header, rest) = match message {
-        [QUERY_AWARENESS] => return Some(ClientMessage::QueryPresence),
+        [QUERY_AWARENESS, ..] => return Some(ClientMessage::QueryPresence),
         [SYNC, 0, rest @ ..] => (Some(SyncKind::Request), rest),
         [SYNC, 1, rest @ ..] => (Some(SyncKind::Response), rest),
         [SYNC, 2, rest @ ..] => (Some(SyncKind::Update), rest),
         [AWARENESS, rest @ ..] => (None, rest),
-        _ => return None,
+        [] | [SYNC, ..] => return None,
+        _ => return Some(ClientMessage::Unknown),
     };
     let mut rest = Bytes::copy_from_slice(rest);
     let payload = take_bytes(&mut rest).filter(|_| rest.is_empty())?;
@@ -126,6 +129,7 @@ mod tests {
             ClientMessage::Sync(kind, payload) => sync(*kind, payload),
             ClientMessage::Presence(entries) => presence(entries),
             ClientMessage::QueryPresence => vec![QUERY_AWARENESS].into(),
+            ClientMessage::Unknown => vec![100].into(),
         }
     }
 

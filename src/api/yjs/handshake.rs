@@ -1,8 +1,8 @@
 //! Authorizes a request for a room, and upgrades it to a WebSocket.
 
 use hyper::header::{
-    CONNECTION, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
-    SEC_WEBSOCKET_VERSION, UPGRADE,
+    CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
@@ -24,8 +24,8 @@ use crate::{YjsApi, socket};
 /// What one socket may do.
 pub struct Grant {
     pub access: Access,
-    /// The limits of the table and of the access key.
-    pub rate_limits: RateLimitScope,
+    /// The rate limits of the access key.
+    pub key_limits: RateLimitScope,
     authorization: ReadAuthorization,
     /// When the socket's token expires, if it has one.
     expires_at_us: Option<u64>,
@@ -62,6 +62,29 @@ fn authorize(
     }
 }
 
+/// Returns the query. That of a handshake is reduced to the token, because applications add
+/// parameters for their gateways.
+fn own_parameters(parts: &Parts) -> Option<String> {
+    let is_handshake = has_header(parts, UPGRADE, "websocket");
+    let pairs = parts.uri.query()?.split('&');
+    Some(Vec::from_iter(pairs.filter(|pair| !is_handshake || pair.starts_with("token="))).join("&"))
+}
+
+/// Escapes each `%` that starts no escape sequence, because `y-websocket` does not encode room names.
+fn escape_percent_signs(room: &str) -> String {
+    let mut parts = room.split('%');
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |escaped, part| {
+        let is_escape = part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+        escaped + if is_escape { "%" } else { "%25" } + part
+    })
+}
+
+fn has_header(parts: &Parts, name: HeaderName, expected: &str) -> bool {
+    let value = parts.headers.get(name);
+    value.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(expected.as_bytes()))
+}
+
 /// Handles `GET /v1/tables/{table}/yjs/{room}`.
 pub async fn open_room(
     api: &YjsApi,
@@ -70,9 +93,11 @@ pub async fn open_room(
     request: &ApiRequest<'_>,
 ) -> ApiResult {
     let node = &api.node;
-    let query = Query::parse(request.parts.uri.query(), &["token", "view"])?;
+    let query = own_parameters(request.parts);
+    let query = Query::parse(query.as_deref(), &["token", "view"])?;
     let (name, room) =
-        (path::decode_string(table)?.unwrap_or_default(), path::partition_key(room)?);
+        (path::decode_string(table)?.unwrap_or_default(), escape_percent_signs(room));
+    let room = path::partition_key(&room)?;
     let claims =
         query.get("token").map(|token| api.signer.verify(&name, &room, token)).transpose()?;
     let issuer = claims.map(|claims| request.caller.token_issuer(node, claims.issuer));
@@ -82,12 +107,12 @@ pub async fn open_room(
     let table = items::resolve_table(node, table)?;
     let grant = Grant {
         access,
-        rate_limits: RateLimitScope::new(caller, &table),
+        key_limits: RateLimitScope::for_access_key(caller),
         authorization: caller.read_authorization(&table.name, Some(&room)),
         expires_at_us: claims.map(|claims| claims.expires_at_us),
     };
     grant.check(node, node.cluster_time_us())?;
-    grant.rate_limits.admit(node, usage::SINGLE_READ)?;
+    RateLimitScope::new(caller, &table).admit(node, usage::SINGLE_READ)?;
     let document = Document::new(node, &table, &room);
     document.check_module().await?;
     match query.get("view") {
@@ -103,8 +128,10 @@ pub async fn open_room(
 }
 
 async fn show_as_json(document: &Document) -> ApiResult {
-    let view = document.read().await?.view;
-    let view = view.ok_or_else(|| Problem::not_found("the table has no item with this key"))?;
+    let content = document.read().await?.content;
+    let content =
+        content.ok_or_else(|| Problem::not_found("the table has no item with this key"))?;
+    let view = document.merge(content).await?;
     let mut response = Response::new(Body::new(document.call(SyncCall::Inspect { view }).await?));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
@@ -112,13 +139,8 @@ async fn show_as_json(document: &Document) -> ApiResult {
 
 /// Returns the response to a WebSocket handshake (RFC 6455, section 4.2), and the future connection.
 fn accept_upgrade(parts: &Parts) -> Result<(Response<Body>, OnUpgrade), Problem> {
-    let has = |name, expected: &str| {
-        parts
-            .headers
-            .get(name)
-            .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(expected.as_bytes()))
-    };
-    let is_handshake = has(UPGRADE, "websocket") && has(SEC_WEBSOCKET_VERSION, "13");
+    let is_handshake =
+        has_header(parts, UPGRADE, "websocket") && has_header(parts, SEC_WEBSOCKET_VERSION, "13");
     let (true, Some(key), Some(upgrade)) =
         (is_handshake, parts.headers.get(SEC_WEBSOCKET_KEY), parts.extensions.get::<OnUpgrade>())
     else {
@@ -127,11 +149,15 @@ fn accept_upgrade(parts: &Parts) -> Result<(Response<Body>, OnUpgrade), Problem>
              Connection headers. To read the document, add ?view=json",
         ));
     };
-    let response = Response::builder()
+    let mut response = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(CONNECTION, "upgrade")
         .header(UPGRADE, "websocket")
-        .header(SEC_WEBSOCKET_ACCEPT, derive_accept_key(key.as_bytes()))
-        .body(Body::default());
-    Ok((response.expect("the headers are ASCII"), upgrade.clone()))
+        .header(SEC_WEBSOCKET_ACCEPT, derive_accept_key(key.as_bytes()));
+    // A client aborts unless one of its subprotocols is selected. None changes the messages.
+    let protocols = parts.headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
+    if let Some(first) = protocols.and_then(|protocols| protocols.split(',').next()) {
+        response = response.header(SEC_WEBSOCKET_PROTOCOL, first.trim());
+    }
+    Ok((response.body(Body::default()).expect("the headers are ASCII"), upgrade.clone()))
 }

@@ -6,25 +6,25 @@
 //!
 //! - `handshake`, `token`: who may open a room;
 //! - `socket`, `frames`: one client's connection and its messages;
-//! - `rooms`, `room`, `presence`: a room's clients and peers;
-//! - `storage`, `document`: the loop that stores edits, and its access to the table.
+//! - `room`, `presence`, `subscriptions`: the protocol, as pure state machines;
+//! - `rooms`, `driver`, `peer_messages`: their timers, locks and messages between nodes;
+//! - `document`: access to the table and its module.
 //!
 //! The table's module interprets updates; `keystroke` recognizes the most frequent ones without it.
-//! `model` checks the protocol.
 
 mod document;
+mod driver;
 mod frames;
 mod handshake;
 mod keystroke;
 mod metrics;
-#[cfg(test)]
-mod model;
 mod outbox;
+mod peer_messages;
 mod presence;
 mod room;
 mod rooms;
 mod socket;
-mod storage;
+mod subscriptions;
 mod token;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -49,13 +49,7 @@ pub struct YjsApi {
 impl YjsApi {
     /// Creates the API, and connects it to the node's peers. `secrets` sign the room tokens.
     pub fn start(node: &Arc<Node>, secrets: Option<SharedSecrets>) -> Arc<Self> {
-        let rooms = Arc::new(Rooms::new());
-        let weak_rooms = Arc::downgrade(&rooms);
-        node.set_relay_handler(Box::new(move |from, message| {
-            if let Some(room) = weak_rooms.upgrade().and_then(|rooms| rooms.get(&message.key)) {
-                room.on_peer_message(from, &message.payload);
-            }
-        }));
+        let rooms = Rooms::start(node);
         Arc::new(YjsApi { node: node.clone(), rooms, signer: TokenSigner::new(secrets) })
     }
 
@@ -89,7 +83,7 @@ impl YjsHandler for YjsApi {
     }
 }
 
-/// Locks a mutex, ignoring poisoning: a room's state is valid after any prefix of an update.
+/// Locks a mutex, ignoring poisoning, so that a panic in one room does not stop the others.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,8 +11,11 @@ use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
 use crate::lock;
 
-/// The backlog at which a client counts as too slow. One message may be larger.
+/// The backlog at which a client counts as too slow. It excludes the large messages below.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
+/// How many messages of the largest queued size are exempt. A room can send the whole document three
+/// times at once: as a relayed edit, as the writes of others, and as a sync response.
+const MAX_LARGE_MESSAGES: usize = 3;
 /// The memory of a queued message without its content.
 const MESSAGE_BYTES: usize = 64;
 /// The limit of RFC 6455 on the reason in a close frame.
@@ -54,7 +57,7 @@ impl CloseCause {
 #[derive(Clone, Debug)]
 pub struct Close {
     pub cause: CloseCause,
-    reason: String,
+    pub reason: String,
 }
 
 impl Close {
@@ -86,7 +89,6 @@ impl From<&Problem> for Close {
             // The module has already checked the update, so only the size limit rejects its write.
             ErrorCode::TooLarge | ErrorCode::BadOperation => CloseCause::TooLarge,
             ErrorCode::ReconcileFailed => CloseCause::Rejected,
-            ErrorCode::Throttled => CloseCause::Unavailable,
             _ if status.is_server_error() => CloseCause::Unavailable,
             _ => CloseCause::Rejected,
         };
@@ -100,11 +102,17 @@ impl From<Problem> for Close {
     }
 }
 
+#[derive(Default)]
+struct Queue {
+    messages: VecDeque<Bytes>,
+    bytes: usize,
+    largest_bytes: usize,
+}
+
 /// The sending side of a socket. No method waits for the client.
 #[derive(Default)]
 pub struct Outbox {
-    /// The messages, and the memory that they take.
-    queue: Mutex<(VecDeque<Bytes>, usize)>,
+    queue: Mutex<Queue>,
     has_messages: Notify,
     close: watch::Sender<Option<Close>>,
 }
@@ -112,12 +120,13 @@ pub struct Outbox {
 impl Outbox {
     /// Queues a message, or disconnects the client if it has fallen too far behind.
     pub fn send(&self, message: &Bytes) {
-        let (messages, bytes) = &mut *lock(&self.queue);
-        if *bytes > MAX_QUEUED_BYTES {
+        let Queue { messages, bytes, largest_bytes } = &mut *lock(&self.queue);
+        if *bytes > MAX_QUEUED_BYTES + MAX_LARGE_MESSAGES * *largest_bytes {
             return self
                 .close(Close::new(CloseCause::TooSlow, "the client does not read fast enough"));
         }
         *bytes += MESSAGE_BYTES + message.len();
+        *largest_bytes = message.len().max(*largest_bytes);
         messages.push_back(message.clone());
         self.has_messages.notify_one();
     }
@@ -125,7 +134,7 @@ impl Outbox {
     /// Waits for messages, and removes all of them.
     pub async fn take(&self) -> VecDeque<Bytes> {
         self.has_messages.notified().await;
-        std::mem::take(&mut *lock(&self.queue)).0
+        std::mem::take(&mut *lock(&self.queue)).messages
     }
 
     /// Starts to disconnect the client. Only the first call has an effect.
@@ -159,10 +168,10 @@ mod tests {
         let (outbox, large) = (Outbox::default(), Bytes::from(vec![0; 2 * MAX_QUEUED_BYTES]));
         outbox.send(&large);
         assert_eq!(outbox.take().await.len(), 1);
-        outbox.send(&large);
+        (0..=MAX_LARGE_MESSAGES).for_each(|_| outbox.send(&large));
         assert_eq!(outbox.close_cause(), None);
         outbox.send(&Bytes::new());
         assert_eq!(outbox.closed().await.cause, CloseCause::TooSlow);
-        assert_eq!(outbox.take().await.len(), 1);
+        assert_eq!(outbox.take().await.len(), MAX_LARGE_MESSAGES + 1);
     }
 }

@@ -1,313 +1,233 @@
-//! One node's copy of a room: its clients, the other nodes that have clients, and the unstored edits.
+//! One node's copy of a room, as a pure state machine.
 //!
-//! Nodes find each other by announcing their rooms to all peers every few seconds.
+//! The caller passes in messages, results and the time, calls [`Room::poll`], and executes the
+//! [`Effect`]s in order. This file has the clients; `edits` accepts their updates, `storage` stores
+//! them and follows the stored item, and `peers` has the other nodes and presence.
+//!
+//! Guarantees, which `model` checks:
+//!
+//! - A received edit is stored, or its author is disconnected with an error. If the author has left,
+//!   only a deletion or a rejection by the table drops the edit, and a rejection is reported.
+//! - A connected client receives every stored edit.
+//! - An edit that a crashed node relayed but never stored is fetched from a client.
+//! - A client belongs to one incarnation of the item, and writes to no later one.
+
+mod edits;
+#[cfg(test)]
+mod model;
+mod peers;
+mod storage;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_causality::id::NodeId;
-use kinfold_protocol::relay::RelayMessage;
-use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::document::{Document, EMPTY_UPDATE};
-use crate::frames::{self, ClientMessage, PresenceEntry, SyncKind};
-use crate::handshake::Grant;
-use crate::lock;
-use crate::metrics::YjsMetrics;
-use crate::outbox::{Close, Outbox};
-use crate::presence::{Presence, Source};
+pub use self::edits::Check;
+use self::edits::{Edits, Inbox};
+use self::peers::Peers;
+use self::storage::Storage;
+pub use self::storage::{Comparison, Content, Snapshot, Task, TaskResult};
+use crate::outbox::Close;
+use crate::peer_messages::PeerMessage;
+use crate::presence::Source;
+use crate::token::Access;
 
-/// Interval between checks of the clients' permissions and the peers' liveness.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of those intervals between announcements.
-const ANNOUNCEMENT_INTERVALS: u32 = 5;
-/// How long a peer stays in the room without an announcement.
-const PEER_TIMEOUT: Duration = Duration::from_secs(16);
+/// How long a new client's first read waits for its sync request, so that one read serves both.
+const FIRST_REQUEST_DELAY: Duration = Duration::from_millis(200);
+/// How long a room remembers that it has disconnected an author. `y-websocket` retries within 2.5 s.
+const REJECTION_TTL: Duration = Duration::from_secs(10);
+/// How long the document is withheld from a client that does not respond to the room's sync request.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A message between two copies of a room. Append new variants at the end.
-#[derive(Serialize, Deserialize)]
-enum PeerMessage {
-    /// Sent to all peers while the room is open, and in response to a newcomer's announcement.
-    Announce { is_new: bool },
-    /// Sent when the room closes.
-    Depart,
-    /// A message of the client protocol: an update, or a change of presence.
-    Forward(Bytes),
+/// Identifies a socket. Later sockets have higher ids.
+pub type ClientId = u64;
+
+/// An action that a room requests.
+#[derive(Debug)]
+pub enum Effect {
+    Send(ClientId, Bytes),
+    Close(ClientId, Close),
+    /// No later effect refers to this client.
+    Release(ClientId),
+    /// Sends a message to every node, including this one.
+    Announce(PeerMessage),
+    Relay(Vec<NodeId>, PeerMessage),
+    /// Validates updates. The result goes to [`Room::on_checked`].
+    Check(ClientId, Check),
+    /// Accesses the document. The result goes to [`Room::on_task_result`].
+    Run(Task),
+    /// Reports the number of updates that were accepted.
+    Accepted(usize),
+    /// Reports updates that will not be stored, although someone may rely on them.
+    Dropped(usize, Close),
 }
 
-/// A connected client.
-pub struct Client {
-    pub id: u64,
-    pub grant: Grant,
-    pub outbox: Outbox,
+/// A socket. It outlives its connection while it has unstored edits.
+struct Client {
+    access: Access,
+    joined_at: Instant,
+    /// Whether a read that began after the client joined has determined its incarnation. Until
+    /// then, it exchanges no updates.
+    is_admitted: bool,
+    has_left: bool,
+    /// Whether the room has disconnected it with an error.
+    is_closed: bool,
+    sync_request: Option<SyncRequest>,
+    /// Until when the room waits for the client's edits before it sends the document. Set after a
+    /// rejection, because `y-websocket` backs off only if it has not received the document.
+    upload_deadline: Option<Instant>,
+    inbox: Inbox,
 }
 
-/// An accepted update that is not stored yet.
-pub struct Edit {
-    pub client: Arc<Client>,
-    pub update: Bytes,
-    pub accepted_at: Instant,
+/// A client's request for the part of the document that it lacks.
+struct SyncRequest {
+    state_vector: Bytes,
+    /// Whether the client's earlier updates have been accepted.
+    is_due: bool,
 }
 
-/// The mutable part of a room.
-#[derive(Default)]
-pub struct RoomState {
-    /// The clients by id, which is their order of arrival.
-    pub clients: BTreeMap<u64, Arc<Client>>,
-    /// The edits that the next write will store.
-    pub edits: Vec<Edit>,
-    /// The size of those edits and of the ones that are being written.
-    pub unstored_bytes: usize,
-    pub stored_bytes: usize,
-    /// The state vector of each client that waits for the document.
-    pub sync_requests: BTreeMap<u64, Bytes>,
-    /// What a client that has no new edits responds to a sync request: the stored deletions.
-    pub known_update: Bytes,
-    /// Whether clients may have received an edit that no node is going to store.
-    pub needs_resync: bool,
-    presence: Presence,
-    /// The other nodes with clients, and when each last announced the room.
-    peers: BTreeMap<NodeId, Instant>,
-}
-
-impl RoomState {
-    /// Sends a message to the local clients, except the one with this id.
-    pub fn broadcast(&self, message: &Bytes, except: Option<u64>) {
-        let clients = self.clients.values().filter(|client| Some(client.id) != except);
-        clients.for_each(|client| client.outbox.send(message));
+impl Client {
+    fn is_open(&self) -> bool {
+        !self.has_left && !self.is_closed
     }
 
-    /// Removes the presence of a source that is gone. Returns the message that reports it, if any.
-    fn remove_source(&mut self, source: Source) -> Option<Bytes> {
-        self.needs_resync = true;
-        let removals = self.presence.remove(source, Instant::now());
-        let message = (!removals.is_empty()).then(|| frames::presence(&removals))?;
-        self.broadcast(&message, None);
-        Some(message)
-    }
-
-    fn remove_peer(&mut self, peer: NodeId) {
-        if self.peers.remove(&peer).is_some() {
-            self.remove_source(Source::Peer(peer));
+    /// Returns when the client next needs a snapshot, if it does.
+    fn poll(&mut self, now: Instant) -> Option<Instant> {
+        self.upload_deadline.take_if(|deadline| *deadline <= now);
+        if let Some(request) = &mut self.sync_request {
+            request.is_due |= self.upload_deadline.is_none() && self.inbox.is_all_accepted();
+        }
+        match &self.sync_request {
+            _ if self.is_closed => None,
+            None if !self.is_admitted => Some(self.joined_at + FIRST_REQUEST_DELAY),
+            None => None,
+            Some(request) if request.is_due || !self.is_admitted => Some(now),
+            Some(_) => self.upload_deadline,
         }
     }
 }
 
-/// A room with at least one client or unstored edit on this node.
+/// The clients of one item on one node, and their unstored edits.
 pub struct Room {
-    pub document: Document,
-    pub metrics: Arc<YjsMetrics>,
-    /// Wakes the storage loop.
-    pub has_work: Notify,
-    state: Mutex<RoomState>,
+    clients: BTreeMap<ClientId, Client>,
+    edits: Edits,
+    storage: Storage,
+    peers: Peers,
+    /// The table's `max_value_bytes`, or why it accepts no writes. The caller keeps it current.
+    pub write_limit: Result<u64, Close>,
+    /// Until when an author that was disconnected is likely to return with the same edits.
+    rejection_expires_at: Option<Instant>,
+    is_stopping: bool,
+    effects: Vec<Effect>,
 }
 
 impl Room {
-    pub fn new(document: Document, metrics: Arc<YjsMetrics>) -> Self {
-        let state = Mutex::new(RoomState { known_update: EMPTY_UPDATE, ..RoomState::default() });
-        Room { document, metrics, has_work: Notify::new(), state }
+    pub fn new(write_limit: Result<u64, Close>, now: Instant) -> Self {
+        Room {
+            clients: BTreeMap::new(),
+            edits: Edits::default(),
+            storage: Storage::new(now),
+            peers: Peers::default(),
+            write_limit,
+            rejection_expires_at: None,
+            is_stopping: false,
+            effects: vec![Effect::Announce(PeerMessage::Announce { is_new: true })],
+        }
     }
 
-    /// Locks the state. Release it before sending to peers, which can deliver their messages.
-    pub fn state(&self) -> MutexGuard<'_, RoomState> {
-        lock(&self.state)
+    /// Removes and returns the pending effects.
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
     }
 
+    /// Returns the number of clients, including those that have left unstored edits.
     pub fn client_count(&self) -> usize {
-        self.state().clients.len()
+        self.clients.len()
     }
 
-    /// Returns whether the room has neither clients nor edits.
+    /// Returns whether the room can be closed.
     pub fn is_idle(&self) -> bool {
-        let state = self.state();
-        state.clients.is_empty() && state.edits.is_empty()
+        self.clients.is_empty() && (self.is_stopping || self.rejection_expires_at.is_none())
     }
 
-    pub fn join(&self, client: Arc<Client>) {
-        self.state().clients.insert(client.id, client.clone());
-        self.send_presence(&client);
+    pub fn join(&mut self, id: ClientId, access: Access, now: Instant) {
+        let awaits_upload = access == Access::Write && self.rejection_expires_at.is_some();
+        let client = Client {
+            access,
+            joined_at: now,
+            is_admitted: false,
+            has_left: false,
+            is_closed: false,
+            sync_request: None,
+            upload_deadline: awaits_upload.then_some(now + UPLOAD_TIMEOUT),
+            inbox: Inbox::default(),
+        };
+        self.clients.insert(id, client);
+        self.send_first_presence(id, now);
     }
 
-    pub fn leave(&self, id: u64) {
-        let mut state = self.state();
-        state.clients.remove(&id);
-        state.sync_requests.remove(&id);
-        if let Some(message) = state.remove_source(Source::Socket(id)) {
-            self.forward(state, message);
+    pub fn leave(&mut self, id: ClientId, now: Instant) {
+        if let Some(client) = self.clients.get_mut(&id) {
+            (client.has_left, client.sync_request) = (true, None);
         }
-        self.has_work.notify_one();
-    }
-
-    pub fn close_all(&self, close: &Close) {
-        self.state().clients.values().for_each(|client| client.outbox.close(close.clone()));
-    }
-
-    /// Sends the presence of all clients to one of them, if there is any.
-    pub fn send_presence(&self, client: &Client) {
-        let entries = self.state().presence.entries(|_| true);
-        if !entries.is_empty() {
-            client.outbox.send(&frames::presence(&entries));
-        }
+        self.remove_source(Source::Socket(id), now);
     }
 
     /// Queues a client's request for the part of the document that its state vector lacks.
-    pub fn request_sync(&self, client: &Client, state_vector: Bytes) {
-        self.state().sync_requests.insert(client.id, state_vector);
-        self.has_work.notify_one();
-    }
-
-    /// Relays a valid update and queues it for storage. Returns false, and does neither, if the
-    /// document could then exceed `max_bytes`.
-    pub fn accept(&self, client: &Arc<Client>, update: &Bytes, max_bytes: u64) -> bool {
-        let mut state = self.state();
-        if (state.stored_bytes + state.unstored_bytes + update.len()) as u64 > max_bytes {
-            return false;
+    pub fn request_sync(&mut self, id: ClientId, state_vector: Bytes) {
+        if let Some(client) = self.clients.get_mut(&id).filter(|client| client.is_open()) {
+            client.sync_request = Some(SyncRequest { state_vector, is_due: false });
         }
-        if state.edits.is_empty() {
-            self.has_work.notify_one();
+    }
+
+    /// Stores edits without delay from now on, because the node is shutting down.
+    pub fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Starts the work that is due. Returns when to call it again if nothing else happens.
+    pub fn poll(&mut self, now: Instant) -> Option<Instant> {
+        if self.rejection_expires_at.take_if(|at| *at <= now).is_some() {
+            self.edits.oversized = None;
         }
-        state.unstored_bytes += update.len();
-        state.edits.push(Edit {
-            client: client.clone(),
-            update: update.clone(),
-            accepted_at: Instant::now(),
-        });
-        self.relay(state, client, update);
-        true
+        let finished = self
+            .clients
+            .extract_if(.., |_, client| client.has_left && client.inbox.is_all_stored());
+        self.effects.extend(finished.map(|(id, _)| Effect::Release(id)));
+        self.start_checks();
+        let snapshot_at = self.clients.values_mut().filter_map(|client| client.poll(now)).min();
+        let task_at = self.poll_storage(snapshot_at, now);
+        [task_at, self.poll_presence(now), self.rejection_expires_at].into_iter().flatten().min()
     }
 
-    /// Sends a client's update to all other clients, on every node.
-    pub fn relay(&self, state: MutexGuard<'_, RoomState>, client: &Client, update: &[u8]) {
-        self.metrics.updates.fetch_add(1, Ordering::Relaxed);
-        let message = frames::sync(SyncKind::Update, update);
-        state.broadcast(&message, Some(client.id));
-        self.forward(state, message);
-    }
-
-    /// Applies the presence entries that a client or a peer has sent, and distributes the changes.
-    pub fn update_presence(&self, source: Source, entries: Vec<PresenceEntry>) {
-        let mut state = self.state();
-        let changes = state.presence.apply(source, entries, Instant::now());
-        let [accepted, outdated] = [changes.accepted, changes.outdated]
-            .map(|entries| (!entries.is_empty()).then(|| frames::presence(&entries)));
-        accepted.iter().for_each(|message| state.broadcast(message, None));
-        match source {
-            Source::Socket(id) => {
-                if let Some((client, message)) = state.clients.get(&id).zip(outdated) {
-                    client.outbox.send(&message);
-                }
-                if let Some(message) = accepted {
-                    self.forward(state, message);
-                }
-            }
-            Source::Peer(peer) => {
-                drop(state);
-                if let Some(message) = outdated {
-                    self.send(&PeerMessage::Forward(message), |node| node == peer);
-                }
+    /// Sends an update to the admitted clients, except its author.
+    fn broadcast_update(&mut self, message: &Bytes, author: Option<ClientId>) {
+        for (id, client) in &self.clients {
+            if client.is_admitted && client.is_open() && Some(*id) != author {
+                self.effects.push(Effect::Send(*id, message.clone()));
             }
         }
     }
 
-    /// Sends a message of the client protocol to the peers in the room.
-    fn forward(&self, state: MutexGuard<'_, RoomState>, message: Bytes) {
-        let peers = Vec::from_iter(state.peers.keys().copied());
-        drop(state);
-        if !peers.is_empty() {
-            self.send(&PeerMessage::Forward(message), |node| peers.contains(&node));
+    /// Disconnects a client with an error, unless it has left.
+    fn close(&mut self, id: ClientId, close: &Close) {
+        let Some(client) = self.clients.get_mut(&id).filter(|client| client.is_open()) else {
+            return;
+        };
+        (client.is_closed, client.sync_request) = (true, None);
+        self.effects.push(Effect::Close(id, close.clone()));
+        let count = client.inbox.discard_unchecked();
+        if self.is_stopping && count > 0 {
+            self.effects.push(Effect::Dropped(count, close.clone()));
         }
     }
 
-    fn send(&self, message: &PeerMessage, is_recipient: impl Fn(NodeId) -> bool) {
-        let payload = postcard::to_stdvec(message).expect("messages have a fixed structure").into();
-        self.document
-            .node
-            .relay(&RelayMessage { key: self.document.key.clone(), payload }, is_recipient);
-    }
-
-    /// Handles a message from another node. Ignores one that this release cannot decode.
-    pub fn on_peer_message(&self, from: NodeId, payload: &[u8]) {
-        match postcard::from_bytes(payload) {
-            Ok(PeerMessage::Announce { is_new }) => self.on_announcement(from, is_new),
-            Ok(PeerMessage::Depart) => self.state().remove_peer(from),
-            Ok(PeerMessage::Forward(message)) => match frames::decode(&message) {
-                Some(ClientMessage::Presence(entries)) => {
-                    self.update_presence(Source::Peer(from), entries)
-                }
-                Some(ClientMessage::Sync(SyncKind::Update, _)) => {
-                    let mut state = self.state();
-                    state.needs_resync = true;
-                    state.broadcast(&message, None);
-                }
-                _ => {}
-            },
-            Err(_) => {}
-        }
-    }
-
-    fn on_announcement(&self, from: NodeId, is_new: bool) {
-        let mut state = self.state();
-        if is_new {
-            state.remove_peer(from);
-        }
-        if state.peers.insert(from, Instant::now()).is_none() {
-            let entries = state.presence.entries(|owner| matches!(owner, Source::Socket(_)));
-            drop(state);
-            self.send(&PeerMessage::Announce { is_new: false }, |node| node == from);
-            self.send(&PeerMessage::Forward(frames::presence(&entries)), |node| node == from);
-        }
-    }
-
-    /// Notifies the peers that this copy of the room has closed.
-    pub fn announce_departure(&self) {
-        let peers = std::mem::take(&mut self.state().peers);
-        self.send(&PeerMessage::Depart, |node| peers.contains_key(&node));
-    }
-
-    /// Announces the room, and removes clients and peers that no longer belong in it. Never returns.
-    pub async fn maintain(&self) {
-        let node = &self.document.node;
-        for round in 0_u64.. {
-            if round % u64::from(ANNOUNCEMENT_INTERVALS) == 0 {
-                self.send(&PeerMessage::Announce { is_new: round == 0 }, |_| true);
-            }
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-            let (table, now, now_us) =
-                (self.document.table(), Instant::now(), node.cluster_time_us());
-            let mut state = self.state();
-            for client in state.clients.values() {
-                if let Err(problem) = table.as_ref().and(client.grant.check(node, now_us).as_ref())
-                {
-                    client.outbox.close(problem.into());
-                }
-            }
-            for (peer, announced_at) in state.peers.clone() {
-                if now > announced_at + PEER_TIMEOUT || !node.is_up(peer) {
-                    state.remove_peer(peer);
-                }
-            }
-            state.presence.expire(now);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peer_messages_keep_the_encoding_of_release_0_5() {
-        for (message, pinned) in [
-            (PeerMessage::Announce { is_new: true }, vec![0_u8, 1]),
-            (PeerMessage::Depart, vec![1]),
-            (PeerMessage::Forward(Bytes::from_static(&[7])), vec![2, 1, 7]),
-        ] {
-            assert_eq!(postcard::to_stdvec(&message).expect("bytes"), pinned);
-        }
+    /// Disconnects a client because of its edits.
+    fn close_author(&mut self, id: ClientId, close: &Close, now: Instant) {
+        self.rejection_expires_at = Some(now + REJECTION_TTL);
+        self.close(id, close);
     }
 }

@@ -1,30 +1,42 @@
-//! The rooms of one node.
+//! The rooms of one node, and the routing of their messages.
 //!
 //! Guarantees: a room exists from the moment that its first client joins until its last client has
 //! left and its edits have been stored or given up.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use kinfold_api::problem::{ErrorCode, Problem};
-use kinfold_causality::id::ItemKey;
+use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_node::metrics::max_open_files;
+use kinfold_node::{ItemEvent, Node};
+use kinfold_protocol::relay::RelayMessage;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::document::Document;
+use crate::driver::{Client, RoomDriver};
 use crate::handshake::Grant;
 use crate::lock;
 use crate::metrics::YjsMetrics;
 use crate::outbox::{Close, CloseCause, Outbox};
-use crate::room::{Client, Room};
-use crate::storage::Storage;
+use crate::peer_messages::PeerMessage;
+use crate::room::Room;
+use crate::subscriptions::{MAX_SUBSCRIBED_ITEMS, Subscriptions};
 
+/// Interval between checks of the clients' permissions and the peers' liveness.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of rooms that tick before other tasks get their turn.
+const TICK_BATCH_ROOMS: usize = 64;
+/// The format version from which replicas notify rooms of changes.
+const NOTIFICATION_FORMAT_VERSION: u32 = 8;
 /// Maximum number of sockets. They may also use only half of the process's file descriptors.
 const MAX_SOCKETS: u64 = 65_536;
 /// Maximum number of sockets in one room, because each edit is sent to all of them.
 const MAX_ROOM_SOCKETS: usize = 1_024;
-/// Maximum number of rooms, each of which reads its item once a second.
+/// Maximum number of rooms, each of which announces itself to all nodes.
 const MAX_ROOMS: usize = 16_384;
 /// How long a stopping node waits for its rooms.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -32,43 +44,141 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The open rooms, by item.
 pub struct Rooms {
-    rooms: Mutex<HashMap<ItemKey, Arc<Room>>>,
+    node: Arc<Node>,
+    node_id: NodeId,
+    subscriptions: Mutex<Subscriptions>,
+    rooms: Mutex<HashMap<ItemKey, Arc<RoomDriver>>>,
     next_client_id: AtomicU64,
-    max_sockets: u64,
+    socket_permits: Arc<Semaphore>,
     is_shutting_down: AtomicBool,
     pub metrics: Arc<YjsMetrics>,
 }
 
 /// A client's place in a room, which it leaves on drop.
 pub struct Membership {
-    pub room: Arc<Room>,
+    pub room: Arc<RoomDriver>,
     pub client: Arc<Client>,
 }
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        self.room.leave(self.client.id);
-        self.room.metrics.sockets.fetch_sub(1, Ordering::Relaxed);
+        self.room.update(|room, now| room.leave(self.client.id, now));
+        self.room.rooms.metrics.sockets.fetch_sub(1, Ordering::Relaxed);
         if let Some(cause) = self.client.outbox.close_cause() {
-            self.room.metrics.record_close(cause);
+            self.room.rooms.metrics.record_close(cause);
         }
     }
 }
 
 impl Rooms {
-    pub fn new() -> Self {
-        Rooms {
+    /// Creates the rooms, and connects them to the node.
+    pub fn start(node: &Arc<Node>) -> Arc<Self> {
+        let max_sockets = max_open_files().map_or(MAX_SOCKETS, |files| MAX_SOCKETS.min(files / 2));
+        let rooms = Arc::new(Rooms {
+            node: node.clone(),
+            node_id: NodeId::from_name(node.name()),
+            subscriptions: Mutex::new(Subscriptions::new(MAX_SUBSCRIBED_ITEMS)),
             rooms: Mutex::default(),
             next_client_id: AtomicU64::new(0),
-            max_sockets: max_open_files().map_or(MAX_SOCKETS, |files| MAX_SOCKETS.min(files / 2)),
+            socket_permits: Arc::new(Semaphore::new(max_sockets as usize)),
             is_shutting_down: AtomicBool::new(false),
             metrics: Arc::default(),
+        });
+        let weak_rooms = Arc::downgrade(&rooms);
+        tokio::spawn(Rooms::run_ticks(weak_rooms.clone()));
+        node.set_relay_handler(Box::new(move |key, event| {
+            if let Some(rooms) = weak_rooms.upgrade() {
+                rooms.on_event(key, event);
+            }
+        }));
+        rooms
+    }
+
+    fn all(&self) -> Vec<Arc<RoomDriver>> {
+        lock(&self.rooms).values().cloned().collect()
+    }
+
+    /// Sends a message to the nodes that satisfy `is_recipient`, which may include this one.
+    pub fn send(&self, key: &ItemKey, message: PeerMessage, is_recipient: &dyn Fn(NodeId) -> bool) {
+        let payload =
+            postcard::to_stdvec(&message).expect("messages have a fixed structure").into();
+        self.node.relay(&RelayMessage { key: key.clone(), payload }, is_recipient);
+        if is_recipient(self.node_id) {
+            self.on_message(key, self.node_id, message);
         }
     }
 
-    /// Returns the room of an item, if it is open.
-    pub fn get(&self, key: &ItemKey) -> Option<Arc<Room>> {
-        lock(&self.rooms).get(key).cloned()
+    fn on_event(&self, key: &ItemKey, event: ItemEvent) {
+        match event {
+            ItemEvent::Relayed(from, payload) => {
+                // A later release may send messages that this one cannot decode.
+                if let Ok(message) = postcard::from_bytes(&payload) {
+                    self.on_message(key, from, message);
+                }
+            }
+            ItemEvent::Changed => {
+                let (nodes, message) = lock(&self.subscriptions).on_change(key);
+                self.send(key, message, &|node| nodes.contains(&node));
+            }
+        }
+    }
+
+    fn on_message(&self, key: &ItemKey, from: NodeId, message: PeerMessage) {
+        let mut subscriptions = lock(&self.subscriptions);
+        let response = subscriptions.on_message(key, from, &message, Instant::now());
+        // Every new subscription has a response.
+        if response.is_some() {
+            self.node.set_subscribed(key, subscriptions.contains(key));
+        }
+        drop(subscriptions);
+        if let Some(response) = response {
+            self.send(key, response, &|node| node == from);
+        }
+        // A room is not its own peer.
+        if from != self.node_id || matches!(message, PeerMessage::Changed { .. }) {
+            let room = lock(&self.rooms).get(key).cloned();
+            if let Some(room) = room {
+                room.update(|room, now| room.on_peer_message(from, message, now));
+            }
+        }
+    }
+
+    /// Ticks all rooms from one task, because a timer per room would dominate the cost of idle ones.
+    async fn run_ticks(rooms: Weak<Self>) {
+        loop {
+            tokio::time::sleep(TICK_INTERVAL).await;
+            let Some(rooms) = rooms.upgrade() else { return };
+            rooms.expire_subscriptions();
+            for batch in rooms.all().chunks(TICK_BATCH_ROOMS) {
+                rooms.tick(batch);
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    fn expire_subscriptions(&self) {
+        let mut subscriptions = lock(&self.subscriptions);
+        for key in subscriptions.expire(Instant::now()) {
+            self.node.set_subscribed(&key, false);
+        }
+    }
+
+    fn tick(&self, rooms: &[Arc<RoomDriver>]) {
+        let (node, now_us) = (&self.node, self.node.cluster_time_us());
+        let must_poll = node.require_format(NOTIFICATION_FORMAT_VERSION, "notifications").is_err();
+        for room in rooms {
+            let table = room.document.table();
+            room.check_clients(|client| {
+                table.as_ref()?;
+                Ok(client.grant.check(node, now_us)?)
+            });
+            room.update(|room, now| {
+                room.tick(|peer| node.is_up(peer), now);
+                if must_poll {
+                    room.on_item_changed();
+                }
+            });
+        }
     }
 
     /// Adds a client to a room, which is opened if needed. Fails if a bound has been reached.
@@ -81,44 +191,38 @@ impl Rooms {
             ));
         }
         let is_full = match rooms.get(&document.key) {
-            Some(room) => room.client_count() >= MAX_ROOM_SOCKETS,
+            Some(room) => room.inspect(Room::client_count) >= MAX_ROOM_SOCKETS,
             None => rooms.len() >= MAX_ROOMS,
         };
-        if is_full || self.metrics.sockets.load(Ordering::Relaxed) >= self.max_sockets {
+        let (false, Ok(_permit)) = (is_full, self.socket_permits.clone().try_acquire_owned())
+        else {
             let detail = "this node has as many sockets or rooms as it can serve; use another node";
             return Err(Problem::new(ErrorCode::Overloaded, detail));
-        }
+        };
         let room = rooms.entry(document.key.clone()).or_insert_with(|| {
-            let room = Arc::new(Room::new(document, self.metrics.clone()));
+            let room = Arc::new(RoomDriver::new(document, self.clone()));
             self.metrics.rooms.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(self.clone().run(room.clone()));
             room
         });
         let id = self.next_client_id.fetch_add(1, Ordering::Relaxed);
-        let client = Arc::new(Client { id, grant, outbox: Outbox::default() });
+        let client = Arc::new(Client { id, grant, outbox: Outbox::default(), _permit });
         room.join(client.clone());
         self.metrics.sockets.fetch_add(1, Ordering::Relaxed);
         Ok(Membership { room: room.clone(), client })
     }
 
-    async fn run(self: Arc<Self>, room: Arc<Room>) {
-        let store_until_idle = async {
-            let mut storage = Storage::new(&room);
-            loop {
-                storage.run_until_idle().await;
-                // A client joins only while it holds this lock.
-                let mut rooms = lock(&self.rooms);
-                if room.is_idle() {
-                    rooms.remove(&room.document.key);
-                    return;
-                }
+    async fn run(self: Arc<Self>, room: Arc<RoomDriver>) {
+        loop {
+            room.run_until_idle().await;
+            // A client joins only while it holds this lock.
+            let mut rooms = lock(&self.rooms);
+            if room.inspect(Room::is_idle) {
+                rooms.remove(&room.document.key);
+                break;
             }
-        };
-        tokio::select! {
-            () = store_until_idle => {}
-            () = room.maintain() => {}
         }
-        room.announce_departure();
+        room.update_without_poll(|room, _| room.depart());
         self.metrics.rooms.fetch_sub(1, Ordering::Relaxed);
     }
 
@@ -126,7 +230,10 @@ impl Rooms {
     pub async fn shut_down(&self) {
         self.is_shutting_down.store(true, Ordering::Relaxed);
         let close = Close::new(CloseCause::Shutdown, "the node is shutting down");
-        lock(&self.rooms).values().for_each(|room| room.close_all(&close));
+        for room in self.all() {
+            room.check_clients(|_| Err(close.clone()));
+            room.update(|room, _| room.stop());
+        }
         let wait_for_rooms = async {
             while !lock(&self.rooms).is_empty() {
                 tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;

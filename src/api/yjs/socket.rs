@@ -8,8 +8,6 @@ use futures_util::stream::SplitStream;
 use futures_util::{Sink, SinkExt, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use kinfold_api::access::rate_limits::usage;
-use kinfold_protocol::effect::SyncCall;
 use tokio::time::{Instant, interval_at, sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
@@ -17,21 +15,20 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::document::EMPTY_UPDATE;
 use crate::frames::{self, ClientMessage, SyncKind};
 use crate::keystroke::is_keystroke;
 use crate::outbox::{Close, CloseCause, Outbox};
 use crate::presence::Source;
 use crate::rooms::Membership;
-use crate::token::Access;
 
 /// The usual size of the read and write buffers. It fits a keystroke, and keeps idle sockets small.
 const BUFFER_BYTES: usize = 1 << 10;
 /// Maximum size of an outgoing frame. The write buffer grows to the largest frame and never shrinks,
 /// so each socket would otherwise keep the memory of a whole document.
 const MAX_FRAGMENT_BYTES: usize = 3 << 10;
-/// The allowance for the framing of an update that is as large as a whole document.
-const FRAMING_BYTES: usize = 16;
+/// How much larger than a document a message may be. A client's sync response includes the deleted
+/// content that it keeps for undo, which the table discards.
+const MAX_DELETED_BYTES: usize = 16 << 20;
 /// Maximum size of a presence message. It bounds the work per message under the room's lock.
 const MAX_PRESENCE_BYTES: usize = 64 << 10;
 /// `y-websocket` reconnects after 30 seconds without a message, and proxies are similar.
@@ -40,13 +37,15 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long a client gets to confirm a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a client whose updates are still accepted. It leaves time to store them at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// Serves a client until either side closes the connection.
-pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_update_bytes: u64) {
+pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_document_bytes: u64) {
     let Ok(connection) = upgrade.await else { return };
-    let max_bytes = (max_update_bytes as usize + FRAMING_BYTES).max(MAX_PRESENCE_BYTES);
+    let max_bytes = max_document_bytes as usize + MAX_DELETED_BYTES;
     let config = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
         .write_buffer_size(BUFFER_BYTES)
@@ -61,8 +60,14 @@ pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_update_bytes:
         pending().await
     };
     let close_deadline = async {
-        outbox.closed().await;
-        sleep(CLOSE_TIMEOUT).await;
+        let cause = outbox.closed().await.cause;
+        sleep(if cause.accepts_updates() { DRAIN_TIMEOUT } else { CLOSE_TIMEOUT }).await;
+        if cause == CloseCause::Shutdown {
+            tracing::warn!(
+                table = %membership.room.document.table_name,
+                "a Yjs client did not confirm the shutdown; any edits that were still unread are not stored"
+            );
+        }
     };
     tokio::select! {
         () = read_messages(&mut stream, &membership) => {}
@@ -116,7 +121,7 @@ async fn read_messages(stream: &mut SplitStream<Socket>, membership: &Membership
             }
             Ok(_) => Ok(()),
             Err(Error::Capacity(error)) => {
-                let reason = format!("{error}; the limit is the table's max_value_bytes");
+                let reason = format!("{error}; the limit is max_value_bytes plus 16 MiB");
                 outbox.close(Close::new(CloseCause::TooLarge, reason));
                 // Nothing more can be read, so give the close frame time to arrive.
                 pending().await
@@ -145,43 +150,24 @@ async fn handle_message(membership: &Membership, message: &[u8]) -> Result<(), C
             ));
         }
         Some(ClientMessage::Presence(entries)) => {
-            room.update_presence(Source::Socket(client.id), entries)
+            let source = Source::Socket(client.id);
+            room.update_without_poll(|room, now| room.update_presence(source, entries, now));
         }
-        Some(ClientMessage::QueryPresence) => room.send_presence(client),
+        Some(ClientMessage::QueryPresence) => {
+            room.update_without_poll(|room, _| room.send_presence(client.id));
+        }
         Some(ClientMessage::Sync(SyncKind::Request, state_vector)) => {
-            room.request_sync(client, state_vector)
+            room.update(|room, _| room.request_sync(client.id, state_vector));
         }
-        Some(ClientMessage::Sync(..)) if client.grant.access == Access::Read => {}
-        // The box keeps idle sockets small.
         Some(ClientMessage::Sync(kind, update)) => {
-            Box::pin(handle_update(membership, kind, update)).await?
+            let (is_valid, write_limit) = (is_keystroke(&update), room.document.write_limit());
+            room.update(|room, now| {
+                room.write_limit = write_limit;
+                room.on_update(client.id, (kind, update), is_valid, now);
+            });
+            room.wait_for_capacity(client.id).await;
         }
-    }
-    Ok(())
-}
-
-async fn handle_update(
-    Membership { room, client }: &Membership,
-    kind: SyncKind,
-    update: Bytes,
-) -> Result<(), Close> {
-    let document = &room.document;
-    if kind == SyncKind::Response || !is_keystroke(&update) {
-        let normalized =
-            document.call(SyncCall::Combine { operations: vec![update.clone()] }).await;
-        let normalized = normalized.map_err(|problem| Close::for_message(&problem))?;
-        if normalized == EMPTY_UPDATE || normalized == room.state().known_update {
-            return Ok(());
-        }
-    }
-    let table = document.writable_table()?;
-    client.grant.rate_limits.admit(&document.node, usage::for_write(update.len()))?;
-    if !room.accept(client, &update, table.definition.max_value_bytes) {
-        // No client may build on an update that the table will reject, so store this one first.
-        let snapshot = Box::pin(document.write(vec![update.clone()])).await?;
-        let mut state = room.state();
-        state.stored_bytes = snapshot.view.map_or(0, |view| view.len());
-        room.relay(state, client, &update);
+        Some(ClientMessage::Unknown) => {}
     }
     Ok(())
 }

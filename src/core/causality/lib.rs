@@ -18,6 +18,7 @@ pub mod expiry;
 pub mod format;
 pub mod id;
 pub mod idempotency;
+pub mod incarnation;
 pub mod limits;
 pub mod merkle;
 pub mod pending;

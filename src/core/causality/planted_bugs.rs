@@ -340,6 +340,26 @@ pub enum PlantedBug {
     UncommittedAttemptIgnored,
     /// Planted bug: a Raft leader sends a rejection before the write that caused it is committed.
     RejectionPrecedesCommit,
+    /// Planted bug: a Yjs room sends the document before it asks for the client's edits.
+    RoomRespondsBeforeRequest,
+    /// Planted bug: a Yjs room drops a rejected edit without disconnecting its author.
+    RoomRejectsSilently,
+    /// Planted bug: a Yjs room gives up the edit of a client that left without an error.
+    RoomDropsEditsAfterOutage,
+    /// Planted bug: a Yjs room takes its own write for the only change.
+    RoomWriteHidesOthers,
+    /// Planted bug: a Yjs room does not ask its clients for edits that another node relayed.
+    RoomSkipsResync,
+    /// Planted bug: a Yjs room notices a deletion only while the item is absent.
+    RoomMissesRecreation,
+    /// Planted bug: a Yjs room stores edits of a deleted document.
+    RoomWritesToAnyIncarnation,
+    /// Planted bug: a Yjs room also disconnects the clients that joined after a deletion.
+    RoomClosesLaterVisitors,
+    /// Planted bug: a Yjs room sends a deleted document's edits to later visitors.
+    RoomRelaysAcrossIncarnations,
+    /// Planted bug: a Yjs room misses a change whose notification was lost.
+    RoomNotifiedOnlyOnce,
 }
 
 /// Returns whether the planted bug is enabled.

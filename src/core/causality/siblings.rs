@@ -21,6 +21,7 @@ use crate::context::Context;
 use crate::dot::{Actor, Dot};
 use crate::expiry::{Expiry, ItemExpiry, NEVER_EXPIRES_US, VersionExpiry};
 use crate::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
+use crate::incarnation::INCARNATION_ACTOR;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sorted_map::SortedMap;
 
@@ -351,6 +352,11 @@ impl SiblingSet {
         self.context.add(idempotency.dot(), written_at_us);
     }
 
+    /// Adds an entry to the causal context without adding a sibling.
+    pub(crate) fn add_to_context(&mut self, dot: Dot, written_at_us: u64) {
+        self.context.add(dot, written_at_us);
+    }
+
     /// Tags the sibling at `dot` as the result of an operation that the merge module deduplicates.
     pub(crate) fn set_marker_dot(&mut self, dot: Dot, idempotency: IdempotencyRecord) {
         if let Some(version) = self.siblings.get_mut(&dot) {
@@ -458,6 +464,7 @@ impl SiblingSet {
             let uses_idempotency_key =
                 |version: &Version| version.idempotency_dot().is_some_and(|key| key.actor == actor);
             next_sibling.is_some_and(|(dot, _)| dot.actor == actor)
+                || actor == INCARNATION_ACTOR
                 || (is_idempotency_key(actor) && siblings.values().any(uses_idempotency_key))
         };
         self.context.truncate(max_actors, is_live);

@@ -152,6 +152,8 @@ pub enum Effect {
     CheckSchema { job: JobId, check: SchemaCheck },
     /// Passes a peer's message about an item to the API that serves the item's live clients.
     Relayed { from: NodeId, message: RelayMessage },
+    /// Reports to that API that the local row of an item with subscribers has changed.
+    ItemChanged { key: ItemKey },
     /// Responds to a client.
     Respond { request: RequestId, response: Response },
     /// Sends a module's bytes to the peer that requested them, if this node has them.
@@ -209,6 +211,7 @@ impl Effect {
             Effect::RunModule { .. }
             | Effect::CheckSchema { .. }
             | Effect::Relayed { .. }
+            | Effect::ItemChanged { .. }
             | Effect::Respond { .. }
             | Effect::ServeModule { .. }
             | Effect::SaveModule { .. }

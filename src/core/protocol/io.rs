@@ -7,7 +7,7 @@
 //! Guarantees: each response reaches the requesting component once, and internal events are
 //! dispatched in FIFO order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
 
 use kinfold_causality::dot::Epoch;
@@ -204,6 +204,8 @@ pub(super) struct NodeState {
     pub counters: Counters,
     pub data_loss: DataLossLog,
     pub large_rows: LargeRows,
+    /// The items whose changes emit [`Effect::ItemChanged`].
+    pub subscribed_items: BTreeSet<ItemKey>,
     pub unmerged_items: UnmergedItems,
     pub effects: Vec<Effect>,
     internal_events: VecDeque<InternalEvent>,
@@ -228,6 +230,7 @@ impl NodeState {
             counters: Counters::default(),
             data_loss: DataLossLog::default(),
             large_rows: LargeRows::default(),
+            subscribed_items: BTreeSet::new(),
             unmerged_items: UnmergedItems::default(),
             effects: Vec::new(),
             internal_events: VecDeque::new(),

@@ -105,7 +105,9 @@ mod item;
 pub mod jobs;
 pub mod strict_tables;
 pub use cluster::ReadinessError;
-pub use item::rendering::{ensure_reconciler_known, merged_content_type, render_with_module};
+pub use item::rendering::{
+    ensure_reconciler_known, merged_content_type, read_request, render_with_module,
+};
 pub mod machine;
 pub mod message;
 pub mod module_logs;

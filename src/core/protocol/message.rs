@@ -15,6 +15,7 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::incarnation::ItemIncarnation;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::access::limits::{BucketId, Usage};
@@ -103,6 +104,12 @@ pub enum ItemOperation {
             deserialize_with = "format::since::<8, _, _>"
         )]
         minimal_response: bool,
+        /// Rejects the operation if the item has a later incarnation. Older coordinators ignore it.
+        #[serde(
+            skip_serializing_if = "format::before::<8, _>",
+            deserialize_with = "format::since::<8, _, _>"
+        )]
+        incarnation: Option<ItemIncarnation>,
     },
     /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,

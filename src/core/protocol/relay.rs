@@ -1,4 +1,5 @@
-//! Carries messages between the nodes whose clients are editing the same item.
+//! Carries messages between the nodes whose clients are editing the same item, and reports changes of
+//! that item.
 //!
 //! The API layer encodes the messages. They get no response, and may be lost or reordered.
 
@@ -45,6 +46,22 @@ impl PeerRpc for RelayMessage {
 }
 
 impl Machine {
+    /// Sets whether changes of an item's local row emit [`Effect::ItemChanged`]. The caller bounds
+    /// the number of such items.
+    pub fn set_subscribed(&mut self, key: &ItemKey, is_subscribed: bool) {
+        if is_subscribed {
+            self.node_state.subscribed_items.insert(key.clone());
+        } else {
+            self.node_state.subscribed_items.remove(key);
+        }
+    }
+
+    pub(crate) fn notify_subscribers(&mut self, key: &ItemKey) {
+        if self.node_state.subscribed_items.contains(key) {
+            self.node_state.effects.push(Effect::ItemChanged { key: key.clone() });
+        }
+    }
+
     /// Sends a message to the live peers that support it and satisfy `is_recipient`.
     pub fn relay(
         &mut self,

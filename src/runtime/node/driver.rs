@@ -16,6 +16,7 @@ use kinfold_protocol::effect::{
 use kinfold_protocol::machine::Machine;
 use kinfold_protocol::message::Message;
 
+use crate::live_clients::ItemEvent;
 use crate::machine_lock::MachineGuard;
 use crate::{Node, cluster_events, lock, send_response};
 
@@ -227,10 +228,9 @@ impl Node {
                 lock(&self.rate_limits).apply_usage_report(&usage, now_ms);
             }
             Effect::Relayed { from, message } => {
-                if let Some(handler) = self.relay_handler.get() {
-                    handler(from, message);
-                }
+                self.on_item_event(&message.key, ItemEvent::Relayed(from, message.payload));
             }
+            Effect::ItemChanged { key } => self.on_item_event(&key, ItemEvent::Changed),
             Effect::CatalogChangeResult { request, outcome } => {
                 send_response(&self.pending_catalog_changes, request, outcome)
             }

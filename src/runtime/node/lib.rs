@@ -69,6 +69,7 @@ pub use history::tail::HistoryTail;
 pub use hot_keys::{ClusterHotKeys, HotKey, KeyAccess};
 pub use kinfold_reconcile::registry::{UploadCheck, ValidatedUpload};
 pub use lifecycle::NotReadyError;
+pub use live_clients::ItemEvent;
 pub use live_clients::RelayHandler;
 use machine_lock::MachineLock;
 pub use module_logs::ClusterModuleLog;

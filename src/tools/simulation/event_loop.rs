@@ -188,6 +188,7 @@ impl Simulation {
                 | Effect::ServeDiagnostics { .. }
                 | Effect::Diagnostics { .. }
                 | Effect::Relayed { .. }
+                | Effect::ItemChanged { .. }
                 | Effect::CatalogChanged
                 | Effect::MembersChanged
                 | Effect::StrictEntriesCommitted { .. }

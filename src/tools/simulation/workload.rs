@@ -278,7 +278,11 @@ impl WorkloadRun {
                 self.items[item_index].lines_sent.insert(line.clone());
                 let body = Bytes::from(line.clone());
                 (
-                    ItemOperation::ApplyOperation { operation: body, minimal_response: false },
+                    ItemOperation::ApplyOperation {
+                        operation: body,
+                        minimal_response: false,
+                        incarnation: None,
+                    },
                     OperationKind::AddLine { line },
                 )
             }
@@ -453,7 +457,14 @@ impl WorkloadRun {
         let kind = OperationKind::Increment { amount, duplicate_id };
         match self.rng.index(4) {
             0 => (ItemOperation::Get { raw: false }, OperationKind::Read),
-            _ => (ItemOperation::ApplyOperation { operation, minimal_response: false }, kind),
+            _ => (
+                ItemOperation::ApplyOperation {
+                    operation,
+                    minimal_response: false,
+                    incarnation: None,
+                },
+                kind,
+            ),
         }
     }
 

@@ -18,7 +18,7 @@ use super::Caller;
 use crate::problem::{ErrorCode, Problem};
 
 /// The rate limits that apply to one client's requests to one table.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct RateLimitScope {
     /// The table to charge, or `None` if only the access key's limits apply.
     table: Option<(TableId, Arc<str>)>,

@@ -58,7 +58,11 @@ pub fn build_operation(
             client_context,
             minimal_response: omit_view,
         }),
-        None => ItemOperation::ApplyOperation { operation, minimal_response: omit_view },
+        None => ItemOperation::ApplyOperation {
+            operation,
+            minimal_response: omit_view,
+            incarnation: None,
+        },
     }
 }
 

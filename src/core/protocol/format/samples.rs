@@ -380,6 +380,7 @@ pub fn all_message_kinds() -> Vec<Message> {
             ItemOperation::ApplyOperation {
                 operation: Bytes::from_static(b"{}"),
                 minimal_response: false,
+                incarnation: None,
             },
         ),
         forward_response(

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::expiry::Expiry;
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use kinfold_causality::incarnation::{INCARNATION_FORMAT_VERSION, ItemIncarnation};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
@@ -28,6 +29,8 @@ use crate::write_validation::has_rules;
 /// How long a group keeps starting module calls. It then commits what it has, so that slow
 /// operations do not make the earlier ones miss their deadlines.
 const MAX_APPLY_MS: u64 = 50;
+/// The built-in data type whose items have connected clients.
+const YJS: &str = "yjs";
 
 /// The operation of a group's first waiting member, while the module applies it.
 #[derive(Debug)]
@@ -274,6 +277,7 @@ impl PendingRequest {
         let is_contested = key.is_some_and(|key| group.contested_keys.contains(&key.key_hash()))
             && !is_planted(PlantedBug::ContestedRetryUsesMainActor);
         let (mut row, mut other_dot) = (group.row.clone(), group.retry_dot);
+        self.enter_incarnation(io, &mut row.set)?;
         if is_contested {
             std::mem::swap(&mut row.last_minted, &mut other_dot);
         }
@@ -293,6 +297,28 @@ impl PendingRequest {
         };
         let dot_and_timestamp = (dot, written_at_us);
         Ok((call, RunningOperation { row, retry_dot: other_dot, dot_and_timestamp, expires }))
+    }
+
+    /// Records the incarnation of a Yjs document. Fails if the operation is for an earlier one.
+    fn enter_incarnation(&self, io: &Io<'_>, set: &mut SiblingSet) -> Result<(), Rejection> {
+        let expected = match self.item.operation {
+            ItemOperation::ApplyOperation { incarnation, .. } => incarnation,
+            _ => None,
+        };
+        let is_built_in = self.table.module.as_ref().is_some_and(|module| module.built_in);
+        let is_yjs = is_built_in && self.table.definition.reconciler.as_deref() == Some(YJS);
+        if expected.is_none() && !is_yjs {
+            return Ok(());
+        }
+        let incarnation = ItemIncarnation::of(set, io.cluster_time_us());
+        if expected.is_some_and(|expected| expected < incarnation) {
+            let reason = "the item was deleted or has expired; read it again";
+            return Err(Rejection::NotReady(reason.to_owned()));
+        }
+        if io.cluster.membership.all_support_format(INCARNATION_FORMAT_VERSION) {
+            incarnation.record_in(set);
+        }
+        Ok(())
     }
 
     /// Returns whether the client wants the item's value in the response to its operation.

@@ -119,13 +119,23 @@ fn plan_rendering(
         let reason = unknown_reconciler_reason(table);
         return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
     };
-    let request = module_request(table, key, module, &set);
-    let request = ModuleRequest {
-        render: is_data_type,
+    let request = read_request(table, key, module, &set);
+    RenderStep::Merge(set, Box::new(request))
+}
+
+/// Builds the module request that merges and renders these siblings for a read.
+pub fn read_request(
+    table: &Table,
+    key: &ItemKey,
+    module: &ModuleInfo,
+    set: &SiblingSet,
+) -> ModuleRequest {
+    let request = module_request(table, key, module, set);
+    ModuleRequest {
+        render: table.is_data_type(),
         max_output_bytes: request.max_read_bytes(),
         ..request
-    };
-    RenderStep::Merge(set, Box::new(request))
+    }
 }
 
 /// Returns the read response for a sibling set, ignoring expiry. Calls `run_module` if a merge is

@@ -152,6 +152,7 @@ impl Machine {
         let table = change.key.table();
         self.node_state.large_rows.on_row_changed(&change.key);
         self.node_state.unmerged_items.remove(&change.key);
+        self.notify_subscribers(&change.key);
         self.tree_loader.trees.on_change(change, self.cluster.replication_factor_of(table));
         self.note_due_times(change.partition, table, change.due_times);
         if change.new_hash.is_some() {

@@ -374,9 +374,11 @@ impl SimulationRound<'_> {
         };
         let operation = match (self.rng.index(8), self.module_under_test.kind) {
             (0 | 1, _) => ItemOperation::Get { raw: false },
-            (_, kind) if kind.takes_operations() => {
-                ItemOperation::ApplyOperation { operation: sample, minimal_response: false }
-            }
+            (_, kind) if kind.takes_operations() => ItemOperation::ApplyOperation {
+                operation: sample,
+                minimal_response: false,
+                incarnation: None,
+            },
             (2, _) => ItemOperation::Delete { client_context: Some(context) },
             _ => ItemOperation::Put {
                 client_context: context,

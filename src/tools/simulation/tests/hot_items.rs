@@ -74,7 +74,11 @@ fn start_cluster(seed: u64, node_count: usize) -> Simulation {
 }
 
 fn operation(body: &'static str) -> ItemOperation {
-    ItemOperation::ApplyOperation { operation: body.into(), minimal_response: false }
+    ItemOperation::ApplyOperation {
+        operation: body.into(),
+        minimal_response: false,
+        incarnation: None,
+    }
 }
 
 fn add_one() -> ItemOperation {
@@ -199,8 +203,11 @@ fn slow_lookups_do_not_exhaust_the_sibling_limit() {
 #[test]
 fn members_are_validated_and_deduplicated_separately() {
     let mut sim = start_cluster(0, 3);
-    let minimal =
-        ItemOperation::ApplyOperation { operation: r#"{"add":9}"#.into(), minimal_response: true };
+    let minimal = ItemOperation::ApplyOperation {
+        operation: r#"{"add":9}"#.into(),
+        minimal_response: true,
+        incarnation: None,
+    };
     let requests = [
         (0, add_one()),
         (1, add_one()),

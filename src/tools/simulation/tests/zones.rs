@@ -36,7 +36,11 @@ fn put(key: u8) -> ItemOperation {
 }
 
 fn increment() -> ItemOperation {
-    ItemOperation::ApplyOperation { operation: Bytes::from_static(b"1"), minimal_response: false }
+    ItemOperation::ApplyOperation {
+        operation: Bytes::from_static(b"1"),
+        minimal_response: false,
+        incarnation: None,
+    }
 }
 
 /// Sends a request to node 0 with `r = w = quorum`, and returns its latency.

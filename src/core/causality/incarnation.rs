@@ -1,0 +1,95 @@
+//! Distinguishes an item from an earlier one with the same key that was deleted or has expired.
+//!
+//! The write that creates the item again replaces its tombstone. That write therefore records the
+//! incarnation in the causal context, as the timestamp of a reserved actor. Replicas join it like any
+//! other entry, and never truncate it.
+//!
+//! Guarantees: writers that create an item concurrently agree on its incarnation. Each deletion or
+//! expiry raises it. Only tombstone GC resets it, so compare incarnations by order.
+
+use serde::{Deserialize, Serialize};
+
+use crate::context::Context;
+use crate::dot::{Actor, Dot, Epoch};
+use crate::id::NodeId;
+use crate::siblings::SiblingSet;
+
+/// The format version from which all nodes keep the reserved actor.
+pub const INCARNATION_FORMAT_VERSION: u32 = 8;
+/// The actor whose timestamp is the recorded incarnation.
+pub(crate) const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
+
+/// The timestamp of the last write to the item's predecessor, or 0 if none is known.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct ItemIncarnation(pub u64);
+
+impl ItemIncarnation {
+    /// Returns the incarnation to which a write at `now_us` would belong.
+    pub fn of(set: &SiblingSet, now_us: u64) -> Self {
+        if set.is_absent() || set.is_expired(now_us) {
+            return Self::after(set.context());
+        }
+        // A restore leaves the tombstone as a sibling.
+        let tombstones = set.siblings().filter(|(_, version)| version.is_tombstone());
+        let deletions = tombstones.map(|(_, version)| Self(version.written_at_us));
+        deletions.fold(Self::recorded_in(set.context()), Self::max)
+    }
+
+    /// Returns the incarnation that follows an absent item with this context.
+    pub fn after(context: &Context) -> Self {
+        Self(context.newest_us())
+    }
+
+    /// Returns the latest incarnation that a write has recorded.
+    pub fn recorded_in(context: &Context) -> Self {
+        Self(context.last_write_us(INCARNATION_ACTOR))
+    }
+
+    /// Records this incarnation, before a write replaces the siblings.
+    pub fn record_in(self, set: &mut SiblingSet) {
+        if self > Self::recorded_in(set.context()) {
+            set.add_to_context(Dot { actor: INCARNATION_ACTOR, counter: 1 }, self.0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expiry::Expiry;
+    use crate::restore::rewrite_for_restore;
+    use crate::siblings::Version;
+
+    /// Returns the item after a new actor's write with a TTL of 100 µs.
+    fn write(set: &SiblingSet, value: Option<&'static str>, now_us: u64) -> SiblingSet {
+        let mut set = set.clone();
+        ItemIncarnation::of(&set, now_us).record_in(&mut set);
+        let mut version = Version::new(value.map(Into::into), "".into(), now_us);
+        version.expires = value.map(|_| Expiry::new(Some(now_us + 100), 0));
+        let actor = Actor { node: NodeId(now_us), epoch: Epoch(1) };
+        set.supersede_all(Dot { actor, counter: 1 }, version);
+        set.truncate(2);
+        set
+    }
+
+    #[test]
+    fn only_deletion_and_expiry_start_an_incarnation() {
+        let of = |set: &SiblingSet, now_us| ItemIncarnation::of(set, now_us).0;
+        let first = write(&SiblingSet::new(), Some("a"), 1);
+        let mut deleted = write(&first, None, 2);
+        assert_eq!((of(&first, 2), of(&deleted, 2)), (0, 2));
+
+        let mut second = write(&deleted, Some("b"), 3);
+        second.sync(&write(&deleted, Some("concurrent"), 4));
+        for now_us in 5..10 {
+            assert_eq!(of(&second, now_us), 2);
+            second = write(&second, Some("b"), now_us);
+        }
+        for set in [second.without_versions(), write(&second, Some("c"), 200), second] {
+            assert_eq!(of(&set, 200), 9);
+        }
+
+        deleted.sync(&rewrite_for_restore(&first, "run"));
+        assert_eq!(of(&deleted, 3), 2);
+    }
+}
