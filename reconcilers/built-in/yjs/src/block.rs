@@ -18,7 +18,7 @@ impl Id {
 }
 
 /// The shared type that contains a block.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Parent<'a> {
     Root(&'a str),
     Nested(Id),

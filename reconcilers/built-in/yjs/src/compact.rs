@@ -14,8 +14,8 @@ use crate::document::Document;
 use crate::update::{Update, coalesce};
 use crate::wire::{COLLECTED, DELETED};
 
-/// Returns the compacted form of `update`.
-pub fn compact(update: Update<'_>) -> Update<'_> {
+/// Returns the compacted form of `update`, and the order of its blocks.
+pub fn compact(update: Update<'_>) -> (Update<'_>, Document) {
     let order = causal_order(&update);
     let is_complete = order.len() == update.blocks.len() && !has_pending_deletions(&update);
     let (mut blocks, order) = split(&update, &order);
@@ -47,7 +47,7 @@ pub fn compact(update: Update<'_>) -> Update<'_> {
     let deleted = order.iter().map(|index| &blocks[*index]).filter(|block| block.is_deleted());
     deletions.extend(deleted.map(|block| block.id..block.end()));
     coalesce(&mut deletions);
-    Update { blocks, deletions }
+    (Update { blocks, deletions }, document)
 }
 
 fn contains(ranges: &[Range<Id>], id: Id) -> bool {

@@ -13,7 +13,8 @@ pub struct List {
     /// The block of the shared type, or `None` for a root.
     pub parent: Option<usize>,
     pub is_map_entry: bool,
-    head: Option<usize>,
+    /// The first block.
+    pub head: Option<usize>,
 }
 
 #[derive(Clone, Copy, Default)]

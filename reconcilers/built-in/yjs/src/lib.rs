@@ -1,30 +1,26 @@
 //! `yjs`: a Yjs document. States, views and operations are all Yjs updates in the v1 encoding.
 //!
 //! A merge takes the union of the updates, and discards deleted content. An update whose
-//! dependencies are missing stays in the state until they arrive. The `yrs` library provides the
-//! JSON view and the samples, and is the reference for the tests.
+//! dependencies are missing stays in the state until they arrive. The `yrs` library decodes values
+//! for the JSON view, generates the samples, and is the reference for the tests.
 
 mod block;
 mod compact;
 mod document;
 mod encode;
+mod json;
 mod samples;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod update;
 mod wire;
-
-use std::collections::HashMap;
+mod xml;
 
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, Outcome, Sibling, Strict, Syncable, View,
 };
-use yrs::types::ToJson;
-use yrs::updates::decoder::Decode;
-use yrs::{
-    Any, ArrayRef, ClientID, Doc, GetString, Map, MapRef, OffsetKind, Options, Out, ReadTxn,
-    TextRef, Transact,
-};
+use yrs::{ClientID, Doc, OffsetKind, Options};
 
 use crate::update::Update;
 
@@ -39,7 +35,8 @@ fn new_document(client: u64) -> Doc {
 
 /// Returns the state that contains all of `updates`.
 fn merge(updates: &[&[u8]]) -> Result<Vec<u8>, String> {
-    Ok(encode::update(&compact::compact(Update::union(updates.iter().copied())?)))
+    let (state, _) = compact::compact(Update::union(updates.iter().copied())?);
+    Ok(encode::update(&state))
 }
 
 impl DataType for Yjs {
@@ -83,35 +80,7 @@ impl Syncable for Yjs {
     }
 
     fn inspect(view: &[u8]) -> Result<Vec<u8>, String> {
-        wire::validate(view)?;
-        let (document, update) =
-            (new_document(0), yrs::Update::decode_v1(view).map_err(wire::malformed)?);
-        let mut transaction = document.transact_mut();
-        transaction.apply_update(update).map_err(wire::malformed)?;
-        let roots = transaction.root_refs();
-        let roots = roots.map(|(name, root)| (name.to_owned(), root_to_json(root, &transaction)));
-        let mut json = String::new();
-        Any::from(HashMap::from_iter(roots)).to_json(&mut json);
-        // The instance ends with this call, and a commit can take quadratic memory to join blocks.
-        #[cfg(target_arch = "wasm32")]
-        {
-            std::mem::forget(transaction);
-            std::mem::forget(document);
-        }
-        Ok(json.into_bytes())
-    }
-}
-
-/// Converts a root, whose type is known only to the clients and must be inferred from its content.
-fn root_to_json(root: Out, transaction: &impl ReadTxn) -> Any {
-    let Out::UndefinedRef(branch) = root else { return root.to_json(transaction) };
-    let (map, text) = (MapRef::from(branch), TextRef::from(branch).get_string(transaction));
-    if !text.is_empty() {
-        text.into()
-    } else if map.len(transaction) > 0 {
-        map.to_json(transaction)
-    } else {
-        ArrayRef::from(branch).to_json(transaction)
+        json::view(view).map(String::into_bytes)
     }
 }
 

@@ -4,8 +4,14 @@
 use kinfold_reconciler::SampleRng;
 use kinfold_reconciler::testing::{conclude, report_data_type};
 use proptest::prelude::*;
+use serde_json::{Value, json};
+use yrs::types::ToJson;
+use yrs::updates::decoder::Decode;
 use yrs::updates::encoder::Encode;
-use yrs::{Array, ArrayPrelim, MapPrelim, StateVector, Text, TransactionMut};
+use yrs::{
+    Any, Array, ArrayPrelim, GetString, Map, MapPrelim, MapRef, Out, ReadTxn, StateVector, Text,
+    Transact, TransactionMut, XmlFragment, XmlTextPrelim,
+};
 
 use super::*;
 
@@ -93,7 +99,74 @@ fn block_with_an_invalid_parent_does_not_prevent_shrinking() {
     assert_eq!(Yjs::inspect(&state).expect("valid"), br#"{"t":"a"}"#);
 }
 
+fn view_of(state: &[u8]) -> Value {
+    serde_json::from_slice(&Yjs::inspect(state).expect("valid")).expect("JSON")
+}
+
+#[test]
+fn view_limits_repeated_format_tags_and_keeps_all_text() {
+    let document = new_document(1);
+    let fragment = document.get_or_insert_xml_fragment("xml");
+    let text =
+        fragment.push_back(&mut document.transact_mut(), XmlTextPrelim::new("?".repeat(200)));
+    let format = |name: &str, at, len| {
+        text.format(&mut document.transact_mut(), at, len, [(name.into(), true.into())].into());
+    };
+    format(&"a".repeat(xml::MIN_FORMAT_LIMIT_BYTES / 10), 0, 200);
+    (0..200).step_by(2).for_each(|at| format("b", at, 1));
+    let state = state_of(&document);
+    let view = view_of(&state).to_string();
+    assert!(view.len() < (xml::MAX_FORMAT_EXPANSION + 1) * state.len());
+    assert_eq!(view.matches('?').count(), 200);
+}
+
 proptest! {
+    #[test]
+    fn view_matches_yrs_unless_it_needs_escaping(seed: u64) {
+        let (mut rng, document) = (SampleRng::new(seed), new_document(1));
+        let map = document.get_or_insert_map("map");
+        let fragment = document.get_or_insert_xml_fragment("xml");
+        let mut transaction = document.transact_mut();
+        let text = fragment.push_back(&mut transaction, XmlTextPrelim::new("x".repeat(50)));
+        map.insert(&mut transaction, "bytes", vec![1_u8, 2]);
+        for _ in 0..40 {
+            edit_map(&map, &mut transaction, &mut rng);
+            let at = rng.below(u64::from(text.len(&transaction)) - 4) as u32;
+            let value = Any::from_json(rng.pick(&["null", "true", r#"{"to":1}"#])).expect("JSON");
+            let format = [(rng.pick(&["a", "b"]).into(), value)].into();
+            match rng.below(4) {
+                0 => text.remove_range(&mut transaction, at, 1),
+                1 => text.insert(&mut transaction, at, "añ"),
+                2 => _ = text.insert_embed(&mut transaction, at, Any::from(1.5)),
+                _ => text.format(&mut transaction, at, 4, format),
+            }
+        }
+        let xml = text.get_string(&transaction);
+        let expected = json!({"map": map.to_json(&transaction), "xml": [xml]});
+        drop(transaction);
+        assert_eq!(view_of(&state_of(&document)), expected);
+    }
+
+    /// A room compares these bytes to recognize an update that adds nothing.
+    #[test]
+    fn known_deletions_leave_a_diff_unchanged(seed: u64, has_pending_blocks: bool) {
+        let (mut rng, mut updates) = (SampleRng::new(seed), samples::session(seed, 60));
+        updates.retain(|_| !has_pending_blocks || rng.below(8) > 0);
+        let view = merge(&Vec::from_iter(updates.iter().map(Vec::as_slice))).expect("valid");
+        let diff = Yjs::diff(&view, &Yjs::summarize(&view).expect("valid")).expect("valid");
+        let all = Update::union([&view[..]]).expect("valid").deletions;
+        let mut subset = all.clone();
+        subset.retain_mut(|range| {
+            range.start.clock += rng.below(2) as u32;
+            range.end.clock -= rng.below(2) as u32;
+            range.start < range.end
+        });
+        for deletions in [Vec::new(), subset, all] {
+            let known = encode::update(&Update { blocks: Vec::new(), deletions });
+            assert_eq!(Yjs::combine(&[diff.clone(), known]).as_ref(), Ok(&diff));
+        }
+    }
+
     #[test]
     fn states_and_diffs_match_yrs(seed: u64) {
         let updates = samples::session(seed, 60);
@@ -150,6 +223,7 @@ proptest! {
             let _result = Yjs::diff(&state, &update);
             let is_valid = Yjs::combine(std::slice::from_ref(&update)).is_ok();
             let merged = merge(&[&state, &update]);
+            assert!(merged.iter().all(|state| view_of(state).is_object()));
             assert_eq!(merged.and_then(|state| Yjs::render(&state)).is_ok(), is_valid);
         }
     }

@@ -24,16 +24,20 @@ const KIND_MASK: u8 = 0x1f;
 pub const COLLECTED: u8 = 0;
 /// Deleted elements that keep their position.
 pub const DELETED: u8 = 1;
-const BINARY: u8 = 3;
+/// A byte string.
+pub const BINARY: u8 = 3;
 /// Characters of a text.
 pub const STRING: u8 = 4;
-const EMBED: u8 = 5;
-const FORMAT: u8 = 6;
+/// A JSON value in a text.
+pub const EMBED: u8 = 5;
+/// The start or end of a format in a text.
+pub const FORMAT: u8 = 6;
 /// A nested map, array, text or XML node.
 pub const SHARED_TYPE: u8 = 7;
 /// Elements of an array, or a value in a map.
 pub const VALUES: u8 = 8;
-const SUBDOCUMENT: u8 = 9;
+/// A reference to another document.
+pub const SUBDOCUMENT: u8 = 9;
 /// A gap in a client's clock.
 pub const SKIP: u8 = 10;
 
@@ -50,7 +54,7 @@ const BYTES_TAG: u8 = 116;
 type Parsed<T = ()> = Result<T, &'static str>;
 
 /// Returns the message for an invalid update.
-pub fn malformed(reason: impl Display) -> String {
+fn malformed(reason: impl Display) -> String {
     format!("not a Yjs update in the v1 encoding: {reason}")
 }
 
