@@ -29,6 +29,11 @@ Examples:
   kinfold restore all.backup --table carts --key alice --into carts --dry-run
   kinfold restore all.backup --all          everything, into a new cluster";
 
+const ROLLBACK_ADVICE: &str = "\
+--into cannot undo all changes made since the backup. To roll an item back, delete it with \
+`kinfold delete`, then rerun this command. Deleting a Yjs document disconnects its clients with \
+code 4404, and they must discard their local copies";
+
 /// Restore tables from a backup
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -292,9 +297,17 @@ async fn restore_into_live_table(
     })
     .await?;
     warn_if_expiring(&target_table, results.iter().filter(|item| item.is_expiring).count() as u64);
+    if results.iter().any(|item| item.action.keeps_later_changes()) {
+        output::warn(ROLLBACK_ADVICE);
+    }
     if output.json {
         let items = results.iter().map(|ItemRestoreResult { name, action, .. }| {
-            json!({"item": name, "done": describe_action(action, false), "dry_run": is_dry_run})
+            json!({
+                "item": name,
+                "done": describe_action(action, false),
+                "keeps_later_changes": action.keeps_later_changes(),
+                "dry_run": is_dry_run,
+            })
         });
         return output.json(&json!({"items": items.collect::<Vec<Value>>()}));
     }
@@ -315,6 +328,14 @@ fn describe_action(action: &RestoreAction, is_dry_run: bool) -> String {
         }
         RestoreAction::OperationsApplied(operations) => {
             format!("{dry_run_prefix}changed by {operations}")
+        }
+        RestoreAction::PartlyRestored(operations) => {
+            format!(
+                "{dry_run_prefix}changed by {operations}, but keeps changes made since the backup"
+            )
+        }
+        RestoreAction::NotRestored => {
+            "not restored: it keeps changes made since the backup".to_owned()
         }
         RestoreAction::Expired => "has expired since, and stays away; see --expires".to_owned(),
         RestoreAction::Corrupt(reason) => format!("left out: {reason}"),

@@ -263,10 +263,17 @@ fn single_items_are_restored_into_live_table() {
         "{\"n\": 1.50,\n \"pi\": 3.14159265358979323846}"
     );
     assert_eq!(restore_into("profiles", "alice", &[])[0]["done"], "is the same now");
-    restore_into("carts", "alice", &[]);
+    assert_eq!(restore_into("carts", "alice", &[])[0]["keeps_later_changes"], true);
     let restored_cart = cluster.client(1).get(&cart).assert_status(200).json_body();
     assert_eq!(restored_cart, json!({"apple": 2, "pear": 1, "plum": 1}));
-    restore_into("counters", "visits", &[]);
+    assert_eq!(
+        restore_into("carts", "alice", &[])[0]["done"],
+        "not restored: it keeps changes made since the backup"
+    );
+    cluster.client(0).delete(&cart).assert_status(204);
+    assert_eq!(restore_into("carts", "alice", &[])[0]["keeps_later_changes"], false);
+    assert_eq!(cluster.client(1).get(&cart).json_body(), json!({"apple": 2, "pear": 1}));
+    assert_eq!(restore_into("counters", "visits", &[])[0]["keeps_later_changes"], false);
     assert_eq!(cluster.client(1).get(&item_url("counters", "visits")).json_body(), json!(7));
     let events = restore_into("events", "alice", &["--sort-key", "2"]);
     assert_eq!(events.as_array().map(Vec::len), Some(1), "{events}");

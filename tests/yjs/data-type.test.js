@@ -1,7 +1,7 @@
 // The `yjs` data type over HTTP, compared with the reference implementation.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import * as Y from "yjs";
@@ -121,6 +121,124 @@ test("no request replaces or damages a document", async () => {
   assert.deepEqual(await storedUpdate(node, "guarded"), update);
   const view = await send(node, "GET", "tables/docs/yjs/guarded?view=json");
   assert.deepEqual(await view.json(), { text: "kept" });
+});
+
+/** Stores the document that `build` edits, and returns the text of its JSON view. */
+async function viewOf(room, build) {
+  const doc = new Y.Doc();
+  doc.transact(() => build(doc));
+  await apply(room, Y.encodeStateAsUpdate(doc));
+  return (await send(node, "GET", `tables/docs/yjs/${room}?view=json`)).text();
+}
+
+test("the JSON view escapes XML text, values and names", async () => {
+  const view = await viewOf("markup", (doc) => {
+    const [element, typed, formatted] = [new Y.XmlElement("p><é"), new Y.XmlText(), new Y.XmlText()];
+    doc.getXmlFragment("xml").push([element, typed, formatted]);
+    for (const name of ["", "1 a", "_x0020_"]) element.setAttribute(name, 1);
+    element.setAttribute("pos_x", '"<&\n');
+    typed.insert(0, '<bold>"a"</bold>&amp;\0');
+    typed.insertEmbed(0, { alt: "<" });
+    formatted.insert(0, "a", { bold: {}, "i>": { "to=": '">' } });
+    doc.getText("text").insert(0, "<b>&");
+  });
+  assert.deepEqual(JSON.parse(view), {
+    text: "<b>&",
+    xml: [
+      '<p_x003E__x003C_é _x_="1" _x0031__x0020_a="1" _x005F_x0020_="1" pos_x="&quot;&lt;&amp;&#10;">' +
+        "</p_x003E__x003C_é>",
+      '{alt: &lt;}&lt;bold&gt;"a"&lt;/bold&gt;&amp;amp;\ufffd',
+      '<bold><i_x003E_ to_x003D_="&quot;&gt;">a</i_x003E_></bold>',
+    ],
+  });
+});
+
+const DEPTH = 20_000;
+
+const nest = (root, create) => {
+  for (let level = 0, parent = root; level < DEPTH; level += 1, parent = parent.get(0)) {
+    parent.push([create()]);
+  }
+};
+
+const withJson = (value) => (doc) => {
+  doc.getText("a").insert(0, "text", { value });
+  doc.getText("a").insertEmbed(0, { value });
+};
+
+/** For each unusual document, its edits and the view of its root. */
+const UNUSUAL_DOCUMENTS = {
+  values: [
+    (doc) => doc.getArray("a").push([[NaN, Infinity, undefined, 2n ** 60n + 1n], Uint8Array.of(7)]),
+    "[[null,null,null,1152921504606846977],[7]]",
+  ],
+  subdocuments: [(doc) => doc.getArray("a").push([new Y.Doc({ guid: "g" })]), '[{"guid":"g"}]'],
+  "root attributes": [
+    (doc) => {
+      doc.getText("a").insert(0, "text");
+      doc.getText("a").setAttribute("key", 1);
+    },
+    '"text"',
+  ],
+  "a lone surrogate in JSON": [withJson("\ud83d"), '"text"'],
+  "a large integer in JSON": [withJson(1e19), '"text"'],
+  "deep JSON": [withJson(JSON.parse("[".repeat(200) + "]".repeat(200))), '"text"'],
+  "deep arrays": [
+    (doc) => nest(doc.getArray("a"), () => new Y.Array()),
+    "[".repeat(DEPTH + 1) + "]".repeat(DEPTH + 1),
+  ],
+  "deep XML": [
+    (doc) => nest(doc.getXmlFragment("a"), () => new Y.XmlElement("p")),
+    `["${"<p>".repeat(DEPTH)}${"</p>".repeat(DEPTH)}"]`,
+  ],
+  "a view above the size limit": [
+    (doc) => doc.getText("a").insert(0, "\0".repeat(1_000_000)),
+    JSON.stringify("\0".repeat(1_000_000)),
+  ],
+};
+
+for (const [name, [build, expected]] of Object.entries(UNUSUAL_DOCUMENTS)) {
+  test(`the JSON view shows a document with ${name}`, async () => {
+    const view = await viewOf(encodeURIComponent(name), build);
+    assert.ok(view === `{"a":${expected}}`, view.slice(0, 200));
+  });
+}
+
+test("the JSON view omits edits whose dependencies are missing", async () => {
+  const doc = documentOf(insertion("missing"));
+  const stateVector = Y.encodeStateVector(doc);
+  doc.getText("text").insert(1, "pending");
+  await apply("pending", Y.encodeStateAsUpdate(doc, stateVector));
+  assert.equal(await viewOf("pending", (other) => other.getText("text").insert(0, "a")), '{"text":"a"}');
+});
+
+test("a restore reports later edits, and undoes them after a deletion", async () => {
+  const kinfold = (...args) => {
+    const result = spawnSync(KINFOLD, ["--endpoint", node.url, ...args], { encoding: "utf8" });
+    assert.equal(result.status, 0, result.stderr);
+    return result.stdout + result.stderr;
+  };
+  const backup = join(tempDir, "rollback.backup");
+  const restore = (...args) =>
+    kinfold("restore", backup, "--table", "rollback", "--key", "note", "--into", "rollback", ...args);
+  await setTable(node, "rollback", { n: 1 });
+  await apply("note", insertion("good"), "rollback");
+  kinfold("backup", backup, "--table", "rollback");
+
+  const editor = await Editor.open(node, "note", { table: "rollback" });
+  editor.append(" and bad");
+  await expectStored("good and bad", node, "note", "rollback");
+  assert.match(restore(), /not restored.*`kinfold delete`/s);
+
+  kinfold("delete", "rollback", "note");
+  assert.match(restore(), /changed by an operation of \d+ bytes\n$/);
+  await editor.expectClose(4404, /deleted/);
+  await expectStored("good", node, "note", "rollback");
+  assert.match(restore(), /is the same now\n$/);
+
+  kinfold("delete", "rollback", "note");
+  await apply("note", insertion("new"), "rollback");
+  assert.match(restore("--dry-run"), /would be changed by .*, but keeps changes/);
 });
 
 test("documents survive a restore and an import", async () => {

@@ -4,7 +4,7 @@
 //! carries the current causal context, so it replaces the current value while concurrent writes
 //! survive as siblings. Items created since the backup are kept. CRDT state is never written back
 //! directly, because it includes old causal metadata. Instead, the restore applies operations that
-//! reproduce the backed-up value.
+//! reproduce the backed-up value, and reports an item whose later changes they cannot undo.
 //!
 //! Guarantees: nothing is deleted, unchanged items are not written, and a dry run writes nothing.
 
@@ -21,6 +21,7 @@ use crate::cluster_client::{ClusterClient, check_endpoints, parse_definition};
 use crate::commit::TableBackup;
 use crate::file::BackupFile;
 use crate::item::{BackupItem, TextOrBytes, parse_time_us};
+use crate::operations::RestoreOperations;
 use crate::resolver::{ModuleCache, ValueResolver};
 use crate::restore::{CLUSTER_CHECK_TIMEOUT, select_table};
 use crate::verify::{CheckedRow, load_module, read_partition_key};
@@ -61,10 +62,21 @@ pub enum RestoreAction {
     Written(usize),
     /// These CRDT operations, formatted for people, were applied.
     OperationsApplied(String),
+    /// These CRDT operations were applied, but the item keeps changes made since the backup.
+    PartlyRestored(String),
+    /// Nothing was written, because no operation undoes the changes made since the backup.
+    NotRestored,
     /// The item has expired since the backup.
     Expired,
     /// The item is corrupt in the backup file, for the given reason.
     Corrupt(String),
+}
+
+impl RestoreAction {
+    /// Returns whether the item still differs from the backup because of later changes.
+    pub fn keeps_later_changes(&self) -> bool {
+        matches!(self, RestoreAction::PartlyRestored(_) | RestoreAction::NotRestored)
+    }
 }
 
 /// Restores the items that the plan selects and returns the outcome for each.
@@ -317,7 +329,7 @@ fn restore_with_operations(
     let force_write = current_item.found == ItemContent::Absent || !expiry.matches(&current_item);
     let operations =
         operations::for_restore(resolver, &item.key(), backup_value, current_value, force_write);
-    let operations = operations.ok_or_else(|| {
+    let RestoreOperations { operations, keeps_later_changes } = operations.ok_or_else(|| {
         BackupError::Unsupported(format!(
             "the data type of {} accepts none of the operations that would restore {}: specify a \
              table of the same type; for a custom data type, restore to a new table with --as \
@@ -327,7 +339,11 @@ fn restore_with_operations(
         ))
     })?;
     if operations.is_empty() {
-        return Ok(RestoreAction::Unchanged);
+        return Ok(if keeps_later_changes {
+            RestoreAction::NotRestored
+        } else {
+            RestoreAction::Unchanged
+        });
     }
     let table = cluster_client.client().table(&plan.target_table);
     for operation in operations.iter().filter(|_| !plan.dry_run) {
@@ -340,7 +356,12 @@ fn restore_with_operations(
         Ok(json) => json.to_string(),
         Err(_) => format!("an operation of {} bytes", operation.len()),
     };
-    Ok(RestoreAction::OperationsApplied(Vec::from_iter(operations.iter().map(describe)).join(" ")))
+    let description = Vec::from_iter(operations.iter().map(describe)).join(" ");
+    Ok(if keeps_later_changes {
+        RestoreAction::PartlyRestored(description)
+    } else {
+        RestoreAction::OperationsApplied(description)
+    })
 }
 
 /// Expiry time of a restored item, or `None` if the item never expires. Always sent explicitly,

@@ -12,6 +12,13 @@ use serde_json::{Map, Value, json};
 
 use crate::resolver::ValueResolver;
 
+/// The operations that restore one item.
+pub struct RestoreOperations {
+    pub operations: Vec<Bytes>,
+    /// Whether the resulting value differs from the backup, because it keeps later changes.
+    pub keeps_later_changes: bool,
+}
+
 /// Returns the operations that restore the view `current` to `target`, or `None` if no strategy fits
 /// the data type. Unless `force_write` is set, the list is empty if nothing is missing.
 pub fn for_restore(
@@ -20,7 +27,7 @@ pub fn for_restore(
     target: &[u8],
     current: &[u8],
     force_write: bool,
-) -> Option<Vec<Bytes>> {
+) -> Option<RestoreOperations> {
     let Ok(target_json) = serde_json::from_slice(target) else {
         // A binary view, such as a Yjs document, can be an operation that merges it.
         let [target, current] = [target, current].map(Bytes::copy_from_slice);
@@ -28,8 +35,11 @@ pub fn for_restore(
             Some(resolver.apply_operations(key, operations.map(Bytes::clone))?.1)
         };
         view_after([&target, &target]).filter(|view| *view == target)?;
-        let is_contained = view_after([&current, &target]) == Some(current);
-        return Some(Vec::from_iter((force_write || !is_contained).then_some(target)));
+        let merged = view_after([&current, &target]);
+        let keeps_later_changes = !current.is_empty() && merged.as_ref() != Some(&target);
+        let is_contained = merged == Some(current);
+        let operations = Vec::from_iter((force_write || !is_contained).then_some(target));
+        return Some(RestoreOperations { operations, keeps_later_changes });
     };
     let apply = |operations: &[Value]| resolver.value_after_operations(key, operations);
     let current = serde_json::from_slice(current).unwrap_or_default();
@@ -38,7 +48,21 @@ pub fn for_restore(
         &current,
         force_write,
     )?;
-    Some(operations.iter().map(|operation| operation.to_string().into()).collect())
+    Some(RestoreOperations {
+        operations: operations.iter().map(|operation| operation.to_string().into()).collect(),
+        keeps_later_changes: has_additions(&target_json, &current),
+    })
+}
+
+/// Returns whether `current` has a key or an element that `target` lacks. No strategy removes it.
+fn has_additions(target: &Value, current: &Value) -> bool {
+    match (target, current) {
+        (_, Value::Object(current)) => current.keys().any(|name| target.get(name).is_none()),
+        (Value::Array(target), Value::Array(current)) => {
+            current.iter().any(|element| !target.contains(element))
+        }
+        _ => false,
+    }
 }
 
 /// Generates restore operations for one family of CRDTs: cart, map, counter or set.
