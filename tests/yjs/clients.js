@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { afterEach } from "node:test";
+import * as decoding from "lib0/decoding";
 import * as encoding from "lib0/encoding";
 import * as prng from "lib0/prng";
 import WebSocket from "ws";
@@ -76,15 +77,15 @@ const endpoint = (node, table) => `ws://${node.address}/v1/tables/${table}/yjs`;
 
 /** A user with the unmodified provider. It is destroyed at the end of the test. */
 export class Editor {
-  /** The close events that the node has sent. */
+  /** The code and reason of each close that the provider did not start. */
   closes = [];
 
-  constructor(node, room, { table = "docs", params, doc = new Y.Doc() } = {}) {
-    const options = { WebSocketPolyfill: WebSocket, disableBc: true, params };
+  constructor(node, room, { table = "docs", params, protocols, doc = new Y.Doc() } = {}) {
+    const options = { WebSocketPolyfill: WebSocket, disableBc: true, params, protocols };
     this.doc = doc;
     this.text = doc.getText("text");
     this.provider = new WebsocketProvider(endpoint(node, table), room, doc, options);
-    this.provider.on("connection-close", (event) => event && this.closes.push(event));
+    this.provider.on("connection-close", (event) => event && this.closes.push({ code: event.code, reason: event.reason }));
     cleanups.push(() => this.destroy());
   }
 
@@ -145,13 +146,24 @@ export async function closeCodeAfter(socket, message) {
   return (await once(socket, "close"))[0];
 }
 
+/** Requests the whole document. Returns it as an update, or the close code if the node closes the socket. */
+export function requestDocument(socket) {
+  socket.send(syncMessage(0, Uint8Array.of(0)));
+  return new Promise((resolve) => {
+    socket.on("close", resolve).on("message", (message) => {
+      const isResponse = message[0] === 0 && message[1] === 1;
+      if (isResponse) resolve(decoding.readVarUint8Array(decoding.createDecoder(message.subarray(2))));
+    });
+  });
+}
+
 /** Returns a function that generates the same integers below its argument for the same seed. */
 export function seededRandom(seed = Number(process.env.KINFOLD_FUZZ_SEED ?? 1)) {
   const generator = prng.create(seed);
   return (bound) => prng.int31(generator, 0, bound - 1);
 }
 
-/** Frames a message of the sync protocol: 0 is a state vector, 2 an update. */
+/** Frames a message of the sync protocol: 0 is a state vector, 1 the response to one, and 2 an update. */
 export function syncMessage(kind, payload) {
   return encoding.encode((encoder) => {
     encoding.writeUint8Array(encoder, Uint8Array.of(0, kind));

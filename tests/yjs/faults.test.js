@@ -5,8 +5,19 @@ import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Cluster } from "../common/cluster.mjs";
 import { Network } from "../common/network.mjs";
-import { until } from "../common/processes.mjs";
-import { closeCodeAfter, Editor, expectStored, openSocket, seededRandom, send, setTable, syncMessage } from "./clients.js";
+import { eventually, until } from "../common/processes.mjs";
+import {
+  closeCodeAfter,
+  documentOf,
+  Editor,
+  expectStored,
+  openSocket,
+  seededRandom,
+  send,
+  setTable,
+  storedUpdate,
+  syncMessage,
+} from "./clients.js";
 
 const network = new Network(5);
 let cluster;
@@ -110,15 +121,25 @@ test("an edit that a crashed node relayed is stored from another client's copy",
   await a.start();
 });
 
-test("a node that shuts down stores its edits first", async () => {
+test("a node that shuts down stores its edits first, including unread ones", async () => {
   await cluster.waitUntilHealthy();
+  const [editor, count] = [await Editor.open(a, "cells"), 20_000];
   const [ann, bob] = [await Editor.open(a, "stopping"), await Editor.open(a, "stopping")];
   ann.append("saved");
   await bob.expectText("saved");
-  await a.kill("SIGTERM");
+  // The pause leaves these edits unread until the shutdown.
+  a.pause();
+  for (let index = 0; index < count; index += 1) editor.doc.getMap("cells").set(`k${index}`, index);
+  editor.destroy();
+  const exit = a.kill("SIGTERM");
+  a.resume();
+  await exit;
   await ann.expectClose(1012, /shutting down/);
   await expectStored("saved", b, "stopping");
+  const log = a.log();
   await a.start();
+  const update = await eventually("the document is readable", () => storedUpdate(b, "cells"));
+  assert.equal(documentOf(update).getMap("cells").size, count, log);
 });
 
 test("clients of two linked clusters converge", async (t) => {

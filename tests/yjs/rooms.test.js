@@ -1,10 +1,8 @@
 // Rooms on a healthy cluster: edits, presence, and clients that misbehave.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
-import * as decoding from "lib0/decoding";
 import WebSocket from "ws";
 import { WebsocketProvider } from "y-websocket";
 import * as Y from "yjs";
@@ -13,17 +11,22 @@ import { Network } from "../common/network.mjs";
 import { until } from "../common/processes.mjs";
 import {
   closeCodeAfter,
+  documentOf,
   Editor,
   expectStored,
   insertion,
   metric,
   openSocket,
   request,
+  requestDocument,
   seededRandom,
   send,
   setTable,
   syncMessage,
 } from "./clients.js";
+
+/** Longer than the period of a room's announcements, so that it covers all periodic work. */
+const IDLE_WINDOW_MS = 6_000;
 
 let cluster;
 let a;
@@ -71,6 +74,38 @@ test("clients see each other's edits and presence across nodes", async () => {
   await until("the room closes", async () => (await metric(a, "kinfold_yjs_rooms")) === 0);
 });
 
+test("a reconnected client sees the others before their periodic renewal", async () => {
+  const editors = await Promise.all([a, a, b].map((node) => Editor.open(node, "returning")));
+  for (const [index, { provider }] of editors.entries()) {
+    clearInterval(provider.awareness._checkInterval);
+    provider.awareness.setLocalState({ name: `u${index}` });
+  }
+  const expectEveryone = () => until("all are present", () => editors.every(({ names }) => names.length === 3));
+  await expectEveryone();
+  const [ann] = editors;
+  for (const [index, node] of [a, c].entries()) {
+    ann.moveTo(node);
+    ann.provider.ws.terminate();
+    await until("the client reconnects", () => ann.closes.length > index && ann.provider.synced);
+    await expectEveryone();
+  }
+});
+
+test("an idle room makes no reads, and still notices a write", async () => {
+  const post = () => send(c, "POST", "tables/docs/items/idle/operations", insertion("x"));
+  await post();
+  const editors = await Promise.all([a, b].map((node) => Editor.open(node, "idle")));
+  let [counts, changedAt] = ["", 0];
+  await until("the nodes stop reading", async () => {
+    const latest = await Promise.all(cluster.nodes.map((node) => metric(node, 'kinfold_quorums_total{outcome="met"}')));
+    assert.ok(latest.some((count) => count > 0));
+    if (`${latest}` !== counts) [counts, changedAt] = [`${latest}`, performance.now()];
+    return performance.now() - changedAt > IDLE_WINDOW_MS;
+  });
+  await post();
+  for (const editor of editors) await editor.expectText("xx");
+});
+
 test("an edit over HTTP reaches the clients, including a deletion", async () => {
   const editor = await Editor.open(a, "http");
   const doc = new Y.Doc();
@@ -105,17 +140,61 @@ test("offline edits are stored on reconnection", async () => {
   await expectStored("two three", c, "offline");
 });
 
+test("a client that disconnects on `sync` has sent its offline edits", async () => {
+  for (const node of [a, a, b, b, c]) {
+    const editor = new Editor(node, "upload", { doc: documentOf(insertion("x")) });
+    editor.provider.once("sync", () => editor.destroy());
+  }
+  await expectStored("xxxxx", c, "upload");
+});
+
+test("a rate limit counts stored batches, and delays them without closing a socket", async () => {
+  await setTable(a, "limited", { limits: { writes_per_second: 2 } });
+  const [rooms, text] = [["one", "two", "three", "four"], "x".repeat(200)];
+  const editors = await Promise.all(rooms.map((room) => Editor.open(a, room, { table: "limited" })));
+  for (const editor of editors) for (const character of text) editor.append(character);
+  for (const room of rooms) await expectStored(text, b, room, "limited");
+  assert.deepEqual(editors.flatMap(({ closes }) => closes), []);
+  const writes = await metric(a, 'kinfold_table_items_total{table="limited",action="write"}');
+  assert.ok(writes >= rooms.length && writes < text.length, `${writes} writes`);
+});
+
+for (const [feature, room, options] of [
+  ["subprotocols", "protocols", { protocols: ["yjs", "other"] }],
+  ["its own parameters", "params", { params: { user: "ada", view: "wide" } }],
+  ["a percent sign in the room's name", "100% done", {}],
+]) {
+  test(`a provider can use ${feature}`, async () => {
+    const editor = await Editor.open(a, room, options);
+    editor.append("accepted");
+    editor.destroy();
+    await expectStored("accepted", b, room);
+  });
+}
+
+test("a message of an unknown type is ignored", async () => {
+  const editor = await Editor.open(a, "unknown");
+  editor.provider.ws.send(Uint8Array.of(9, 1, 2));
+  editor.append("still open");
+  await expectStored("still open", b, "unknown");
+  assert.deepEqual(editor.closes, []);
+});
+
 test("a malformed or oversized message closes only its socket", async () => {
   const [ann, bob] = [await Editor.open(a, "shared"), await Editor.open(b, "shared")];
   for (const [message, code] of [
     ["text", 1007],
-    [Uint8Array.of(9), 1007],
+    [Uint8Array.of(0), 1007],
     [syncMessage(2, insertion("cut off").slice(0, -4)), 1007],
     [syncMessage(0, Uint8Array.of(200, 200, 200, 1)), 1007],
     [Uint8Array.of(1, 5, 1, 7, 1, 1, "{".charCodeAt(0)), 1007],
-    [syncMessage(2, insertion("x".repeat(9 << 20))), 1009],
+    [syncMessage(2, insertion("x".repeat(2 << 20))), 1009],
+    [syncMessage(2, new Uint8Array(18 << 20)), 1009],
   ]) {
-    assert.equal(await closeCodeAfter(await openSocket(a, "shared"), message), code);
+    const socket = await openSocket(a, "shared");
+    // After a rejection, the room waits for a new client's edits before it handles its request.
+    socket.send(syncMessage(1, Y.encodeStateAsUpdate(new Y.Doc())));
+    assert.equal(await closeCodeAfter(socket, message), code);
   }
   ann.append("unharmed");
   await bob.expectText("unharmed");
@@ -139,15 +218,13 @@ test("mutated updates are rejected, or leave a document that new clients can loa
     mutated[random(mutated.length)] = random(2) ? random(12) : random(256);
     const socket = await openSocket(a, `fuzz-${round}`);
     socket.send(mutated);
-    socket.send(syncMessage(0, Uint8Array.of(0)));
-    const [reply] = await Promise.race([once(socket, "message"), once(socket, "close")]);
+    const reply = await requestDocument(socket);
     socket.close();
     if (reply === 1007) continue;
     accepted += 1;
     const label = Buffer.from(mutated).toString("hex");
     assert.ok(reply instanceof Uint8Array, `${label}: closed with ${reply}`);
-    const decoder = decoding.createDecoder(reply.subarray(2));
-    assert.doesNotThrow(() => Y.applyUpdate(new Y.Doc(), decoding.readVarUint8Array(decoder)), label);
+    assert.doesNotThrow(() => documentOf(reply), label);
   }
   assert.ok(accepted > 10 && accepted < 140, `${accepted} accepted`);
 });
@@ -184,6 +261,58 @@ test("an edit that cannot be stored closes its socket, and reaches no other clie
   bob.append("!");
   await bob.expectClose(1008, /read.only/);
   assert.equal((await open(c)).text.toString(), text);
+});
+
+test("edits are stored again once an oversized paste is undone", async () => {
+  const [ann, bob] = [await Editor.open(a, "paste"), await Editor.open(b, "paste")];
+  ann.append("before");
+  // The undo manager keeps the paste for a redo, so every later upload includes it.
+  const history = new Y.UndoManager(ann.text);
+  ann.text.insertEmbed(ann.text.length, { image: "x".repeat(1_200_000) });
+  await ann.expectClose(1009, /limit/);
+  history.undo();
+  ann.append(" and after");
+  await expectStored("before and after", c, "paste");
+  await bob.expectText("before and after");
+  assert.deepEqual([bob.text.length, bob.closes], [ann.text.length, []]);
+});
+
+for (const [table, settings, code] of [
+  ["full", { max_value_bytes: "100KiB" }, 1009],
+  ["frozen", { read_only: true }, 1008],
+]) {
+  test(`a client that a ${table} table rejects does not sync again, so it backs off`, async () => {
+    const text = "x".repeat(60_000);
+    await setTable(a, table, { ...settings, read_only: false });
+    await send(a, "POST", `tables/${table}/items/note/operations`, insertion(text));
+    await setTable(a, table, settings);
+    const editor = await Editor.open(a, "note", { table });
+    let syncCount = 0;
+    editor.provider.on("sync", (isSynced) => (syncCount += Number(isSynced)));
+    editor.append(text);
+    await until("the client is rejected three times", () => editor.closes.length >= 3);
+    assert.deepEqual(new Set(editor.closes.map((event) => event.code)), new Set([code]));
+    assert.equal(syncCount, 0);
+    assert.equal(editor.provider.wsUnsuccessfulReconnects, editor.closes.length);
+    assert.equal((await Editor.open(a, "note", { table })).text.toString(), text);
+  });
+}
+
+test("a client with an old copy and no edits can open a read-only table", async () => {
+  await setTable(a, "archive");
+  const doc = documentOf(insertion("one two three"));
+  doc.getText("text").delete(0, 4);
+  const oldCopy = documentOf(Y.encodeStateAsUpdate(doc));
+  doc.getText("text").delete(0, 4);
+  await send(a, "POST", "tables/archive/items/note/operations", Y.encodeStateAsUpdate(doc));
+  await setTable(a, "archive", { read_only: true });
+  const editor = await Editor.open(a, "note", { table: "archive", doc: oldCopy });
+  assert.equal(editor.text.toString(), "three");
+  // The room responds only after it has handled the client's upload, which repeats a deletion.
+  editor.provider.synced = false;
+  editor.provider.ws.send(syncMessage(0, Y.encodeStateVector(oldCopy)));
+  await until("the room responds", () => editor.provider.synced || editor.closes.length > 0);
+  assert.deepEqual(editor.closes, []);
 });
 
 test("deleting the item or the table closes the sockets", async () => {
