@@ -8,6 +8,12 @@
  * KINFOLD is the path of a release binary. Each client types `--rate` characters per second; 0
  * measures idle sockets. The updates are encoded in advance, so that the clients cost little. The
  * servers run on the first core, and the clients on the second. Requires Linux and Node.js 22.
+ *
+ * A run fails if a socket closes, a client misses an edit, or kinfold does not store one.
+ *
+ *     idle sockets       --rooms 1000 --rate 0
+ *     idle, large rooms  --rooms 5 --rate 0 --kilobytes 1000
+ *     large documents    --rooms 1 --kilobytes 10000
  */
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -27,6 +33,12 @@ import { eventually, freeAddresses, start, tempDir, until } from "../../tests/co
 const WARM_UP_SECONDS = 5;
 /** The length of each insertion in the initial document. */
 const RUN_LENGTH = 40;
+/** How far from the start an insertion can be, because Yjs finds a position in linear time. */
+const MAX_POSITION_RUNS = 500;
+/** The number of rooms that are set up at once. */
+const SETUP_ROOMS = 50;
+/** The pause between reads of a stored document, which would otherwise slow down its writes. */
+const REREAD_DELAY_MS = 1_000;
 const ON_SERVER_CORE = ["taskset", "--cpu-list", "0"];
 
 const defaults = { rooms: 200, clients: 5, rate: 5, kilobytes: 20, seconds: 20 };
@@ -48,9 +60,12 @@ function createUpdates() {
   const initial = Object.assign(new Y.Doc(), { clientID: 1e9 });
   const text = initial.getText("text");
   // An insertion takes about 15 bytes beside its text.
-  for (let run = 0; run < (kilobytes * 1_000) / (RUN_LENGTH + 15); run += 1) {
-    text.insert(((run * 7_919) % (run + 1)) * RUN_LENGTH * (run % 2), "x".repeat(RUN_LENGTH));
-  }
+  initial.transact(() => {
+    for (let run = 0; run < (kilobytes * 1_000) / (RUN_LENGTH + 15); run += 1) {
+      const position = ((run * 7_919) % Math.min(run + 1, MAX_POSITION_RUNS)) * (run % 2);
+      text.insert(position * RUN_LENGTH, "x".repeat(RUN_LENGTH));
+    }
+  });
   const document = Y.encodeStateAsUpdate(initial);
   const keystrokes = Array.from({ length: clients }, (_, client) => {
     const [doc, updates] = [Object.assign(new Y.Doc(), { clientID: client }), []];
@@ -68,13 +83,15 @@ async function startKinfold(count) {
   const command = [...ON_SERVER_CORE, binary];
   const cluster = await Cluster.start({ count, command, partitions: DEFAULT_PARTITIONS });
   await cluster.waitUntilHealthy();
-  const body = JSON.stringify({ reconciler: "yjs", n: count, max_value_bytes: "2MiB" });
+  const limit = `${Math.max(2, Math.ceil((1.5 * kilobytes) / 1_000))}MiB`;
+  const body = JSON.stringify({ reconciler: "yjs", n: count, max_value_bytes: limit });
   const request = { method: "PUT", body, headers: { "content-type": "application/json" } };
   assert.ok((await fetch(`${cluster.urls[0]}/v1/tables/docs`, request)).ok);
   return {
     pids: cluster.nodes.map(({ pid }) => pid),
     url: (room, client) => `${cluster.urls[client % count]}/v1/tables/docs/yjs/${room}`,
     prefix: () => Buffer.of(),
+    read: (room) => fetch(`${cluster.urls[0]}/v1/tables/docs/items/${room}?timeout_ms=60000`),
     stop: () => cluster.stop(),
   };
 }
@@ -120,6 +137,20 @@ async function connect(server, room, client, onUpdate) {
   return { send, sync, close: () => socket.removeAllListeners("close").terminate() };
 }
 
+/** Waits until a room's stored document includes `update`. */
+async function waitUntilStored(server, room, update) {
+  const clocks = [...Y.parseUpdateMeta(update).to];
+  await eventually(`room ${room} is stored`, async () => {
+    const response = await server.read(room);
+    if (!response.ok) assert.fail(await response.text());
+    // A state vector ends at the first missing edit of each client.
+    const stored = Y.decodeStateVector(Y.encodeStateVectorFromUpdate(new Uint8Array(await response.arrayBuffer())));
+    const isStored = clocks.every(([client, clock]) => stored.get(client) === clock);
+    if (!isStored) await sleep(REREAD_DELAY_MS);
+    return isStored;
+  });
+}
+
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 const readProc = (pid, file) => readFileSync(`/proc/${pid}/${file}`, "utf8");
 const cpuSeconds = (pid) => sum(readProc(pid, "stat").split(" ").slice(13, 15).map(Number)) / 100;
@@ -127,7 +158,7 @@ const residentMegabytes = (pid) => readProc(pid, "status").match(/VmRSS:\s*(\d+)
 
 async function measure(server, { document, keystrokes }) {
   const [typists, latencies] = [[], []];
-  for (let room = 0; room < rooms; room += 1) {
+  const openRoom = async (room) => {
     const sentAt = keystrokes.map(() => []);
     for (let client = 0; client < clients; client += 1) {
       const received = keystrokes.map(() => 0);
@@ -139,10 +170,15 @@ async function measure(server, { document, keystrokes }) {
           }
         }
       });
-      if (client === 0) socket.send(2, document);
-      if (client === 0) await socket.sync();
+      if (client === 0) {
+        socket.send(2, document);
+        await (server.read ? waitUntilStored(server, room, document) : socket.sync());
+      }
       typists.push({ socket, updates: keystrokes[client], sentAt: sentAt[client], phase: Math.random() });
     }
+  };
+  for (let first = 0; first < rooms; first += SETUP_ROOMS) {
+    await Promise.all(Array.from({ length: Math.min(SETUP_ROOMS, rooms - first) }, (_, index) => openRoom(first + index)));
   }
   typists.sort((left, right) => left.phase - right.phase);
 
@@ -164,14 +200,21 @@ async function measure(server, { document, keystrokes }) {
   const cpu = sum(server.pids.map(cpuSeconds)) - cpuBefore;
   latencies.sort((left, right) => left - right);
   const percentile = (share) => Number(latencies[Math.floor(share * latencies.length)]?.toFixed(1));
-  for (const { socket } of typists) socket.close();
-  return {
-    "CPU %": Math.round((1e5 * cpu) / (performance.now() - startedAt)),
+  const result = {
+    "CPU %": Number(((1e5 * cpu) / (performance.now() - startedAt)).toFixed(1)),
     "CPU µs per edit": Math.round((1e6 * cpu) / edits),
     "p50 ms": percentile(0.5),
     "p99 ms": percentile(0.99),
     "resident MB": Math.round(sum(server.pids.map(residentMegabytes))),
   };
+  if (rate > 0 && server.read) {
+    const [typed, endedAt] = [Y.mergeUpdates(keystrokes.flat()), performance.now()];
+    for (let room = 0; room < rooms; room += 1) await waitUntilStored(server, room, typed);
+    result["stored edits"] = rooms * keystrokes.flat().length;
+    result["verified after ms"] = Math.round(performance.now() - endedAt);
+  }
+  for (const { socket } of typists) socket.close();
+  return result;
 }
 
 execFileSync("taskset", ["--all-tasks", "--cpu-list", "--pid", "1", `${process.pid}`]);
