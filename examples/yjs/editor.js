@@ -3,10 +3,13 @@
 import { standardKeymap } from "@codemirror/commands";
 import { EditorView, keymap } from "@codemirror/view";
 import { yCollab, yUndoManagerKeymap } from "y-codemirror.next";
+import { IndexeddbPersistence } from "y-indexeddb";
 import { WebsocketProvider } from "y-websocket";
 import * as Y from "yjs";
 
 const COLORS = ["#1a5fb4", "#a51d2d", "#1b6e43", "#813d9c"];
+/** The close code for a document that was deleted or has expired. The provider does not reconnect. */
+const DELETED = 4404;
 
 const query = new URLSearchParams(location.search);
 const doc = new Y.Doc();
@@ -15,6 +18,13 @@ let node = Number(query.get("node") ?? doc.clientID) % endpoints.length;
 // Without `disableBc`, the windows of one browser would also exchange their edits directly.
 const room = encodeURIComponent(query.get("room") ?? "welcome");
 const provider = new WebsocketProvider(endpoints[node], room, doc, { disableBc: true });
+
+// The local copy keeps the edits of a tab that closes during an outage.
+const localCopy = new IndexeddbPersistence(`docs/${room}`, doc);
+provider.on("connection-close", (event) => {
+  // The next visit would otherwise upload the deleted document again.
+  if (event?.code === DELETED) localCopy.clearData();
+});
 
 const status = document.querySelector("[role=status]");
 provider.on("sync", (isSynced) => {

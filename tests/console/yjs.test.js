@@ -32,11 +32,20 @@ after(async () => {
   await cluster?.stop();
 });
 
-async function openEditor(index) {
-  const page = await browser.newPage();
+async function openEditor(index, room = 'team/notes', context = browser) {
+  const page = await context.newPage();
   page.setDefaultTimeout(TIMEOUT_MS);
-  await page.goto(`${origin}/?room=team/notes&node=${index}`);
+  await page.goto(`${origin}/?room=${room}&node=${index}`);
   await page.getByText(`Connected to ${cluster.urls[index]}`).waitFor();
+  return page;
+}
+
+/** Opens an editor that reaches no node. */
+async function openOffline(room, context) {
+  const page = await context.newPage();
+  page.setDefaultTimeout(TIMEOUT_MS);
+  await page.routeWebSocket(/yjs/u, (socket) => socket.close());
+  await page.goto(`${origin}/?room=${room}`);
   return page;
 }
 
@@ -54,6 +63,29 @@ function expectText(page, text) {
       .join('');
   return until(text, async () => (await page.locator('.cm-line').evaluate(read)) === text);
 }
+
+test('the local copy keeps offline edits, and is cleared when the document is deleted', async () => {
+  const context = await browser.newContext();
+  const offline = await openOffline('draft', context);
+  await type(offline, 'End', 'unsent');
+  // A second tab without a connection can get the text only from the local copy.
+  const probe = await openOffline('draft', context);
+  await expectText(probe, 'unsent');
+  await Promise.all([offline.close(), probe.close()]);
+
+  const page = await openEditor(1, 'draft', context);
+  const table = `${cluster.urls[2]}/v1/tables/docs`;
+  const view = async () => (await fetch(`${table}/yjs/draft?view=json`)).json();
+  await until('the text is stored', async () => (await view()).text === 'unsent');
+
+  assert.ok((await fetch(`${table}/items/draft`, { method: 'DELETE' })).ok);
+  await page.getByText(/deleted/u).waitFor();
+  const databases = () => page.evaluate(() => indexedDB.databases());
+  await until('the local copy is cleared', async () => (await databases()).length === 0);
+  await type(await openEditor(1, 'draft', context), 'End', 'new');
+  await until('only the new text is stored', async () => (await view()).text === 'new');
+  await context.close();
+});
 
 test('two pages edit through different nodes, and the console shows the text', async () => {
   const [ann, bob] = [await openEditor(0), await openEditor(1)];
