@@ -192,8 +192,8 @@ const UNUSUAL_DOCUMENTS = {
     `["${"<p>".repeat(DEPTH)}${"</p>".repeat(DEPTH)}"]`,
   ],
   "a view above the size limit": [
-    (doc) => doc.getText("a").insert(0, "\0".repeat(1_000_000)),
-    JSON.stringify("\0".repeat(1_000_000)),
+    (doc) => doc.getXmlFragment("a").push([new Y.XmlElement(" ".repeat(700_000))]),
+    `["<${"_x0020_".repeat(700_000)}></${"_x0020_".repeat(700_000)}>"]`,
   ],
 };
 

@@ -25,8 +25,11 @@ const EMPTY_UPDATE: Bytes = Bytes::from_static(&[0, 0]);
 /// How long a call waits for a module that is busy, or is being compiled for its first use.
 const MODULE_TIMEOUT: Duration = Duration::from_secs(30);
 const MODULE_RETRY_DELAYS: Backoff = Backoff::from_millis(5, 250);
-/// How many times larger than its input or a stored item a module's output may be. JSON needs the most.
-const MAX_OUTPUT_FACTOR: u64 = 8;
+/// How many times larger than its input or a stored item a module's output may be.
+/// The JSON view needs the most, for escaped XML and repeated format tags.
+const MAX_OUTPUT_FACTOR: u64 = 64;
+/// The lowest limit on a module's output. Even a small document can have 1 MiB of format tags.
+const MIN_OUTPUT_LIMIT_BYTES: u64 = 4 << 20;
 /// The slowest rate at which a write merges its document without a timeout.
 const MIN_WRITE_BYTES_PER_MS: usize = 100;
 
@@ -106,7 +109,7 @@ impl Document {
         let size_bytes = table.definition.max_value_bytes.max(call.input_bytes() as u64);
         let (name, key, task) = (table.name.clone(), self.key.clone(), ModuleTask::Sync(call));
         let request = ModuleRequest {
-            max_output_bytes: MAX_OUTPUT_FACTOR * size_bytes,
+            max_output_bytes: (MAX_OUTPUT_FACTOR * size_bytes).max(MIN_OUTPUT_LIMIT_BYTES),
             ..ModuleRequest::without_siblings(digest, name, key, task)
         };
         self.run_module(request).await
