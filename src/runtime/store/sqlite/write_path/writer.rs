@@ -148,6 +148,9 @@ pub struct Writer<'c> {
     disk_budget_bytes: u64,
     /// Whether only the disk space reserved for deletions is left.
     is_low_on_space: bool,
+    /// Whether the last check found the disk close to that reserve. The WAL is then kept short: the
+    /// main and the strict store could each take the space that the other's checkpoint needs.
+    is_nearly_full: bool,
     /// Number of WAL pages still pinned by a reader after the last blocking checkpoint.
     pinned_wal_pages: u64,
     /// Whether a key index lookup has missed since the Bloom filter last loaded a batch of keys.
@@ -193,6 +196,7 @@ impl<'c> Writer<'c> {
             wal_pages: 0,
             disk_budget_bytes: 0,
             is_low_on_space: false,
+            is_nearly_full: false,
             pinned_wal_pages: 0,
             had_index_miss: false,
             reclaimer: Reclaimer::new(),
@@ -376,6 +380,7 @@ impl<'c> Writer<'c> {
             file::free_pages(self.connection).unwrap_or_default() * file::PAGE_BYTES;
         let shared = &self.ctx.shared;
         let budget = shared.disk_space.check_budget(free_page_bytes).per_writer(shared.file_count);
+        self.is_nearly_full = shared.disk_space.is_nearly_full();
         if let WriteBudget::Available(bytes) = budget {
             (self.disk_budget_bytes, self.is_low_on_space) = (bytes, false);
         }
@@ -553,14 +558,12 @@ impl<'c> Writer<'c> {
         }
         // Checkpoint when enough WAL pages have accumulated, not counting pages pinned by a
         // long-running reader. Block on such a reader again only once the WAL has doubled in size.
-        let threshold_pages = if self.is_low_on_space {
-            LOW_SPACE_CHECKPOINT_PAGES
-        } else {
-            CHECKPOINT_THRESHOLD_PAGES
-        };
+        let needs_short_wal = self.is_low_on_space || self.is_nearly_full;
+        let threshold_pages =
+            if needs_short_wal { LOW_SPACE_CHECKPOINT_PAGES } else { CHECKPOINT_THRESHOLD_PAGES };
         if self.wal_pages >= self.pinned_wal_pages + threshold_pages {
             let truncate = self.wal_pages >= FORCED_CHECKPOINT_PAGES.max(2 * self.pinned_wal_pages);
-            self.checkpoint(truncate || self.is_low_on_space);
+            self.checkpoint(truncate || needs_short_wal);
         }
     }
 
