@@ -246,6 +246,10 @@ fn strict_table_that_large_writes_have_filled_can_be_deleted() {
     fs::create_dir_all(&data_dir).expect("a directory");
     let mount_point = data_dir.to_str().expect("a UTF-8 path");
     run_command("mount", &["-t", "tmpfs", "-o", "size=64m", "none", mount_point]);
+    // The harness's cache of compiled modules grows with every build, so it gets its own file system.
+    let code_cache = format!("{mount_point}/compiled");
+    fs::create_dir(&code_cache).expect("a directory");
+    run_command("mount", &["-t", "tmpfs", "-o", "mode=700", "none", &code_cache]);
     cluster.start_all();
     let (http, value) = (cluster.client(0), "x".repeat(200_000));
     concurrently(0..32, |writer| {
