@@ -159,6 +159,15 @@ fn a_full_disk_rejects_writes_and_serves_reads() {
     check_full_disk_recovery(&cluster, |full| shim.set_disk_full(full));
 }
 
+/// Mounts a small file system as a data directory. The cache of compiled modules gets its own, because
+/// the harness copies in the modules of all earlier runs.
+fn mount_small_disk(data_dir: &str, size_mib: u32) {
+    run_command("mount", &["-t", "tmpfs", "-o", &format!("size={size_mib}m"), "none", data_dir]);
+    let code_cache = format!("{data_dir}/compiled");
+    fs::create_dir(&code_cache).expect("a directory");
+    run_command("mount", &["-t", "tmpfs", "-o", "mode=700", "none", &code_cache]);
+}
+
 /// Fills a file system with a ballast file, or removes that file.
 fn set_full(dir: &Path, full: bool) {
     let ballast = dir.join("ballast");
@@ -187,10 +196,10 @@ fn full_file_system_rejects_writes_and_serves_reads() {
     let data_dir = cluster.nodes[0].data_dir();
     fs::create_dir_all(&data_dir).expect("a directory");
     let mount_point = data_dir.to_str().expect("a UTF-8 path");
-    run_command("mount", &["-t", "tmpfs", "-o", "size=64m", "none", mount_point]);
+    mount_small_disk(mount_point, 64);
     cluster.start_all();
     check_full_disk_recovery(&cluster, |full| set_full(&data_dir, full));
-    run_command("umount", &[mount_point]);
+    run_command("umount", &["--recursive", mount_point]);
 }
 
 #[test]
@@ -207,7 +216,7 @@ fn deletes_free_space_on_full_disk() {
     let data_dir = cluster.nodes[0].data_dir();
     fs::create_dir_all(&data_dir).expect("a directory");
     let mount_point = data_dir.to_str().expect("a UTF-8 path");
-    run_command("mount", &["-t", "tmpfs", "-o", "size=80m", "none", mount_point]);
+    mount_small_disk(mount_point, 80);
     cluster.start_all();
     let http = cluster.client(0);
     let value = "x".repeat(100_000);
@@ -245,11 +254,7 @@ fn strict_table_that_large_writes_have_filled_can_be_deleted() {
     let data_dir = cluster.nodes[0].data_dir();
     fs::create_dir_all(&data_dir).expect("a directory");
     let mount_point = data_dir.to_str().expect("a UTF-8 path");
-    run_command("mount", &["-t", "tmpfs", "-o", "size=64m", "none", mount_point]);
-    // The harness's cache of compiled modules grows with every build, so it gets its own file system.
-    let code_cache = format!("{mount_point}/compiled");
-    fs::create_dir(&code_cache).expect("a directory");
-    run_command("mount", &["-t", "tmpfs", "-o", "mode=700", "none", &code_cache]);
+    mount_small_disk(mount_point, 64);
     cluster.start_all();
     let (http, value) = (cluster.client(0), "x".repeat(200_000));
     concurrently(0..32, |writer| {
