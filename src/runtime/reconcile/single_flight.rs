@@ -5,8 +5,8 @@
 //!
 //! Guarantees: a response is shared only between requests with the same module, item, sibling bytes
 //! and limits. Operations are never coalesced. The cache holds only successful merges and is
-//! bounded by [`MAX_CACHE_BYTES`]. Cheap merges are not cached here; the worker pool caches those
-//! of small items.
+//! bounded by [`MAX_CACHE_BYTES`] or one larger entry. Cheap merges are not cached here; the worker
+//! pool caches those of small items.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
