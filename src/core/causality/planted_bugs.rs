@@ -360,6 +360,18 @@ pub enum PlantedBug {
     RoomRelaysAcrossIncarnations,
     /// Planted bug: a Yjs room misses a change whose notification was lost.
     RoomNotifiedOnlyOnce,
+    /// Planted bug: the SQLite store does not fsync its commits.
+    CommitSkipsFsync,
+    /// Planted bug: the SQLite store acknowledges a batch of writes before its COMMIT.
+    StoreAcksBeforeCommit,
+    /// Planted bug: the stored indexing progress omits a row that is not in the key index yet.
+    UnindexedRowLost,
+    /// Planted bug: a commit is acknowledged before it is published to the readers.
+    AckBeforePublication,
+    /// Planted bug: after a failed fsync, startup reads pages that are only in the OS page cache.
+    PageCacheTrusted,
+    /// Planted bug: a salvaged copy replaces the corrupt file without an fsync.
+    SalvagedCopyNotSynced,
 }
 
 /// Returns whether the planted bug is enabled.

@@ -3,14 +3,16 @@
 //! Other code takes a [`Clock`] or draws numbers from a [`SeededRng`], so that simulations and
 //! tests are deterministic.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 pub use kinfold_causality::time::Now;
+
+use crate::simulated;
 
 /// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {
@@ -49,7 +51,7 @@ impl Clock for SystemClock {
 }
 
 /// Measures elapsed time with nanosecond resolution, finer than the milliseconds of a [`Clock`].
-/// Copies share the start time.
+/// Copies share the start time. In a [simulation](simulated), it follows virtual time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch {
     started_at: Instant,
@@ -57,9 +59,19 @@ pub struct Stopwatch {
 
 impl Stopwatch {
     /// Starts a new stopwatch.
-    #[allow(clippy::disallowed_methods)]
     pub fn start() -> Self {
-        Stopwatch { started_at: Instant::now() }
+        Stopwatch { started_at: Stopwatch::now() }
+    }
+
+    #[allow(clippy::disallowed_methods)]
+    fn now() -> Instant {
+        static VIRTUAL_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        simulated::elapsed().map_or_else(Instant::now, |elapsed| *VIRTUAL_ORIGIN + elapsed)
+    }
+
+    /// Returns the elapsed time.
+    pub fn elapsed(&self) -> Duration {
+        Stopwatch::now().saturating_duration_since(self.started_at)
     }
 
     /// Returns the elapsed time in milliseconds.
@@ -69,7 +81,7 @@ impl Stopwatch {
 
     /// Returns the elapsed time in nanoseconds.
     pub fn elapsed_ns(&self) -> u64 {
-        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
@@ -107,8 +119,11 @@ impl SeededRng {
         SeededRng(StdRng::seed_from_u64(seed))
     }
 
-    /// Creates a generator seeded from OS entropy.
+    /// Creates a generator seeded from OS entropy, or from the seed of a [simulation](simulated).
     pub fn from_system() -> Self {
+        if let Some(seed) = simulated::next_seed() {
+            return SeededRng::from_seed(seed);
+        }
         SeededRng(StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system has entropy"))
     }
 

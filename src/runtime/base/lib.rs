@@ -8,4 +8,5 @@ pub mod logging;
 pub mod secret;
 pub mod shared_file;
 pub mod signing;
+pub mod simulated;
 pub mod text;

@@ -1,0 +1,1 @@
+//! Runs the SQLite store deterministically.
