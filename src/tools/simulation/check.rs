@@ -209,7 +209,9 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
             }
             if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true }) {
                 // Expiry tombstones get no hints. Only anti-entropy delivers a missed one.
-                let may_lack_expiry = run.plan.uses_ttl && run.plan.settings.repair == NO_REPAIR;
+                let may_have_expired =
+                    history.writes.iter().any(|write| !write.is_definitely_live(run.sim.now_ms));
+                let may_lack_expiry = may_have_expired && run.plan.settings.repair == NO_REPAIR;
                 check_replicas(run, item_index, &merged_siblings, may_lack_expiry)?;
             }
         }
