@@ -4,11 +4,12 @@
 //! are healthy. At that moment, the simulator checks what the status promises: every table accepts
 //! writes, and every item that was fully replicated before the step is fully replicated again.
 //!
-//! `procedures` has the manual's steps, `status` what the operator sees, `clients` the workload, and
-//! `replicas` the inspection of the disks.
+//! `procedures` has the manual's steps, `status` what the operator sees, `clients` the workload,
+//! `replicas` the inspection of the disks, and `progress` the detection of stalled steps.
 
 mod clients;
 mod procedures;
+mod progress;
 mod replicas;
 mod status;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use kinfold_cluster::catalog::{
 
 use self::clients::Clients;
 use self::procedures::Procedure;
+use self::progress::{Progress, STALL_TIMEOUT_MS};
 use crate::Simulation;
 use crate::coverage::Check;
 use crate::explore::RunResult;
@@ -35,8 +37,6 @@ use crate::tables::module_info;
 const EVENTUAL_TABLES: [&str; 3] = ["carts", "orders", "users"];
 /// Number of procedures per run. Later ones start from the state that earlier ones left.
 const PROCEDURE_COUNT: usize = 3;
-/// Time allowed for a step, excluding its data transfer. Exceeds the longest backoff of any repair.
-const STEP_TIMEOUT_MS: u64 = 240_000;
 
 /// Success, or the description of a broken guarantee.
 type Outcome = Result<(), String>;
@@ -145,24 +145,27 @@ impl Operator {
     }
 
     fn publish(&mut self, node: usize, change: CatalogChange) -> Outcome {
-        let id = self.sim.publish(node, change, STEP_TIMEOUT_MS);
+        let id = self.sim.publish(node, change, STALL_TIMEOUT_MS);
         self.wait_for(|sim| match sim.publish_outcomes.get(&id) {
             Some(Ok(_)) => None,
             outcome => Some(format!("a catalog change returned {outcome:?}")),
         })
     }
 
-    /// Runs the cluster and its clients until `find_problem` returns `None`.
+    /// Runs the cluster and its clients until `find_problem` returns `None`. Fails if the cluster
+    /// stops making progress before that.
     fn wait_for(
         &mut self,
         mut find_problem: impl FnMut(&mut Simulation) -> Option<String>,
     ) -> Outcome {
-        // Under the smallest limits, a transfer needs a round trip for each item.
-        let transfer_ms = self.clients.items.len() as u64 * 2 * self.sim.settings.delay_max_ms;
-        let deadline_ms = self.sim.now_ms + STEP_TIMEOUT_MS + transfer_ms;
+        let item_count = self.clients.items.len();
+        let mut progress = Progress::new(self.sim.now_ms);
         while let Some(problem) = find_problem(&mut self.sim) {
-            if self.sim.now_ms >= deadline_ms {
-                return Err(format!("the step timed out: {problem}"));
+            if progress.is_sample_due(self.sim.now_ms) {
+                progress.record(self.sim.now_ms, self.copy_states(item_count));
+            }
+            if progress.is_stalled() {
+                return Err(format!("no progress for {STALL_TIMEOUT_MS} ms: {problem}"));
             }
             self.clients.step(&mut self.sim)?;
         }
@@ -171,7 +174,10 @@ impl Operator {
 
     fn pass_time(&mut self, duration_ms: u64) -> Outcome {
         let end_ms = self.sim.now_ms + duration_ms;
-        self.wait_for(|sim| (sim.now_ms < end_ms).then(String::new))
+        while self.sim.now_ms < end_ms {
+            self.clients.step(&mut self.sim)?;
+        }
+        Ok(())
     }
 
     /// Performs `action`, waits until the node that it returns reports good health, and checks that

@@ -1,9 +1,10 @@
 //! Inspects the disks, to verify the status that the operator has seen.
 
-use kinfold_causality::id::{ItemKey, RingPosition};
+use kinfold_causality::id::{ItemKey, Partition, RingPosition};
 use kinfold_strict::storage::StrictStoreReply;
 
 use super::clients::Item;
+use super::progress::CopyState;
 use super::{Operator, Outcome, uploaded_module};
 use crate::disk::read_sibling_set;
 
@@ -32,6 +33,30 @@ impl Operator {
         Ok(())
     }
 
+    /// Returns which running nodes store each of the clients' first `item_count` items.
+    pub(super) fn copy_states(&self, item_count: usize) -> Vec<CopyState> {
+        let mut states = Vec::new();
+        for (item_index, item) in self.clients.items[..item_count].iter().enumerate() {
+            let Some(location) = self.sim.locate_item(item.table, item.key.as_bytes()) else {
+                continue;
+            };
+            for node in (0..self.sim.len()).filter(|&node| self.sim.machine(node).is_some()) {
+                let is_stored = self.is_stored(node, item, &location);
+                states.push(CopyState { node, item_index, is_stored });
+            }
+        }
+        states
+    }
+
+    fn is_stored(&self, node: usize, item: &Item, location: &(Partition, ItemKey)) -> bool {
+        if item.table == crate::strict::TABLE {
+            let reply = self.sim.read_strict_item(node, location);
+            return matches!(reply, Some(StrictStoreReply::Item { item: Some(_), .. }));
+        }
+        read_sibling_set(&self.sim.nodes[node].disk.store, location.0, &location.1)
+            .is_ok_and(|set| set.has_versions())
+    }
+
     /// Checks that an item has as many replicas as it should. In an eventual table, only the
     /// primaries from which `observer` reads count.
     fn check_item(&self, observer: usize, item: &Item) -> Outcome {
@@ -43,13 +68,9 @@ impl Operator {
         let location = (partition, ItemKey::new(table.id, item.key.as_bytes(), None));
         let n = table.definition.n as usize;
         let is_replica = |&node: &usize| {
-            if table.definition.is_strict() {
-                let reply = sim.read_strict_item(node, &location);
-                return matches!(reply, Some(StrictStoreReply::Item { item: Some(_), .. }));
-            }
-            ring.primaries(partition, n).contains(&sim.node_id(node))
-                && read_sibling_set(&sim.nodes[node].disk.store, partition, &location.1)
-                    .is_ok_and(|set| set.has_versions())
+            let may_be_read = table.definition.is_strict()
+                || ring.primaries(partition, n).contains(&sim.node_id(node));
+            may_be_read && self.is_stored(node, item, &location)
         };
         let replicas: Vec<usize> = sim.members().into_iter().filter(is_replica).collect();
         if replicas.len() < n.min(sim.members().len()) {

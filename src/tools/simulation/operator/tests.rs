@@ -3,6 +3,7 @@
 use kinfold_causality::limits::with_limits;
 use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
 
+use super::progress::{CopyState, SAMPLE_INTERVAL_MS};
 use super::*;
 use crate::plan::Tempo;
 
@@ -30,6 +31,39 @@ fn handoff_does_not_delete_rows_that_are_needed_again() {
     for seed in [124, 216] {
         let plan = SimulationPlan::from_seed(seed, Tempo::Hectic).with_operator(seed);
         assert_eq!(crate::explore::run_seed(seed, plan).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn client_writes_do_not_hide_a_stalled_step() {
+    let mut operator = Operator::new(0, SimulationPlan::new(Tempo::Hectic, 3).with_operator(0));
+    operator.set_up().unwrap();
+    operator.sim.crash(2);
+    let item_count = operator.clients.items.len();
+    let deadline_ms = operator.sim.now_ms + STALL_TIMEOUT_MS + 2 * SAMPLE_INTERVAL_MS;
+
+    let outcome = operator.wait_for(|sim| {
+        assert!(sim.now_ms < deadline_ms, "the operator is still waiting");
+        sim.instability_reason()
+    });
+    assert!(outcome.unwrap_err().starts_with("no progress"));
+    assert!(operator.clients.items.len() > item_count);
+}
+
+#[test]
+fn transfer_makes_progress_until_it_repeats_itself() {
+    let (mut progress, mut now_ms) = (Progress::new(0), 0);
+    for is_repeat in [false, true] {
+        for stored_count in 0..=3 {
+            now_ms += STALL_TIMEOUT_MS;
+            let state = |item_index| CopyState {
+                node: 0,
+                item_index,
+                is_stored: item_index < stored_count,
+            };
+            progress.record(now_ms, (0..3).map(state));
+            assert_eq!(progress.is_stalled(), is_repeat);
+        }
     }
 }
 
