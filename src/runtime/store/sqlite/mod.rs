@@ -23,10 +23,12 @@
 mod dispatch;
 mod evicted_keys;
 mod files;
+mod hasher;
 mod large_rows;
 mod leaf_storage;
 mod queue;
 mod read_path;
+pub mod scheduling;
 mod stats;
 mod strict;
 #[cfg(test)]
@@ -37,8 +39,7 @@ mod write_path;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use self::files::archive::{archive_store, archive_strict_store, restore_strict_store};
 use self::files::corruption::{CorruptionTracker, is_corruption};
@@ -55,7 +56,7 @@ use self::files::open::{
 pub use self::files::peek::{peek_metadata, peek_missed_time_us};
 pub use self::files::vacuum::{VacuumError, VacuumedFile, vacuum_store};
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 use kinfold_protocol::replica::Row;
 use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
 
@@ -66,6 +67,7 @@ use self::read_path::inline::InlineReaders;
 use self::read_path::reader::{self, BulkRead, QueryExecutor, ReadQuery, RowProjection};
 use self::read_path::state_cache::StateHashCache;
 use self::read_path::threads::{MAX_BACKGROUND_THREADS, MAX_CLIENT_THREADS, ReaderPool};
+use self::scheduling::{Thread, block_on, oneshot};
 use self::strict::dedup::DedupTable;
 use self::strict::{LazyStrictStore, StoreKind};
 use self::unindexed::UnindexedRows;
@@ -86,6 +88,13 @@ const MAX_QUEUED_BULK_READS: usize = 256;
 pub(crate) struct Responder(Option<ReplyCallback>);
 
 impl Responder {
+    /// Returns a responder, and a future of the reply that it sends.
+    fn channel() -> (Responder, impl Future<Output = StoreResult>) {
+        let (sender, receiver) = oneshot();
+        let reply = async { receiver.receive().await.unwrap_or_else(|| Err(closed_error())) };
+        (Responder(Some(Box::new(|reply| sender.send(reply)))), reply)
+    }
+
     pub(crate) fn send(mut self, reply: Result<StoreReply, StoreError>) {
         if let Some(callback) = self.0.take() {
             callback(reply);
@@ -176,9 +185,9 @@ pub(crate) fn file_for_partition(partition: Partition, file_count: usize) -> u32
 }
 
 struct StoreThreads {
-    writers: Vec<JoinHandle<Option<Database>>>,
+    writers: Vec<Thread<Option<Database>>>,
     /// The WAL checkpoint thread, which exits after the writer threads.
-    checkpointer: Option<JoinHandle<()>>,
+    checkpointer: Option<Thread<()>>,
 }
 
 /// A [`Store`] backed by SQLite database files.
@@ -287,6 +296,7 @@ impl SqliteStore {
             let writer_context = WriterContext {
                 file_index,
                 durability: options.durability,
+                checkpoint_pages: options.checkpoint_pages,
                 queue: Arc::new(Queue::new(
                     options.max_queued_writes,
                     options.max_queued_write_bytes,
@@ -339,20 +349,14 @@ impl SqliteStore {
         self.client_readers.add_thread().map_err(io_error)?;
         self.background_readers.add_thread().map_err(io_error)?;
         for (writer_context, connection) in writers {
-            let thread =
-                thread::Builder::new().name(format!("store-write-{}", writer_context.file_index));
-            let thread = thread.spawn(move || {
-                let _panic_guard = ExitOnPanic;
-                let is_healthy = Writer::new(writer_context, &connection).run();
+            let name = format!("store-write-{}", writer_context.file_index);
+            let thread = Thread::spawn(name, || async move {
+                let is_healthy = Writer::new(writer_context, &connection).run().await;
                 is_healthy.then_some(connection)
             });
             threads.writers.push(thread.map_err(io_error)?);
         }
-        let thread = thread::Builder::new().name("store-checkpoint".into());
-        let thread = thread.spawn(|| {
-            let _panic_guard = ExitOnPanic;
-            checkpointer.run()
-        });
+        let thread = Thread::spawn("store-checkpoint".into(), || checkpointer.run());
         threads.checkpointer = Some(thread.map_err(io_error)?);
         Ok(())
     }
@@ -400,15 +404,13 @@ impl SqliteStore {
     }
 
     fn set_property(&self, (name, value): (&'static str, u64)) -> Result<(), StoreError> {
-        let (sender, receiver) = mpsc::sync_channel(1);
-        let callback = move |reply| {
-            if sender.send(reply).is_err() {
-                tracing::debug!("caller stopped waiting for a store property update");
-            }
-        };
-        self.enqueue_write(0, WriteOp::SetProperty(name, value), Box::new(callback));
-        let reply = receiver.recv().unwrap_or_else(|_| Err(closed_error()));
-        reply.map(drop)
+        let (responder, reply) = Responder::channel();
+        self.enqueue_writer_job(
+            0,
+            WriterRequest::Write(WriteOp::SetProperty(name, value)),
+            responder,
+        );
+        block_on(reply).map(drop)
     }
 
     fn enqueue_write(&self, file_index: u32, write_op: WriteOp, callback: ReplyCallback) {
@@ -494,24 +496,15 @@ impl SqliteStore {
         readers.extend(self.background_readers.close());
         self.inline_readers.close();
         self.write_queues.iter().for_each(|queue| queue.close());
-        let current_thread = thread::current().id();
-        let mut reader_ids = readers.iter().map(|thread| thread.thread().id());
-        let mut writer_ids = threads.writers.iter().map(|thread| thread.thread().id());
-        if reader_ids.any(|id| id == current_thread) || writer_ids.any(|id| id == current_thread) {
+        if readers.iter().any(Thread::is_current) || threads.writers.iter().any(Thread::is_current)
+        {
             tracing::error!("the store was dropped on its own thread; shutdown is unclean");
             return;
         }
-        for thread in readers {
-            if thread.join().is_err() {
-                tracing::error!("a reader thread panicked");
-            }
-        }
         let writers: Vec<Option<Database>> =
-            threads.writers.into_iter().map(|thread| thread.join().ok().flatten()).collect();
-        if let Some(thread) = threads.checkpointer
-            && thread.join().is_err()
-        {
-            tracing::error!("the checkpoint thread panicked");
+            threads.writers.into_iter().map(|thread| thread.join().flatten()).collect();
+        for thread in readers.into_iter().chain(threads.checkpointer) {
+            thread.join();
         }
         if clean {
             match writers.into_iter().collect::<Option<Vec<_>>>() {
@@ -525,25 +518,6 @@ impl SqliteStore {
         }
         let lock = self.shared.dir_lock.lock();
         lock.expect("no code panics under this lock").take();
-    }
-}
-
-/// Stops the process if a store thread panics. Otherwise the node would stay in the cluster without
-/// a working store.
-struct ExitOnPanic;
-
-impl Drop for ExitOnPanic {
-    fn drop(&mut self) {
-        /// `EX_SOFTWARE` of `sysexits.h`, as after a panic in the state machine.
-        const EXIT_INTERNAL_ERROR: i32 = 70;
-        if thread::panicking() {
-            kinfold_base::logging::print_to_stderr(
-                "kinfold: a store thread panicked (see the previous message), so the node stops; \
-                 acknowledged writes are not affected. Restart the node, and please report this \
-                 bug with the log",
-            );
-            std::process::exit(EXIT_INTERNAL_ERROR);
-        }
     }
 }
 
@@ -593,9 +567,9 @@ impl Store for SqliteStore {
     }
 
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        let (responder, receiver) = mpsc::sync_channel(1);
+        let (responder, receiver) = oneshot();
         self.enqueue_read(ReadQuery::Meta { request_id: name.to_owned(), responder });
-        receiver.recv().unwrap_or_else(|_| Err(closed_error()))
+        block_on(receiver.receive()).unwrap_or_else(|| Err(closed_error()))
     }
 
     fn load_strict_state(&self) -> Result<StoredNode, StoreError> {

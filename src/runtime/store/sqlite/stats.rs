@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::SqliteStore;
-use super::files::file;
+use super::files::{file, system};
 use crate::StoreStats;
 
 impl SqliteStore {
@@ -38,9 +38,9 @@ impl SqliteStore {
             ..StoreStats::default()
         };
         shared.commit_latencies.export(&mut stats);
-        if let Ok(disk_stats) = rustix::fs::statvfs(&self.data_dir) {
-            stats.disk_free_bytes = disk_stats.f_bavail * disk_stats.f_frsize;
-            stats.disk_size_bytes = disk_stats.f_blocks * disk_stats.f_frsize;
+        if let Ok(disk_stats) = system::disk_space(&self.data_dir) {
+            stats.disk_free_bytes = disk_stats.free_bytes;
+            stats.disk_size_bytes = disk_stats.size_bytes;
         }
         for (bucket, count) in
             stats.batch_size_histogram.iter_mut().zip(&shared.batch_size_histogram)

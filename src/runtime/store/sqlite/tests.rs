@@ -525,6 +525,7 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
     let open_result = Checkpointer::open(dir.path(), 1, Box::new(|_| {}));
     let checkpoints = open_result.expect("opens").1.pop();
     let ctx = WriterContext {
+        checkpoint_pages: write_path::writer::CHECKPOINT_THRESHOLD_PAGES,
         file_index: 0,
         durability: Durability::Commit,
         queue,
@@ -534,7 +535,7 @@ fn commit_failure_makes_file_read_only_and_invokes_callback() {
         inline_readers: store.inline_readers.clone(),
         checkpoint_handle: checkpoints.expect("one handle per file"),
     };
-    assert!(!Writer::new(ctx, &connection).run(), "the writer reports a fatal error");
+    assert!(!block_on(Writer::new(ctx, &connection).run()), "the writer reports a fatal error");
     assert!(matches!(failure_receiver.try_recv(), Ok(StoreError::Io(_))));
     for _ in 0..2 {
         let reply = receiver.recv().expect("a reply");

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kinfold_base::shared_file::SharedFile;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
@@ -358,8 +359,10 @@ pub fn can_shrink(connection: &Connection) -> rusqlite::Result<bool> {
 /// Sets whether the connection fsyncs every commit.
 pub fn set_durability(connection: &Connection, durability: Durability) -> rusqlite::Result<()> {
     connection.execute_batch(match durability {
-        Durability::Commit => "PRAGMA synchronous = FULL",
-        Durability::Os => "PRAGMA synchronous = NORMAL",
+        Durability::Commit if !is_planted(PlantedBug::CommitSkipsFsync) => {
+            "PRAGMA synchronous = FULL"
+        }
+        _ => "PRAGMA synchronous = NORMAL",
     })
 }
 

@@ -22,6 +22,7 @@ pub mod peek;
 pub mod prefetch;
 pub mod repair;
 pub mod salvage;
+pub mod system;
 pub mod vacuum;
 pub mod vfs;
 pub mod wal;

@@ -25,6 +25,7 @@ use crate::leaf_index::{self, LeafIndex};
 use crate::sqlite::leaf_storage;
 use crate::sqlite::strict::{StoreKind, raft_log};
 use crate::sqlite::unindexed::{self, RecoveredIndexState, UnindexedLimits};
+use crate::sqlite::write_path::writer::CHECKPOINT_THRESHOLD_PAGES;
 
 /// Maximum number of database files. Each costs a writer thread and one page cache per reader.
 pub const MAX_FILES: u32 = 64;
@@ -78,6 +79,8 @@ pub struct StoreOptions {
     pub max_unindexed_rows: usize,
     /// Maximum number of entries per database file that the leaf index buffers in memory.
     pub max_buffered_leaves: usize,
+    /// WAL size, in pages, that triggers a checkpoint. A file also keeps at most this many free pages.
+    pub checkpoint_pages: u64,
     /// Size limit of each database file. Writes that would exceed it fail with
     /// [`StoreError::Full`].
     pub max_file_bytes: Option<u64>,
@@ -99,6 +102,7 @@ impl StoreOptions {
             max_queued_reads: MAX_QUEUED_READS,
             max_unindexed_rows: unindexed::MAX_UNINDEXED_ROWS,
             max_buffered_leaves: leaf_index::MAX_BUFFERED_ENTRIES,
+            checkpoint_pages: CHECKPOINT_THRESHOLD_PAGES,
             max_file_bytes: None,
             on_failed_commit: None,
         }

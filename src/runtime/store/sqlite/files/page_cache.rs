@@ -33,7 +33,7 @@ pub fn evict(path: &Path) -> io::Result<()> {
         file.sync_all()?;
     }
     #[cfg(target_os = "linux")]
-    rustix::fs::fadvise(&*file, 0, None, rustix::fs::Advice::DontNeed)?;
+    super::system::drop_cached_pages(&file)?;
     Ok(())
 }
 

@@ -10,13 +10,13 @@
 
 use std::path::Path;
 use std::sync::Weak;
-use std::thread;
 use std::time::Duration;
 
 use kinfold_base::shared_file::SharedFile;
 
 use super::file;
 use crate::sqlite::SharedStoreState;
+use crate::sqlite::scheduling::{Thread, sleep};
 
 /// Maximum size of a store that is prefetched. This is about half a million 900-byte rows, and a
 /// host that serves that many rows has the memory to cache them.
@@ -42,13 +42,12 @@ pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedStoreState>) {
     if chunks.len() <= descriptors.len() {
         return;
     }
-    let thread = thread::Builder::new().name("store-ahead".into());
-    let spawn_result = thread.spawn(move || {
+    let spawn_result = Thread::spawn("store-ahead".into(), || async move {
         for (file, offset) in chunks {
             if store.strong_count() == 0 || !prefetch_chunk(&descriptors[file], offset) {
                 return;
             }
-            thread::sleep(PREFETCH_INTERVAL);
+            sleep(PREFETCH_INTERVAL).await;
         }
     });
     if let Err(error) = spawn_result {

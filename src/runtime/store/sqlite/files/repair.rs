@@ -29,7 +29,7 @@ use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::salvage::{Damage, Source};
 use super::vfs::read_errors;
-use super::{page_cache, vacuum, wal};
+use super::{page_cache, system, vacuum, wal};
 use crate::leaf_index::LeafIndex;
 use crate::sqlite::strict::salvage::{Verdict, repair_copy};
 use crate::sqlite::strict::{StoreKind, unlinked_rows};
@@ -134,7 +134,9 @@ pub fn inspect_file(
     // After an unclean shutdown (non-empty WAL), evict the files from the OS page cache, which may
     // hold pages that never reached the disk. Pages missing from the database file are still in the
     // WAL and will be checkpointed again.
-    if fs::metadata(&wal_path).is_ok_and(|wal_path| wal_path.len() > 0) {
+    if fs::metadata(&wal_path).is_ok_and(|wal_path| wal_path.len() > 0)
+        && !is_planted(PlantedBug::PageCacheTrusted)
+    {
         for file_path in [&path, &wal_path] {
             page_cache::evict(file_path).map_err(|source| OpenError::io(file_path, source))?;
         }
@@ -256,8 +258,8 @@ fn write_salvaged_copy(
     };
     let partial_path = with_suffix(path, PARTIAL_SUFFIX);
     remove_if_present(&partial_path)?;
-    let disk = rustix::fs::statvfs(&options.data_dir).ok().filter(|disk| disk.f_blocks > 0);
-    if disk.is_some_and(|disk| disk.f_bavail * disk.f_frsize < needed_bytes) {
+    let disk = system::disk_space(&options.data_dir).ok().filter(|disk| disk.size_bytes > 0);
+    if disk.is_some_and(|disk| disk.free_bytes < needed_bytes) {
         return Err(no_space_error());
     }
 
@@ -279,7 +281,9 @@ fn write_salvaged_copy(
     file::set_property(&copy, SALVAGED_PROPERTY, loss as u64).map_err(sqlite_error)?;
     drop((copy, source));
 
-    descriptor.sync_all().map_err(io_error)?;
+    if !is_planted(PlantedBug::SalvagedCopyNotSynced) {
+        descriptor.sync_all().map_err(io_error)?;
+    }
     fs::rename(&partial_path, with_suffix(path, SALVAGED_SUFFIX)).map_err(io_error)?;
     tracing::warn!(
         path = %path.display(),

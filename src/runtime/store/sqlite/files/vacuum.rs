@@ -18,6 +18,7 @@ use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::open::{OpenError, lock_data_dir};
 use super::repair::{file_count_from_names, with_suffix};
+use super::system;
 use super::{page_cache, wal};
 use crate::sqlite::strict::store_dir;
 
@@ -87,10 +88,7 @@ impl From<OpenError> for VacuumError {
 ///
 /// Fails if the node is running, and at the first file that is corrupt or whose copy would not fit.
 pub fn vacuum_store(data_dir: &Path, on_file: impl FnMut(VacuumedFile)) -> Result<(), VacuumError> {
-    let free_bytes = |path: &Path| {
-        let disk = rustix::fs::statvfs(path)?;
-        Ok(disk.f_bavail * disk.f_frsize)
-    };
+    let free_bytes = |path: &Path| Ok(system::disk_space(path)?.free_bytes);
     vacuum_with_free_space(data_dir, free_bytes, on_file)
 }
 

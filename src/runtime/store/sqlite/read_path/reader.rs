@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::SyncSender;
 
 use kinfold_causality::evicted_keys;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
@@ -30,6 +29,7 @@ use super::threads::MAX_CLIENT_THREADS;
 use crate::row;
 use crate::sqlite::files::corruption::is_corruption;
 use crate::sqlite::files::file::{self, Database, to_store_error};
+use crate::sqlite::scheduling::{Sender, block_on, end_step};
 use crate::sqlite::{
     OpenError, Responder, SharedStoreState, evicted_keys as keys, file_for_partition,
 };
@@ -76,7 +76,7 @@ pub enum ReadQuery {
     },
     Meta {
         request_id: String,
-        responder: SyncSender<Result<Option<Vec<u8>>, StoreError>>,
+        responder: Sender<Result<Option<Vec<u8>>, StoreError>>,
     },
 }
 
@@ -100,11 +100,7 @@ impl ReadQuery {
             | ReadQuery::Changes { responder, .. }
             | ReadQuery::StrictRead { responder, .. }
             | ReadQuery::CountHints { responder } => responder.send(Err(error)),
-            ReadQuery::Meta { responder, .. } => {
-                if responder.send(Err(error)).is_err() {
-                    tracing::debug!("caller stopped waiting for a metadata record");
-                }
-            }
+            ReadQuery::Meta { responder, .. } => responder.send(Err(error)),
         }
     }
 }
@@ -210,6 +206,8 @@ impl QueryExecutor {
     ) -> StoreResult {
         let file = file_for_partition(partition, self.pools.len()) as usize;
         let unindexed_row_id = self.shared.unindexed_rows[file].row_id(partition, key);
+        // Meanwhile, the writer may index or delete the row.
+        block_on(end_step());
         self.with_file(file, |connection| read(connection, (partition, key, unindexed_row_id)))
     }
 
@@ -252,9 +250,7 @@ impl QueryExecutor {
                 responder.send(self.count_hints().map(StoreReply::HintCounts));
             }
             ReadQuery::Meta { request_id, responder } => {
-                if responder.send(self.read_metadata(&request_id)).is_err() {
-                    tracing::debug!("caller stopped waiting for a metadata record");
-                }
+                responder.send(self.read_metadata(&request_id))
             }
         }
     }

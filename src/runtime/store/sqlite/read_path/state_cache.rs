@@ -13,12 +13,12 @@
 //! Lookup cost is dominated by CPU cache misses, so the cache is set-associative with one CPU cache
 //! line per set.
 
-use std::hash::BuildHasher;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use foldhash::quality::RandomState;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::StateHash;
+
+use crate::sqlite::hasher::KeyedHasher;
 
 /// Memory budget of the cache: enough for 1.5 million state hashes.
 pub const CACHE_BYTES: usize = 32 << 20;
@@ -65,7 +65,7 @@ struct Shard {
 
 /// A sharded, set-associative cache of row state hashes.
 pub struct StateHashCache {
-    hasher: RandomState,
+    hasher: KeyedHasher,
     shards: Vec<Mutex<Shard>>,
 }
 
@@ -83,7 +83,7 @@ impl Default for StateHashCache {
             Mutex::new(Shard { lines, write_count: 0 })
         };
         StateHashCache {
-            hasher: RandomState::default(),
+            hasher: KeyedHasher::default(),
             shards: (0..SHARD_COUNT).map(new_shard).collect(),
         }
     }

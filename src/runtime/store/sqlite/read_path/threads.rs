@@ -6,13 +6,13 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread::{self, JoinHandle};
 
 use kinfold_protocol::effect::StoreError;
 
 use super::reader::{QueryExecutor, ReadQuery};
+use crate::sqlite::closed_error;
 use crate::sqlite::queue::{PushError, Queue};
-use crate::sqlite::{ExitOnPanic, closed_error};
+use crate::sqlite::scheduling::{Thread, end_step};
 
 /// Maximum number of concurrent reads for clients: the queue depth that saturates an SSD.
 pub const MAX_CLIENT_THREADS: usize = 64;
@@ -31,7 +31,7 @@ pub struct ReaderPool {
 
 struct Workers {
     executor: Arc<QueryExecutor>,
-    threads: Vec<JoinHandle<()>>,
+    threads: Vec<Thread<()>>,
 }
 
 impl ReaderPool {
@@ -63,12 +63,12 @@ impl ReaderPool {
             return Ok(());
         };
         let (queue, executor) = (self.queue.clone(), executor.clone());
-        let builder = thread::Builder::new().name(format!("{}-{}", self.name, threads.len()));
-        threads.push(builder.spawn(move || {
-            let _panic_guard = ExitOnPanic;
+        let name = format!("{}-{}", self.name, threads.len());
+        threads.push(Thread::spawn(name, || async move {
             // Take one query at a time, so that none waits for the disk read of another.
             let mut queries = VecDeque::with_capacity(1);
-            while queue.pop_batch(1, &mut queries) {
+            while queue.pop_batch(None, 1, &mut queries).await {
+                end_step().await;
                 queries.drain(..).for_each(|query| executor.execute(query));
             }
         })?);
@@ -95,7 +95,7 @@ impl ReaderPool {
     }
 
     /// Rejects further queries, and returns the threads, which exit once the queue is empty.
-    pub fn close(&self) -> Vec<JoinHandle<()>> {
+    pub fn close(&self) -> Vec<Thread<()>> {
         self.queue.close();
         self.lock_workers().take().map(|workers| workers.threads).unwrap_or_default()
     }

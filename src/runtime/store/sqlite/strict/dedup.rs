@@ -13,11 +13,9 @@
 //! - While any row is corrupt, no request is reported as new.
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::BuildHasher;
 use std::ops::Bound;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use foldhash::quality::RandomState;
 use kinfold_causality::id::Partition;
 use kinfold_protocol::effect::StoreError;
 use kinfold_strict::entry::DedupRecord;
@@ -26,6 +24,7 @@ use rusqlite::{Connection, OptionalExtension};
 
 use super::encoding::{decode, encode};
 use crate::row::RowDecodeError;
+use crate::sqlite::hasher::KeyedHasher;
 use crate::sqlite::write_path::statements::PreparedStatements;
 
 /// Maximum number of responses packed into one row. A lookup decodes the entire row, and so does the
@@ -76,7 +75,7 @@ struct DedupIndex {
 /// In-memory index of the on-disk request deduplication table. Only the writer thread modifies it.
 #[derive(Default)]
 pub struct DedupTable {
-    hasher: RandomState,
+    hasher: KeyedHasher,
     index: RwLock<DedupIndex>,
 }
 

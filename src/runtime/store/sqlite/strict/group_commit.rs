@@ -20,20 +20,17 @@ const MAX_COMMIT_DELAY: Duration = Duration::from_millis(50);
 
 /// Waits for more writes to share the batch's fsync. Returns when a job arrives that must not be
 /// delayed, the batch is full or the maximum delay has passed.
-pub fn wait_for_batch(queue: &Queue<WriterJob>, jobs: &mut VecDeque<WriterJob>) {
+pub async fn wait_for_batch(queue: &Queue<WriterJob>, jobs: &mut VecDeque<WriterJob>) {
     if !jobs.iter().all(|job| job.request.is_deferrable()) {
         return;
     }
     let stopwatch = Stopwatch::start();
     let mut batch_bytes: usize = jobs.iter().map(|job| job.request.size_bytes()).sum();
     while jobs.len() < MAX_WRITE_BATCH_SIZE && batch_bytes < MAX_BATCH_BYTES {
-        let remaining_delay =
-            MAX_COMMIT_DELAY.checked_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
+        let timeout = MAX_COMMIT_DELAY.checked_sub(stopwatch.elapsed());
         let previous_len = jobs.len();
-        let has_new_jobs = remaining_delay.is_some_and(|remaining_delay| {
-            let max_jobs = MAX_WRITE_BATCH_SIZE - previous_len;
-            queue.pop_batch_timeout(remaining_delay, max_jobs, jobs)
-        });
+        let has_new_jobs = timeout.is_some()
+            && queue.pop_batch(timeout, MAX_WRITE_BATCH_SIZE - previous_len, jobs).await;
         let mut new_jobs = jobs.range(previous_len..);
         if !has_new_jobs || !new_jobs.all(|job| job.request.is_deferrable()) {
             return;

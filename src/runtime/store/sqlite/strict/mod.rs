@@ -23,8 +23,7 @@ pub mod unlinked_rows;
 pub mod writes;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, OnceLock};
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
@@ -38,6 +37,7 @@ use self::writes::{StrictWrite, StrictWriterState};
 use super::files::{file, repair};
 use super::queue::Queue;
 use super::read_path::reader::{BulkRead, ReadQuery};
+use super::scheduling::{Monitor, Thread, block_on, end_step};
 use super::write_path::write_op::WriteOp;
 use super::write_path::writer::{OrderedRead, WriterJob, WriterRequest};
 use super::{
@@ -64,9 +64,7 @@ struct StrictStoreCell {
     /// The write queue of the main store's first database file, which holds the metadata.
     main_write_queue: Arc<Queue<WriterJob>>,
     store: OnceLock<Arc<SqliteStore>>,
-    state: Mutex<StrictStoreState>,
-    /// Signaled when creation of the strict store succeeds or fails.
-    creation_finished: Condvar,
+    state: Monitor<StrictStoreState>,
 }
 
 enum StrictStoreState {
@@ -75,7 +73,7 @@ enum StrictStoreState {
     /// A background thread is creating the strict store. Requests are queued until it finishes.
     Creating {
         pending_requests: Vec<(StrictStoreRequest, Responder)>,
-        thread: Option<JoinHandle<()>>,
+        thread: Option<Thread<()>>,
     },
     Open,
     Closed,
@@ -217,8 +215,7 @@ impl LazyStrictStore {
             options: options.clone(),
             main_write_queue,
             store: store.map(OnceLock::from).unwrap_or_default(),
-            state: Mutex::new(state),
-            creation_finished: Condvar::new(),
+            state: Monitor::new(state),
         }))
     }
 
@@ -230,10 +227,11 @@ impl LazyStrictStore {
     /// Returns the strict store, blocking while it is being created. Returns `None` if there is
     /// none.
     pub fn wait_until_created(&self) -> Option<&Arc<SqliteStore>> {
-        let state = self.0.lock_state();
-        let is_creating =
-            |state: &mut StrictStoreState| matches!(state, StrictStoreState::Creating { .. });
-        drop(self.0.creation_finished.wait_while(state, is_creating));
+        drop(block_on(
+            self.0
+                .state
+                .lock_when(None, |state| !matches!(state, StrictStoreState::Creating { .. })),
+        ));
         self.get()
     }
 
@@ -243,7 +241,7 @@ impl LazyStrictStore {
             return store.dispatch_strict(request, Responder(Some(callback)));
         }
         let responder = Responder(Some(callback));
-        let mut state = self.0.lock_state();
+        let mut state = self.0.state.lock();
         let error = match &mut *state {
             StrictStoreState::NotCreated => match request {
                 StrictStoreRequest::SaveBootstrap { .. } => {
@@ -311,13 +309,12 @@ impl LazyStrictStore {
 
     /// Shuts down the strict store. The main store keeps running.
     pub fn shut_down(&self, clean: bool) {
-        let previous_state = std::mem::replace(&mut *self.0.lock_state(), StrictStoreState::Closed);
-        self.0.creation_finished.notify_all();
+        let previous_state = std::mem::replace(&mut *self.0.state.lock(), StrictStoreState::Closed);
+        self.0.state.notify_all();
         if let StrictStoreState::Creating { pending_requests, thread } = previous_state {
             drop(pending_requests);
-            let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
-            if thread.is_some_and(|thread| thread.join().is_err()) {
-                tracing::error!("the thread creating the strict store panicked");
+            if let Some(thread) = thread.filter(|thread| !thread.is_current()) {
+                thread.join();
             }
         }
         if let Some(store) = self.get() {
@@ -327,65 +324,58 @@ impl LazyStrictStore {
 }
 
 impl StrictStoreCell {
-    fn lock_state(&self) -> MutexGuard<'_, StrictStoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the startup state of a node that has never had strict tables.
     fn empty_stored_node(&self) -> StoredNode {
         StoredNode { store_id: self.options.fresh_incarnation, ..StoredNode::default() }
     }
 
     /// Creates the strict store on a background thread, then forwards the pending requests to it.
-    fn spawn_store_creation(self: Arc<Self>) -> std::io::Result<JoinHandle<()>> {
-        let thread = thread::Builder::new().name("store-strict".into());
-        thread.spawn(move || match self.create_store() {
-            Ok(store) => self.forward_pending_requests(store),
-            Err(error) => {
-                tracing::error!(%error, "failed to create the store for strict tables");
-                let state =
-                    std::mem::replace(&mut *self.lock_state(), StrictStoreState::NotCreated);
-                self.creation_finished.notify_all();
-                let pending_requests = match state {
-                    StrictStoreState::Creating { pending_requests, .. } => pending_requests,
-                    StrictStoreState::Closed => {
-                        *self.lock_state() = StrictStoreState::Closed;
-                        return;
-                    }
-                    StrictStoreState::NotCreated | StrictStoreState::Open => return,
-                };
-                for (_, responder) in pending_requests {
-                    responder.send(Err(error.clone()));
-                }
+    fn spawn_store_creation(self: Arc<Self>) -> std::io::Result<Thread<()>> {
+        Thread::spawn("store-strict".into(), || async move {
+            match self.create_store().await {
+                Ok(store) => self.forward_pending_requests(store),
+                Err(error) => self.fail_pending_requests(&error),
             }
         })
     }
 
-    fn create_store(&self) -> Result<Arc<SqliteStore>, StoreError> {
+    fn fail_pending_requests(&self, error: &StoreError) {
+        tracing::error!(%error, "failed to create the store for strict tables");
+        let mut state = self.state.lock();
+        let StrictStoreState::Creating { pending_requests, .. } = &mut *state else {
+            return;
+        };
+        let pending_requests = std::mem::take(pending_requests);
+        *state = StrictStoreState::NotCreated;
+        drop(state);
+        self.state.notify_all();
+        for (_, responder) in pending_requests {
+            responder.send(Err(error.clone()));
+        }
+    }
+
+    async fn create_store(&self) -> Result<Arc<SqliteStore>, StoreError> {
         let dir = store_dir(&self.options.data_dir);
         let store = open_or_replace(dir, &self.options).map_err(|error| match &error {
             OpenError::Sqlite { source, .. } => file::to_store_error(source),
             _ => StoreError::Io(error.to_string()),
         })?;
+        end_step().await;
         // Mark the main store as having strict tables. This must happen after the strict store is
         // created and before the strict store receives any data.
-        let (sender, receiver) = mpsc::sync_channel(1);
-        let callback: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
-        let job = WriterJob {
-            request: WriterRequest::Write(WriteOp::EnableStrictTables),
-            responder: Responder(Some(callback)),
-        };
+        let (responder, reply) = Responder::channel();
+        let job =
+            WriterJob { request: WriterRequest::Write(WriteOp::EnableStrictTables), responder };
         if self.main_write_queue.push(job, 0).is_err() {
             return Err(StoreError::Overloaded);
         }
-        let result: StoreResult = receiver.recv().unwrap_or_else(|_| Err(closed_error()));
-        result.map(|_| store)
+        reply.await.map(|_| store)
     }
 
     /// Forwards pending requests in order until none remain, then marks the store as open.
     fn forward_pending_requests(&self, store: Arc<SqliteStore>) {
         loop {
-            let mut state = self.lock_state();
+            let mut state = self.state.lock();
             let pending_requests = match &mut *state {
                 StrictStoreState::Creating { pending_requests, .. } => {
                     std::mem::take(pending_requests)
@@ -398,7 +388,7 @@ impl StrictStoreCell {
             if pending_requests.is_empty() {
                 self.store.get_or_init(|| store);
                 *state = StrictStoreState::Open;
-                return self.creation_finished.notify_all();
+                return self.state.notify_all();
             }
             drop(state);
             for (request, responder) in pending_requests {
@@ -435,15 +425,10 @@ fn into_bulk_read(
 impl SqliteStore {
     /// Loads the store id, bootstrap record and Raft groups through the writer thread. Blocks.
     fn load_stored_node(&self) -> Result<StoredNode, StoreError> {
-        let (sender, receiver) = mpsc::sync_channel(1);
-        let callback: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
+        let (responder, reply) = Responder::channel();
         let ordered_read = OrderedRead::Strict(StrictOrderedRead::StoredNode);
-        self.enqueue_writer_job(
-            0,
-            WriterRequest::OrderedRead(ordered_read),
-            Responder(Some(callback)),
-        );
-        match receiver.recv().unwrap_or_else(|_| Err(closed_error()))? {
+        self.enqueue_writer_job(0, WriterRequest::OrderedRead(ordered_read), responder);
+        match block_on(reply)? {
             StoreReply::Strict(StrictStoreReply::StoredNode(stored_node)) => Ok(*stored_node),
             other => unreachable!("unexpected reply from the writer: {other:?}"),
         }

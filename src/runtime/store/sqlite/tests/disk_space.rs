@@ -25,7 +25,7 @@ pub(super) fn wait_until_smaller(store: &SqliteStore, max_bytes: u64) {
             return;
         }
         assert!(stopwatch.elapsed_ms() < 120_000, "the files did not shrink: {stats:?}");
-        thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

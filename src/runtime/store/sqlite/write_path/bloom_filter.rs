@@ -17,11 +17,10 @@
 //! Only the writer thread modifies the filter. Raft leaders also query it when they read an item
 //! before writing it.
 
-use std::hash::BuildHasher;
-
-use foldhash::quality::RandomState;
 use kinfold_causality::id::Partition;
 use rusqlite::{Connection, ffi};
+
+use crate::sqlite::hasher::KeyedHasher;
 
 /// Size of one Bloom filter: ten bits per key for three million keys.
 pub const FILTER_BYTES: usize = 4 << 20;
@@ -58,7 +57,7 @@ enum LoadState {
 /// A blocked Bloom filter over the key index of one database file.
 pub struct BloomFilter {
     cache_lines: Vec<CacheLine>,
-    hasher: RandomState,
+    hasher: KeyedHasher,
     load_state: LoadState,
 }
 
@@ -67,7 +66,7 @@ impl Default for BloomFilter {
         BloomFilter {
             // The OS allocates zeroed pages lazily, so unused parts of the filter cost no memory.
             cache_lines: vec![[0; 8]; CACHE_LINE_COUNT],
-            hasher: RandomState::default(),
+            hasher: KeyedHasher::default(),
             // Item keys are never empty, so this cursor precedes all of them.
             load_state: LoadState::LoadedThrough(0, Vec::new()),
         }

@@ -9,15 +9,17 @@
 //! failure is reported to the writer, which then rejects all writes. If this thread exits, the
 //! writers run entire checkpoints themselves.
 
+use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kinfold_base::shared_file::SharedFile;
 
 use crate::sqlite::OpenError;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::files::vfs::checkpoint_pacing;
+use crate::sqlite::queue::Queue;
+use crate::sqlite::scheduling::{Monitor, block_on, end_step};
 
 /// Maximum number of passes per WAL checkpoint. Each pass copies only the pages written during the
 /// previous pass, so the passes quickly get shorter.
@@ -72,29 +74,20 @@ enum CheckpointState {
     ThreadExited,
 }
 
-/// Checkpoint state that a writer shares with the checkpoint thread.
-#[derive(Default)]
-struct SharedCheckpointState {
-    state: Mutex<CheckpointState>,
-    state_changed: Condvar,
-}
+/// The writers' end of the queue of files to checkpoint. Dropping it ends the checkpoint thread.
+struct RequestSender(Arc<Queue<u32>>);
 
-impl SharedCheckpointState {
-    fn lock_state(&self) -> MutexGuard<'_, CheckpointState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set(&self, state: CheckpointState) {
-        *self.lock_state() = state;
-        self.state_changed.notify_all();
+impl Drop for RequestSender {
+    fn drop(&mut self) {
+        self.0.close();
     }
 }
 
 /// A writer's handle for requesting and polling background WAL checkpoints.
 pub struct CheckpointHandle {
     file_index: u32,
-    shared: Arc<SharedCheckpointState>,
-    request_sender: SyncSender<u32>,
+    shared: Arc<Monitor<CheckpointState>>,
+    request_sender: Arc<RequestSender>,
 }
 
 /// The result of polling a background WAL checkpoint.
@@ -109,17 +102,19 @@ impl CheckpointHandle {
     /// Starts a background WAL checkpoint, or polls the running one. If `wait` is set, blocks until
     /// the checkpoint finishes, which limits WAL growth.
     pub fn start_or_poll(&self, wait: bool) -> Result<CheckpointProgress, CheckpointError> {
-        let mut state = self.shared.lock_state();
+        let mut state = self.shared.lock();
         if matches!(*state, CheckpointState::Idle) {
-            // The send never blocks, because the channel has capacity for one request per file.
-            *state = match self.request_sender.send(self.file_index) {
+            // The queue has capacity for one request per file.
+            *state = match self.request_sender.0.push(self.file_index, 0) {
                 Ok(()) => CheckpointState::InProgress,
                 Err(_) => CheckpointState::ThreadExited,
             };
         }
-        while wait && matches!(*state, CheckpointState::InProgress) {
-            let wait_result = self.shared.state_changed.wait(state);
-            state = wait_result.unwrap_or_else(PoisonError::into_inner);
+        if wait {
+            drop(state);
+            state = block_on(
+                self.shared.lock_when(None, |state| !matches!(state, CheckpointState::InProgress)),
+            );
         }
         match std::mem::take(&mut *state) {
             CheckpointState::Done(result) => result.map(|()| CheckpointProgress::Done),
@@ -140,7 +135,7 @@ struct CheckpointTarget {
     connection: Database,
     /// File descriptor used to fsync the database.
     descriptor: SharedFile,
-    shared: Arc<SharedCheckpointState>,
+    shared: Arc<Monitor<CheckpointState>>,
 }
 
 /// Callback that makes a file's readers release stale snapshots. A checkpoint cannot advance past
@@ -150,7 +145,7 @@ pub type ReleaseSnapshotsFn = Box<dyn Fn(u32) + Send>;
 /// The state of the WAL checkpoint thread.
 pub struct Checkpointer {
     targets: Vec<CheckpointTarget>,
-    request_receiver: Receiver<u32>,
+    requests: Arc<Queue<u32>>,
     release_snapshots: ReleaseSnapshotsFn,
 }
 
@@ -162,12 +157,13 @@ impl Checkpointer {
         file_count: u32,
         release_snapshots: ReleaseSnapshotsFn,
     ) -> Result<(Self, Vec<CheckpointHandle>), OpenError> {
-        let (sender, request_receiver) = sync_channel(file_count as usize);
+        let requests = Arc::new(Queue::new(file_count as usize, usize::MAX));
+        let sender = Arc::new(RequestSender(requests.clone()));
         let mut targets = Vec::new();
         let mut handles = Vec::new();
         for file_index in 0..file_count {
             let path = file::path(dir, file_index);
-            let shared = Arc::new(SharedCheckpointState::default());
+            let shared = Arc::new(Monitor::new(CheckpointState::Idle));
             let mut connection = file::open_checkpointer(&path)?;
             let descriptor = connection.descriptor().clone();
             checkpoint_pacing::enable_pacing(
@@ -177,16 +173,19 @@ impl Checkpointer {
             targets.push(CheckpointTarget { connection, descriptor, shared: shared.clone() });
             handles.push(CheckpointHandle { file_index, shared, request_sender: sender.clone() });
         }
-        let checkpointer = Checkpointer { targets, request_receiver, release_snapshots };
+        let checkpointer = Checkpointer { targets, requests, release_snapshots };
         Ok((checkpointer, handles))
     }
 
     /// Runs the checkpoints that writers request, until all handles are dropped.
-    pub fn run(self) {
-        while let Ok(file_index) = self.request_receiver.recv() {
+    pub async fn run(self) {
+        let mut files = VecDeque::new();
+        while self.requests.pop_batch(None, 1, &mut files).await
+            && let Some(file_index) = files.pop_front()
+        {
             let target = &self.targets[file_index as usize];
-            let result = target.checkpoint(|| (self.release_snapshots)(file_index));
-            target.shared.set(CheckpointState::Done(result));
+            let result = target.checkpoint(|| (self.release_snapshots)(file_index)).await;
+            target.set_state(CheckpointState::Done(result));
         }
     }
 }
@@ -194,17 +193,24 @@ impl Checkpointer {
 impl Drop for Checkpointer {
     fn drop(&mut self) {
         for target in &self.targets {
-            target.shared.set(CheckpointState::ThreadExited);
+            target.set_state(CheckpointState::ThreadExited);
         }
     }
 }
 
 impl CheckpointTarget {
-    fn checkpoint(&self, release_snapshots: impl Fn()) -> Result<(), CheckpointError> {
+    fn set_state(&self, state: CheckpointState) {
+        *self.shared.lock() = state;
+        self.shared.notify_all();
+    }
+
+    async fn checkpoint(&self, release_snapshots: impl Fn()) -> Result<(), CheckpointError> {
         let mut previous_remaining_pages = u64::MAX;
         for _ in 0..MAX_CHECKPOINT_PASSES {
             release_snapshots();
+            end_step().await;
             let remaining_pages = file::checkpoint(&self.connection, false)?.remaining_pages;
+            end_step().await;
             // Stop when few pages remain, or when open snapshots prevent further progress.
             if remaining_pages <= MAX_REMAINING_PAGES || remaining_pages >= previous_remaining_pages
             {
@@ -220,6 +226,7 @@ impl CheckpointTarget {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
     use std::thread;
     use std::time::Duration;
 
@@ -264,7 +271,7 @@ mod tests {
         let (dir, connection) = database_with_wal();
         let before = database_file_bytes(&dir);
         let (checkpointer, handle) = open_checkpointer(&dir);
-        let thread = thread::spawn(|| checkpointer.run());
+        let thread = thread::spawn(|| block_on(checkpointer.run()));
         assert!(matches!(handle.start_or_poll(false), Ok(CheckpointProgress::InProgress)));
         insert_rows(&connection, 200..260);
         assert!(matches!(handle.start_or_poll(true), Ok(CheckpointProgress::Done)));
@@ -295,7 +302,7 @@ mod tests {
             Ok(())
         };
         checkpoint_pacing::enable_pacing(&mut checkpointer.targets[0].connection, Box::new(flush));
-        let thread = thread::spawn(|| checkpointer.run());
+        let thread = thread::spawn(|| block_on(checkpointer.run()));
         assert!(matches!(handle.start_or_poll(true), Ok(CheckpointProgress::Done)));
         let checkpointed_bytes = database_file_bytes(&dir) - bytes_before;
         let flushed_ranges = flushed_ranges.lock().expect("not poisoned");
@@ -357,7 +364,7 @@ mod tests {
         for (inject_fault, is_fsync_failure) in faults {
             let (mut checkpointer, handle) = open_checkpointer(&dir);
             inject_fault(&mut checkpointer.targets[0]);
-            let thread = thread::spawn(|| checkpointer.run());
+            let thread = thread::spawn(|| block_on(checkpointer.run()));
             let failure = handle.start_or_poll(true).map(drop).expect_err("fails");
             assert_eq!(failure.is_fsync_failure(), is_fsync_failure, "{failure}");
             assert!(matches!(handle.start_or_poll(false), Ok(CheckpointProgress::InProgress)));

@@ -17,6 +17,7 @@ use kinfold_base::clock::Stopwatch;
 use kinfold_protocol::replica::Mutation;
 
 use super::write_op::WriteOp;
+use crate::sqlite::files::system;
 use crate::sqlite::strict::StoreKind;
 use crate::sqlite::strict::writes::StrictWrite;
 
@@ -125,15 +126,15 @@ impl DiskSpaceMonitor {
 
     /// Returns the free disk space and the size of the reserve, or `None` if they are unknown.
     fn free_and_reserve_bytes(&self) -> Option<(u64, u64)> {
-        let stats = rustix::fs::statvfs(&self.dir).ok().filter(|stats| stats.f_blocks > 0)?;
-        let disk_size_bytes = stats.f_blocks * stats.f_frsize;
+        let stats = system::disk_space(&self.dir).ok().filter(|stats| stats.size_bytes > 0)?;
+        let disk_size_bytes = stats.size_bytes;
         let min_reserve_bytes = match self.kind {
             StoreKind::Main => 0,
             StoreKind::Strict => MIN_STRICT_RESERVE_BYTES.min(disk_size_bytes / 4),
         };
         let reserve_bytes =
             (disk_size_bytes / RESERVE_DIVISOR).clamp(min_reserve_bytes, MAX_RESERVE_BYTES);
-        Some((stats.f_bavail * stats.f_frsize, reserve_bytes))
+        Some((stats.free_bytes, reserve_bytes))
     }
 
     /// Returns the total size of the pages in all WALs.
@@ -144,7 +145,7 @@ impl DiskSpaceMonitor {
 
     /// Returns the free disk space, or 0 if it is unknown.
     pub fn free_bytes(&self) -> u64 {
-        rustix::fs::statvfs(&self.dir).map_or(0, |stats| stats.f_bavail * stats.f_frsize)
+        system::disk_space(&self.dir).map_or(0, |stats| stats.free_bytes)
     }
 
     /// Returns whether free disk space is close to the reserve, or below it.

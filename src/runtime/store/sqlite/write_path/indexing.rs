@@ -4,6 +4,7 @@
 //! The progress is persisted periodically, which keeps startup recovery short.
 
 use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
 use crate::sqlite::unindexed::{self, UnindexedRow, UnindexedRows};
@@ -54,7 +55,10 @@ pub fn index_pending_rows(
     writer.indexed_since_watermark += batch.len();
     if writer.indexed_since_watermark >= unindexed_rows.limits().rows_per_watermark_update() {
         // Rows inserted by this transaction get ids of at least `next_row_id`.
-        let row_ids = unindexed_rows.row_ids(&batch);
+        let mut row_ids = unindexed_rows.row_ids(&batch);
+        if is_planted(PlantedBug::UnindexedRowLost) {
+            row_ids.pop();
+        }
         unindexed::save_progress(writer.statements.connection, &row_ids, writer.next_row_id)?;
         writer.indexed_since_watermark = 0;
     }

@@ -39,6 +39,7 @@ use crate::sqlite::files::{file, vfs};
 use crate::sqlite::queue::Queue;
 use crate::sqlite::read_path::inline::InlineReaders;
 use crate::sqlite::read_path::scanner::PartitionScanner;
+use crate::sqlite::scheduling::end_step;
 use crate::sqlite::strict::group_commit::wait_for_batch;
 use crate::sqlite::strict::ordered_reads::StrictOrderedRead;
 use crate::sqlite::{Durability, Responder, SharedStoreState};
@@ -49,7 +50,7 @@ pub const MAX_WRITE_BATCH_SIZE: usize = 1024;
 
 /// WAL size that triggers a checkpoint (32 MiB). A larger WAL lets one checkpoint absorb more
 /// updates to the same page.
-const CHECKPOINT_THRESHOLD_PAGES: u64 = 8192;
+pub const CHECKPOINT_THRESHOLD_PAGES: u64 = 8192;
 
 /// WAL size that triggers a checkpoint on a nearly full disk (1 MiB), so that the WAL does not use
 /// up the space reserved for deletions.
@@ -57,9 +58,9 @@ const LOW_SPACE_CHECKPOINT_PAGES: u64 = 256;
 /// Minimum WAL size that is worth truncating to free disk space for a write.
 const MIN_RECLAIMABLE_WAL_PAGES: u64 = 32;
 
-/// WAL size at which a checkpoint waits for readers, instead of leaving the pages they need for the
-/// next checkpoint.
-const FORCED_CHECKPOINT_PAGES: u64 = 4 * CHECKPOINT_THRESHOLD_PAGES;
+/// Once the WAL is this many times its checkpoint threshold, a checkpoint waits for readers, instead
+/// of leaving the pages they need for the next checkpoint.
+const FORCED_CHECKPOINT_FACTOR: u64 = 4;
 /// Maximum time that a checkpoint, and therefore writes, wait for readers. The store's own readers
 /// finish quickly, but an external process may hold a snapshot for hours while the WAL grows.
 const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -122,6 +123,8 @@ pub struct WriterJob {
 pub struct WriterContext {
     pub file_index: u32,
     pub durability: Durability,
+    /// WAL size that triggers a checkpoint.
+    pub checkpoint_pages: u64,
     pub queue: Arc<Queue<WriterJob>>,
     pub shared: Arc<SharedStoreState>,
     /// Row id for the next inserted item, as recovered at startup.
@@ -206,13 +209,20 @@ impl<'c> Writer<'c> {
 
     /// Processes requests until the queue is closed and empty. Returns false if the file had a
     /// fatal error.
-    pub fn run(mut self) -> bool {
+    pub async fn run(mut self) -> bool {
         let mut jobs = VecDeque::new();
         self.update_free_bytes();
-        while !jobs.is_empty() || self.reclaim_until_next_batch(&mut jobs) {
-            wait_for_batch(&self.ctx.queue, &mut jobs);
-            self.commit_batch(&mut jobs);
-            self.maintain_leaf_index();
+        while !jobs.is_empty() || self.reclaim_until_next_batch(&mut jobs).await {
+            wait_for_batch(&self.ctx.queue, &mut jobs).await;
+            self.commit_batch(&mut jobs).await;
+            end_step().await;
+            if is_planted(PlantedBug::StoreAcksBeforeCommit)
+                && !self.connection.is_autocommit()
+                && let Err(failure) = self.commit_step()
+            {
+                self.handle_failure(failure);
+            }
+            self.maintain_leaf_index().await;
             self.load_bloom_filter_if_needed();
             self.checkpoint_if_due();
         }
@@ -244,7 +254,7 @@ impl<'c> Writer<'c> {
 
     /// Executes as many jobs from the front of the queue as fit in one transaction, and sends their
     /// replies.
-    fn commit_batch(&mut self, jobs: &mut VecDeque<WriterJob>) {
+    async fn commit_batch(&mut self, jobs: &mut VecDeque<WriterJob>) {
         if let Some(error) = &self.fatal_error {
             for job in jobs.drain(..) {
                 job.responder.send(Err(error.clone()));
@@ -252,8 +262,15 @@ impl<'c> Writer<'c> {
             return;
         }
         let failure = match self.run_transaction(jobs.make_contiguous()) {
-            Ok((replies, effects)) => {
+            Ok((mut replies, effects)) => {
+                if is_planted(PlantedBug::AckBeforePublication) {
+                    let job = jobs.pop_front().expect("a batch is not empty");
+                    self.update_state_cache(&replies[0]);
+                    job.responder.send(replies.remove(0));
+                }
+                end_step().await;
                 self.publish_commit(effects);
+                end_step().await;
                 replies.iter().for_each(|reply| self.update_state_cache(reply));
                 for (job, reply) in jobs.drain(..replies.len()).zip(replies) {
                     job.responder.send(reply);
@@ -479,7 +496,9 @@ impl<'c> Writer<'c> {
             replies.push(reply);
         }
         let effects = batch.flush(shared).map_err(TransactionError::BeforeCommit)?;
-        self.commit().map_err(TransactionError::DuringCommit)?;
+        if force_fsync || !is_planted(PlantedBug::StoreAcksBeforeCommit) {
+            self.commit().map_err(TransactionError::DuringCommit)?;
+        }
         self.ctx.shared.disk_space.report_commit();
         if unapplied_bytes != 0 {
             self.ctx.shared.disk_space.add_unapplied_bytes(unapplied_bytes);
@@ -559,10 +578,12 @@ impl<'c> Writer<'c> {
         // Checkpoint when enough WAL pages have accumulated, not counting pages pinned by a
         // long-running reader. Block on such a reader again only once the WAL has doubled in size.
         let needs_short_wal = self.is_low_on_space || self.is_nearly_full;
+        let pages = self.ctx.checkpoint_pages;
         let threshold_pages =
-            if needs_short_wal { LOW_SPACE_CHECKPOINT_PAGES } else { CHECKPOINT_THRESHOLD_PAGES };
+            if needs_short_wal { LOW_SPACE_CHECKPOINT_PAGES.min(pages) } else { pages };
         if self.wal_pages >= self.pinned_wal_pages + threshold_pages {
-            let truncate = self.wal_pages >= FORCED_CHECKPOINT_PAGES.max(2 * self.pinned_wal_pages);
+            let truncate =
+                self.wal_pages >= (FORCED_CHECKPOINT_FACTOR * pages).max(2 * self.pinned_wal_pages);
             self.checkpoint(truncate || needs_short_wal);
         }
     }
@@ -620,7 +641,7 @@ impl<'c> Writer<'c> {
     /// `has_waited_for_readers` is true for a blocking checkpoint.
     fn track_pinned_wal(&mut self, has_waited_for_readers: bool) {
         let file = self.ctx.file_index;
-        if self.wal_pages < CHECKPOINT_THRESHOLD_PAGES {
+        if self.wal_pages < self.ctx.checkpoint_pages {
             if std::mem::take(&mut self.pinned_wal_pages) > 0 {
                 tracing::info!(file, "WAL checkpoints have resumed");
             }

@@ -15,6 +15,7 @@ use std::sync::OnceLock;
 use kinfold_base::shared_file::SharedFile;
 
 use super::{PreadFn, read_errors, replace_pread, set_errno};
+use crate::sqlite::files::system::is_in_memory;
 
 /// The system call that [`pread`] has replaced.
 static BLOCKING_PREAD: OnceLock<PreadFn> = OnceLock::new();
@@ -65,18 +66,6 @@ impl NonblockingReads {
         let _restore_mode = RestoreMode;
         Some(read()).filter(|_| MODE.get() != Mode::Missed)
     }
-}
-
-#[cfg(target_os = "linux")]
-fn is_in_memory(file: &SharedFile) -> bool {
-    /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
-    const IN_MEMORY_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
-    rustix::fs::fstatfs(&**file).is_ok_and(|stats| IN_MEMORY_TYPES.contains(&(stats.f_type as u32)))
-}
-
-#[cfg(not(target_os = "linux"))]
-fn is_in_memory(_: &SharedFile) -> bool {
-    false
 }
 
 /// Lets the thread's reads block again, also after a panic.

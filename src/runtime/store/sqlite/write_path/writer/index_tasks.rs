@@ -11,6 +11,7 @@ use crate::index_unavailable_error;
 use crate::leaf_index::{IndexError, Task};
 use crate::sqlite::files::file;
 use crate::sqlite::leaf_storage::{FileStorage, Rows};
+use crate::sqlite::scheduling::end_step;
 
 /// Delay after a failed flush or merge, since a full or failing disk rarely recovers sooner.
 const RETRY_DELAY_MS: u64 = 1_000;
@@ -71,16 +72,18 @@ impl Writer<'_> {
     }
 
     /// Runs the flushes and merge steps that are due. Runs after the responses are sent.
-    pub(super) fn maintain_leaf_index(&mut self) {
+    pub(super) async fn maintain_leaf_index(&mut self) {
         self.since_index_failure.take_if(|since| since.elapsed_ms() >= RETRY_DELAY_MS);
         while self.fatal_error.is_none() && self.since_index_failure.is_none() {
-            let mut index = self.ctx.shared.lock_leaf_index(self.ctx.file_index);
-            let (is_due, is_recovered) = (index.needs_maintenance(), index.is_recovered());
-            drop(index);
+            let (is_due, is_recovered) = {
+                let mut index = self.ctx.shared.lock_leaf_index(self.ctx.file_index);
+                (index.needs_maintenance(), index.is_recovered())
+            };
             // Building a whole index must not use up the space reserved for deletions.
             if !is_due || !is_recovered && !self.has_disk_space() {
                 return;
             }
+            end_step().await;
             if self.run_index_task(Task::Maintain).is_err() {
                 self.since_index_failure = Some(Stopwatch::start());
             }

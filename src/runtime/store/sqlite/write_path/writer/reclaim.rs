@@ -19,8 +19,8 @@ use kinfold_protocol::effect::StoreError;
 use rusqlite::Connection;
 
 use super::{
-    CHECKPOINT_THRESHOLD_PAGES, CheckpointOutcome, MAX_WRITE_BATCH_SIZE, MIN_RECLAIMABLE_WAL_PAGES,
-    OrderedRead, TransactionError, Writer, WriterJob, WriterRequest,
+    CheckpointOutcome, MAX_WRITE_BATCH_SIZE, MIN_RECLAIMABLE_WAL_PAGES, OrderedRead,
+    TransactionError, Writer, WriterJob, WriterRequest,
 };
 use crate::sqlite::files::file;
 use crate::sqlite::strict::writes::StrictWrite;
@@ -130,21 +130,24 @@ impl Reclaimer {
 
     fn time_until_step(&self) -> Option<Duration> {
         let pause = self.pause.filter(|_| !self.is_disabled)?;
-        Some(pause.saturating_sub(Duration::from_nanos(self.since_last_step.elapsed_ns())))
+        Some(pause.saturating_sub(self.since_last_step.elapsed()))
     }
 }
 
 impl Writer<'_> {
     /// Runs reclamation steps as they become due, until requests arrive in `jobs`. Returns false if
     /// the queue is closed and empty.
-    pub(super) fn reclaim_until_next_batch(&mut self, jobs: &mut VecDeque<WriterJob>) -> bool {
+    pub(super) async fn reclaim_until_next_batch(
+        &mut self,
+        jobs: &mut VecDeque<WriterJob>,
+    ) -> bool {
         while self.fatal_error.is_none()
             && let Some(timeout) = self.reclaimer.time_until_step()
         {
             if timeout.is_zero() {
                 self.run_reclaim_step();
             }
-            self.ctx.queue.pop_batch_timeout(timeout, MAX_WRITE_BATCH_SIZE, jobs);
+            self.ctx.queue.pop_batch(Some(timeout), MAX_WRITE_BATCH_SIZE, jobs).await;
             self.apply_backpressure(jobs);
             if !jobs.is_empty() {
                 return true;
@@ -154,7 +157,7 @@ impl Writer<'_> {
             }
         }
         jobs.extend(self.reclaimer.delayed_jobs.drain(..));
-        !jobs.is_empty() || self.ctx.queue.pop_batch(MAX_WRITE_BATCH_SIZE, jobs)
+        !jobs.is_empty() || self.ctx.queue.pop_batch(None, MAX_WRITE_BATCH_SIZE, jobs).await
     }
 
     /// Removes the requests that pace purges from `jobs` while the vacuum is behind, and adds them
@@ -201,7 +204,7 @@ impl Writer<'_> {
                 Some(RETRY_DELAY)
             })
         };
-        let elapsed = Duration::from_nanos(stopwatch.elapsed_ns());
+        let elapsed = stopwatch.elapsed();
         self.reclaimer.schedule(pause.map(|pause| pause.max(elapsed)));
     }
 
@@ -233,7 +236,7 @@ impl Writer<'_> {
             }
         };
         let max_wal_pages =
-            if is_nearly_full { MIN_RECLAIMABLE_WAL_PAGES } else { CHECKPOINT_THRESHOLD_PAGES };
+            if is_nearly_full { MIN_RECLAIMABLE_WAL_PAGES } else { self.ctx.checkpoint_pages };
         self.reclaimer.needs_checkpoint = match self.reclaimer.phase {
             Phase::Finish => self.reclaimer.vacuumed_pages > 0,
             // A sweep writes few pages, and may take hours.
@@ -304,7 +307,9 @@ impl Writer<'_> {
         let free_pages = file::free_pages(self.connection)?;
         let reclaimer = &mut self.reclaimer;
         let demand = if is_nearly_full { 0 } else { reclaimer.demand_pages };
-        let spare_pages = (demand * SPARE_INTERVALS).clamp(MIN_SPARE_PAGES, MAX_SPARE_PAGES);
+        let spare_pages = (demand * SPARE_INTERVALS)
+            .clamp(MIN_SPARE_PAGES, MAX_SPARE_PAGES)
+            .min(self.ctx.checkpoint_pages);
         if free_pages <= spare_pages {
             return Ok(0);
         }
