@@ -60,7 +60,10 @@ const IMPURE_CRATES: &[&str] = &["hyper", "rand", "rusqlite", "tokio", "tracing"
 
 /// Crates and types that may be used only under the given paths.
 const RESTRICTED_NAMES: &[(&str, &[&str])] = &[
-    ("rusqlite::", &["runtime/store/sqlite", "tools/backup/"]),
+    (
+        "rusqlite::",
+        &["runtime/store/sqlite", "tools/backup/", "tools/simulation/tests/sqlite_cluster/"],
+    ),
     ("wasmtime::", &["runtime/reconcile/wasm"]),
     ("rustls::", &["runtime/net/"]),
     ("TcpListener", MAY_OPEN_SOCKETS),

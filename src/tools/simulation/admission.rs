@@ -9,17 +9,17 @@
 
 use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::membership::admission::{
-    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
+    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, SoleReplicas,
+    StoredIdentity,
 };
 use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
 use kinfold_cluster::membership::{
     BootstrapOptions, MembershipFault, MembershipRecord, NodeIdentity,
 };
-use kinfold_protocol::effect::{Address, StoreRequest};
+use kinfold_protocol::effect::{Address, StoreRequest, StoreResult};
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_store::{Store, copy_rows};
 
-use crate::disk::{SimDisk, execute_sync};
 use crate::members::NodeRole;
 use crate::{SimEvent, Simulation, address};
 
@@ -114,23 +114,45 @@ impl Simulation {
         }
     }
 
-    fn read_record(&self, node: usize, name: &str) -> Option<Vec<u8>> {
-        self.nodes[node].disk.store.read_metadata(name).expect("the in-memory store cannot fail")
+    pub(super) fn read_record(&self, node: usize, name: &str) -> Option<Vec<u8>> {
+        let disk = &self.nodes[node].disk;
+        match disk.storage() {
+            Some(storage) => storage.record(name),
+            None => disk.memory().read_metadata(name).expect("the in-memory store cannot fail"),
+        }
     }
 
-    fn write_record(&mut self, node: usize, name: &'static str, bytes: Vec<u8>) {
-        let request = StoreRequest::PutMeta { name, bytes: bytes.into() };
-        execute_sync(&*self.nodes[node].disk.store, request)
-            .expect("the in-memory store cannot fail");
+    fn write_record(&mut self, node: usize, name: &'static str, bytes: Vec<u8>) -> StoreResult<()> {
+        self.nodes[node].disk.call(StoreRequest::PutMeta { name, bytes: bytes.into() })?;
         self.on_metadata_write(node, name);
+        Ok(())
     }
 
     fn read_data_dir(&self, node: usize) -> DataDirState {
+        if let Some(storage) = self.nodes[node].disk.storage() {
+            return storage.data_dir();
+        }
         let membership = self.read_record(node, MEMBERSHIP_RECORD).map(|bytes| {
             Machine::decode_membership_record(&bytes).expect("the membership record is valid")
         });
         let was_full = self.nodes[node].disk.was_full_since_lease;
         DataDirState::new(membership, |name| self.read_record(node, name), was_full)
+    }
+
+    /// Empties the store of a stopped node, except for `kept` and optionally its strict tables.
+    fn discard_items(&mut self, node: usize, kept: &SoleReplicas, keeps_strict_tables: bool) {
+        self.strict_store_resets +=
+            u64::from(!keeps_strict_tables && !self.strict_items.is_empty());
+        if let Some(storage) = self.nodes[node].disk.storage() {
+            return storage.archive(kept, keeps_strict_tables);
+        }
+        let new_disk = self.new_disk(node);
+        let disk = &mut self.nodes[node].disk;
+        let old_disk = std::mem::replace(disk, new_disk);
+        copy_rows(old_disk.memory(), disk.memory(), kept).expect("the in-memory store cannot fail");
+        if keeps_strict_tables {
+            disk.replace_strict_file(old_disk.memory());
+        }
     }
 
     /// Prepares the disk of a stopped node, and returns the membership state to start with.
@@ -139,24 +161,18 @@ impl Simulation {
         node: usize,
         (plan, decision): (StartupPlan, &AdmissionDecision),
         mut dir_state: DataDirState,
-    ) -> Option<MembershipRecord> {
+    ) -> StoreResult<Option<MembershipRecord>> {
+        let mut records = Vec::new();
         let name = self.trace_name(node);
         match plan.items {
             ItemsAction::Keep | ItemsAction::Resync if plan.keeps_strict_tables => {}
             ItemsAction::Keep | ItemsAction::Resync => self.reset_strict_store(node),
             ItemsAction::Rebuild => {
                 self.trace_event(None, || format!("{name} discards its outdated data"));
-                let new_disk = SimDisk::new(self.rng.next_u64());
-                let old_disk = std::mem::replace(&mut self.nodes[node].disk, new_disk);
-                if let AdmissionDecision::DiscardAndRebuild { kept, .. } = decision {
-                    copy_rows(&*old_disk.store, &*self.nodes[node].disk.store, kept)
-                        .expect("the in-memory store cannot fail");
-                }
-                if plan.keeps_strict_tables {
-                    self.nodes[node].disk.replace_strict_file(&old_disk.store)
-                } else {
-                    self.strict_store_resets += u64::from(!self.strict_items.is_empty())
-                }
+                let AdmissionDecision::DiscardAndRebuild { kept, .. } = decision else {
+                    unreachable!("only an outdated directory is rebuilt");
+                };
+                self.discard_items(node, kept, plan.keeps_strict_tables);
             }
             ItemsAction::Import => {
                 self.trace_event(None, || format!("{name} abandons its cluster"));
@@ -164,27 +180,43 @@ impl Simulation {
                 let mut ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
                 ids.extend(cluster.expect("the node has a cluster").0.to_be_bytes());
                 self.wipe_disk(node);
-                self.write_record(node, ABANDONED_RECORD, ids);
+                records.push((ABANDONED_RECORD, ids));
                 dir_state = self.read_data_dir(node);
             }
         }
-        for (name, bytes) in dir_state.startup_records(&self.nodes[node].identity) {
-            self.write_record(node, name, bytes);
+        records.extend(dir_state.startup_records(&self.nodes[node].identity));
+
+        let mut has_lost_data = plan.has_lost_data();
+        if let Some(storage) = self.nodes[node].disk.storage() {
+            has_lost_data |= storage.open()?;
+            if plan.items != ItemsAction::Rebuild {
+                // Opening the store may have salvaged or lost the record.
+                dir_state.membership = storage.data_dir().membership;
+            }
         }
-        if plan.has_lost_data() {
+        for (name, bytes) in records {
+            self.write_record(node, name, bytes)?;
+        }
+        if has_lost_data {
             dir_state.membership.iter_mut().for_each(MembershipRecord::mark_data_lost);
         }
-        dir_state.membership
+        Ok(dir_state.membership)
     }
 
     /// Runs the admission check of a starting node. Returns the membership state to start with, or
     /// `None` if the node is rejected or must wait. A waiting node retries later.
-    pub(super) fn admit_starting_node(&mut self, node: usize) -> Option<Option<MembershipRecord>> {
+    pub(super) fn admit_starting_node(
+        &mut self,
+        node: usize,
+    ) -> StoreResult<Option<Option<MembershipRecord>>> {
         if self.nodes[node].disk.is_full {
             // Retry the start later if the disk is full. A real server would fail to persist its
             // new incarnation number, exit, and be restarted.
             self.schedule(ADMISSION_INTERVAL_MS, node, SimEvent::RetryAdmission);
-            return None;
+            return Ok(None);
+        }
+        if let Some(storage) = self.nodes[node].disk.storage() {
+            storage.peek()?;
         }
         let dir_state = self.read_data_dir(node);
         let stored_identity = dir_state.stored_identity();
@@ -197,14 +229,14 @@ impl Simulation {
             self.nodes[node].identity.seeds.push(address.clone());
         }
         if let Some(plan) = dir_state.plan_startup(&decision) {
-            return Some(self.execute_plan(node, (plan, &decision), dir_state));
+            return self.execute_plan(node, (plan, &decision), dir_state).map(Some);
         }
         let name = self.trace_name(node);
         match decision {
             AdmissionDecision::Wait(fault) => {
                 self.trace_event(None, || format!("{name} waits: {fault}"));
                 self.schedule(ADMISSION_INTERVAL_MS, node, SimEvent::RetryAdmission);
-                None
+                Ok(None)
             }
             AdmissionDecision::Reject(fault) => {
                 self.trace_event(None, || format!("{name} is refused: {fault}"));
@@ -215,7 +247,7 @@ impl Simulation {
                     // persisting its departure.
                     self.nodes[node].role = NodeRole::Removed;
                 }
-                None
+                Ok(None)
             }
             _ => unreachable!("all peers were queried, and the node was not admitted"),
         }
@@ -224,11 +256,9 @@ impl Simulation {
     /// Persists a starting node's incarnation number before the number is gossiped, as the server
     /// does. Otherwise, at the next start, peers would know a higher number than the disk, which
     /// would look like a rollback of the data directory. Also loads the stored bootstrap options.
-    pub(super) fn persist_incarnation(&mut self, node: usize) {
-        let Some(machine) = self.machine(node) else {
-            return;
-        };
-        self.write_record(node, MEMBERSHIP_RECORD, machine.encode_membership_record());
+    pub(super) fn persist_incarnation(&mut self, node: usize) -> StoreResult<()> {
+        let record = self.machine(node).expect("the node is up").encode_membership_record();
+        self.write_record(node, MEMBERSHIP_RECORD, record)?;
 
         let ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
         let ids = ids.as_chunks().0.iter().map(|id| ClusterId(u64::from_be_bytes(*id)));
@@ -238,6 +268,7 @@ impl Simulation {
             origin: self.read_data_dir(node).stored_identity().and_then(|stored| stored.origin),
         };
         self.nodes[node].machine.as_mut().expect("the node is up").set_bootstrap_options(options);
+        Ok(())
     }
 
     /// Retries the start of a node that failed the cluster admission check, unless the node has
@@ -278,8 +309,8 @@ impl Simulation {
     /// Starts a clone of a node at a new address, with the same name and a copy of its disk.
     pub(super) fn start_clone(&mut self, original_node: usize) {
         let clone_node = self.add_node();
-        let disk_snapshot = self.nodes[original_node].disk.store.snapshot();
-        self.nodes[clone_node].disk.store.restore(disk_snapshot);
+        let disk_snapshot = self.nodes[original_node].disk.memory().snapshot();
+        self.nodes[clone_node].disk.memory().restore(disk_snapshot);
         self.nodes[clone_node].role = NodeRole::Cloned;
         let identity = self.nodes[original_node].identity.clone();
         self.nodes[clone_node].identity = NodeIdentity { address: address(clone_node), ..identity };
@@ -290,7 +321,7 @@ impl Simulation {
     /// Starts a stopped node under a wrong name and checks that its disk is unchanged.
     pub(super) fn start_with_wrong_name(&mut self, node: usize) {
         let real_identity = self.nodes[node].identity.clone();
-        let disk_before_start = self.nodes[node].disk.store.snapshot();
+        let disk_before_start = self.nodes[node].disk.memory().snapshot();
         self.nodes[node].identity = NodeIdentity {
             name: "typo".into(),
             node: NodeId::from_name("typo"),
@@ -303,7 +334,7 @@ impl Simulation {
             self.terminate(node, false);
         }
         self.nodes[node].identity = real_identity;
-        if self.nodes[node].disk.store.snapshot() != disk_before_start {
+        if self.nodes[node].disk.memory().snapshot() != disk_before_start {
             self.report_violation(0, None, || {
                 format!("a start of n{node} under another name changed its disk")
             });
@@ -394,7 +425,8 @@ mod tests {
             sim.crash(node);
             let lease = sim.read_data_dir(node).stored_identity().and_then(|stored| stored.lease);
             let legacy_lease = HeartbeatLease { heartbeat: 4, ..lease.expect("a lease") };
-            sim.write_record(node, LEASE_RECORD, legacy_lease.to_bytes());
+            sim.write_record(node, LEASE_RECORD, legacy_lease.to_bytes())
+                .expect("the lease is stored");
             sim.nodes[node].disk.is_full = false;
         }
         sim.run(5_000);

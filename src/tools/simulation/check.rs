@@ -50,10 +50,7 @@ fn violation(run: &WorkloadRun, invariant: u8, item: Option<usize>, message: Str
 
 /// Runs until every node is ready, all hints are delivered and the replicas have converged. Set
 /// `raft_state_lost` if faults may have erased Raft votes or log entries.
-pub(super) fn wait_for_convergence(
-    sim: &mut Simulation,
-    raft_state_lost: bool,
-) -> Result<(), Violation> {
+pub fn wait_for_convergence(sim: &mut Simulation, raft_state_lost: bool) -> Result<(), Violation> {
     if !sim.run_until(STABILIZE_TIMEOUT_MS, Simulation::is_stable) {
         let reason = sim.instability_reason().unwrap_or_default();
         let message = format!("the cluster did not settle after it was healed: {reason}");
@@ -411,9 +408,11 @@ fn check_set(history: &ItemHistory, set: &SiblingSet) -> CheckResult {
 /// (invariants 1 and 4).
 fn check_counter(run: &mut WorkloadRun, item_index: usize) -> CheckResult {
     let node = pick_member(run, 0);
+    let member_count = run.sim.members().len() as u32;
     let history = &run.items[item_index];
     let id = run.sim.send_request(node, history.table.name, &history.key, |request| ItemRequest {
         operation: ItemOperation::Get { raw: false },
+        r: request.r.min(member_count),
         ..request
     });
     run.sim.run(1_500);

@@ -11,6 +11,7 @@
 //! - A torn write commits an arbitrary prefix of each file's queue and acknowledges none of it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -20,16 +21,19 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Digest;
 use kinfold_cluster::membership::lease::LEASE_RECORD;
-use kinfold_protocol::effect::{Input, JobId, StoreError, StoreReply, StoreRequest, TreePage};
+use kinfold_protocol::effect::{
+    Input, JobId, StoreError, StoreReply, StoreRequest, StoreResult, TreePage,
+};
 use kinfold_protocol::replica::{Mutation, MutationOutcome};
 use kinfold_store::Store;
 use kinfold_store::memory::{
     FILE_COUNT, MemoryStore, STRICT_FILE_INDEX, StoreSnapshot, file_for_partition,
 };
-use kinfold_strict::storage::StrictStoreRequest;
+use kinfold_strict::storage::{StoredNode, StrictStoreReply, StrictStoreRequest};
 
 use crate::coverage::Check;
 use crate::random::Choose;
+use crate::storage::{Storage, StoredRow};
 use crate::{SimEvent, Simulation};
 
 /// Mean number of commits between simulated OS writebacks of a file when fsync is not used.
@@ -49,9 +53,63 @@ pub enum Durability {
     Os,
 }
 
+/// What holds a node's data.
+enum Backend {
+    /// The in-memory store, whose scheduling and faults this module simulates.
+    Memory(Box<MemoryStore>),
+    Storage(Rc<dyn Storage>),
+}
+
+/// What the checks need to know about the update of a row when its reply arrives.
+pub(super) struct RowUpdate {
+    file: u32,
+    key: ItemKey,
+    incoming_versions: Vec<(Dot, Option<Bytes>)>,
+    context_newest_us: Option<u64>,
+    is_context_only_repair: bool,
+}
+
+impl RowUpdate {
+    /// Returns `None` unless the request updates one row.
+    pub fn of(request: &StoreRequest) -> Option<Self> {
+        let StoreRequest::Update { partition, key, mutation, .. } = request else {
+            return None;
+        };
+        let mut incoming_versions: Vec<(Dot, Option<Bytes>)> = Vec::new();
+        let mut context_newest_us = None;
+        match mutation {
+            Mutation::Write { write, .. } => {
+                context_newest_us = Some(write.client_context.newest_us())
+            }
+            Mutation::Sync { set, .. }
+            | Mutation::Repair { set, .. }
+            | Mutation::Replace { row: kinfold_protocol::replica::Row { set, .. }, .. }
+            | Mutation::Join { planned: kinfold_protocol::replica::Row { set, .. }, .. } => {
+                incoming_versions.extend(dotted_values(set))
+            }
+        }
+        // Do not count an anti-entropy repair that carries only a causal context as a row write.
+        // Such repairs are expected from a replica that missed the garbage collection of a
+        // tombstone.
+        let is_context_only_repair =
+            matches!(mutation, Mutation::Repair { set, .. } if set.is_absent());
+        Some(RowUpdate {
+            file: file_for_partition(*partition),
+            key: key.clone(),
+            incoming_versions,
+            context_newest_us,
+            is_context_only_repair,
+        })
+    }
+}
+
 /// A node's simulated disk, with its write queue and active faults.
 pub(super) struct SimDisk {
-    pub store: Arc<MemoryStore>,
+    backend: Backend,
+    /// The updates to which the [`Storage`] has not replied yet.
+    pub pending_updates: BTreeMap<JobId, RowUpdate>,
+    /// Whether the event queue holds a step of the [`Storage`].
+    pub is_step_scheduled: bool,
     /// Digests of the modules stored on this disk.
     pub stored_modules: BTreeSet<Digest>,
     /// Writes waiting to be committed, oldest first.
@@ -87,9 +145,11 @@ pub(super) struct SimDisk {
 }
 
 impl SimDisk {
-    pub fn new(incarnation: u64) -> Self {
+    fn new(backend: Backend) -> Self {
         SimDisk {
-            store: Arc::new(MemoryStore::new(incarnation)),
+            backend,
+            pending_updates: BTreeMap::new(),
+            is_step_scheduled: false,
             stored_modules: BTreeSet::new(),
             write_queue: VecDeque::new(),
             last_reply_ms: 0,
@@ -108,12 +168,78 @@ impl SimDisk {
         }
     }
 
+    /// Returns the in-memory store. Panics if the node runs on a [`Storage`].
+    pub fn memory(&self) -> &MemoryStore {
+        match &self.backend {
+            Backend::Memory(store) => store,
+            Backend::Storage(_) => panic!("this fault or check needs the in-memory store"),
+        }
+    }
+
+    /// Returns the node's storage, or `None` if it runs on the in-memory store.
+    pub fn storage(&self) -> Option<Rc<dyn Storage>> {
+        match &self.backend {
+            Backend::Memory(_) => None,
+            Backend::Storage(storage) => Some(storage.clone()),
+        }
+    }
+
+    /// Executes a request of a starting node.
+    pub fn call(&self, request: StoreRequest) -> StoreResult {
+        match &self.backend {
+            Backend::Memory(store) => execute_sync(&**store, request),
+            Backend::Storage(storage) => storage.call(request),
+        }
+    }
+
+    /// Executes a read for a check, without injected errors.
+    pub fn inspect(&self, request: StoreRequest) -> StoreResult {
+        match &self.backend {
+            Backend::Memory(store) => execute_sync(&**store, request),
+            Backend::Storage(storage) => storage.inspect(request),
+        }
+    }
+
+    /// Returns the rows. The in-memory store omits corrupt ones, whereas a [`Storage`] fails.
+    pub fn rows(&self) -> StoreResult<Vec<StoredRow>> {
+        match &self.backend {
+            Backend::Memory(store) => Ok(store.rows()),
+            Backend::Storage(storage) => storage.rows(),
+        }
+    }
+
+    pub fn incarnation(&self) -> u64 {
+        match &self.backend {
+            Backend::Memory(store) => store.incarnation(),
+            Backend::Storage(storage) => storage.incarnation(),
+        }
+    }
+
+    pub fn renew_incarnation(&self, incarnation: u64) {
+        match &self.backend {
+            Backend::Memory(store) => {
+                store.renew_incarnation(incarnation).expect("the in-memory store cannot fail")
+            }
+            Backend::Storage(storage) => storage.renew_incarnation(incarnation),
+        }
+    }
+
+    /// Discards the requests of a process that has ended.
+    pub fn stop(&mut self, loses_power: bool) {
+        self.write_queue.clear();
+        self.pending_updates.clear();
+        self.is_step_scheduled = false;
+        if let Backend::Storage(storage) = &self.backend {
+            storage.stop(loses_power);
+        }
+    }
+
     /// Saves an image of the disk for a later rollback.
     pub fn save_image(&mut self) {
         if self.saved_images.len() == MAX_DISK_BACKUPS {
             self.saved_images.pop_front();
         }
-        self.saved_images.push_back(self.store.snapshot());
+        self.saved_images.push_back(self.memory().snapshot());
     }
 
     /// Returns true if a disk image has been saved.
@@ -125,7 +251,7 @@ impl SimDisk {
     /// membership state. Panics if no image has been saved.
     pub fn restore(&mut self, choice: usize) {
         let disk_image = self.saved_images[choice % self.saved_images.len()].clone();
-        self.store.restore(disk_image);
+        self.memory().restore(disk_image);
     }
 
     /// Discards unsynced writes and starts a new store incarnation, as after a detected unclean
@@ -135,23 +261,23 @@ impl SimDisk {
             let mut snapshot = synced_state.clone();
             // Keep the current contents of the strict (Raft) tables' file, because every commit to
             // that file is fsynced.
-            snapshot.restore_file(STRICT_FILE_INDEX, &self.store.snapshot());
-            self.store.restore(snapshot);
+            snapshot.restore_file(STRICT_FILE_INDEX, &self.memory().snapshot());
+            self.memory().restore(snapshot);
         }
-        self.store.renew_incarnation(incarnation).expect("the in-memory store cannot fail");
+        self.renew_incarnation(incarnation);
     }
 
     /// Replaces this disk's strict table data with the data of `other`.
     pub fn replace_strict_file(&mut self, other: &MemoryStore) {
-        let mut snapshot = self.store.snapshot();
+        let mut snapshot = self.memory().snapshot();
         snapshot.restore_file(STRICT_FILE_INDEX, &other.snapshot());
-        self.store.restore(snapshot);
+        self.memory().restore(snapshot);
     }
 
     /// Makes the disk acknowledge fsync without persisting anything.
     pub fn ignore_fsync(&mut self) {
         self.ignores_fsync = true;
-        self.synced_state = Some(self.store.snapshot());
+        self.synced_state = Some(self.memory().snapshot());
     }
 
     /// Simulates a power failure on a disk that ignores fsync. Unsynced writes are lost without the
@@ -159,11 +285,11 @@ impl SimDisk {
     pub fn lose_write_cache(&mut self, torn_file: Option<u32>) {
         self.ignores_fsync = false;
         if let Some(synced_state) = self.synced_state.take() {
-            self.store.restore(synced_state);
+            self.memory().restore(synced_state);
         }
         let row = torn_file.and_then(|file| self.last_written_rows.get(&file));
         if let Some((partition, key)) = row {
-            self.store.corrupt_row(*partition, key);
+            self.memory().corrupt_row(*partition, key);
         }
     }
 
@@ -176,7 +302,7 @@ impl SimDisk {
             }
             _ => {}
         }
-        let reply = execute_sync(&*self.store, request.clone());
+        let reply = execute_sync(self.memory(), request.clone());
         self.bulk_rows_read += match &reply {
             Ok(StoreReply::MerkleLeaves { leaves, .. }) => leaves.len(),
             Ok(StoreReply::Rows { rows, .. }) => rows.len(),
@@ -225,6 +351,15 @@ impl SimDisk {
 }
 
 impl Simulation {
+    /// Creates an empty disk for a node.
+    pub(super) fn new_disk(&mut self, node: usize) -> SimDisk {
+        let seed = self.rng.next_u64();
+        SimDisk::new(match &self.storage_factory {
+            Some(create) => Backend::Storage(create(node, seed)),
+            None => Backend::Memory(Box::new(MemoryStore::new(seed))),
+        })
+    }
+
     /// Schedules a store request to execute after a random I/O delay.
     pub(super) fn submit_to_store(&mut self, node: usize, job: JobId, request: StoreRequest) {
         if let Some(ledger) = &mut self.scenario.ledger {
@@ -232,8 +367,10 @@ impl Simulation {
         }
         self.check_write_deadline(&request);
         self.record_slow_clock(node, &request);
-        let slowdown = self.nodes[node].disk.slowdown_factor * self.slowdown_factor(node);
-        let delay_ms = self.rng.below(self.settings.max_commit_latency_ms + 1) * slowdown;
+        if let Some(storage) = self.nodes[node].disk.storage() {
+            return self.submit_to_storage(node, &*storage, job, request);
+        }
+        let delay_ms = self.random_io_delay_ms(node);
         let event = match request {
             StoreRequest::Read { .. }
             | StoreRequest::ReadStateHash { .. }
@@ -304,8 +441,11 @@ impl Simulation {
         disk.was_full_since_lease =
             disk.is_full || disk.was_full_since_lease && name != LEASE_RECORD;
         let is_synced = !self.strict_items.is_empty() && !disk.ignores_fsync;
-        if let Some(synced_state) = disk.synced_state.as_mut().filter(|_| is_synced) {
-            synced_state.restore_file(0, &disk.store.snapshot());
+        if let (Some(synced_state), Backend::Memory(store)) =
+            (&mut disk.synced_state, &disk.backend)
+            && is_synced
+        {
+            synced_state.restore_file(0, &store.snapshot());
         }
     }
 
@@ -318,7 +458,7 @@ impl Simulation {
         let (should_flush, file) =
             (self.rng.below(WRITEBACK_ONE_IN) == 0, self.rng.below(FILE_COUNT.into()));
         let disk = &mut self.nodes[node].disk;
-        let current_state = disk.store.snapshot();
+        let current_state = disk.memory().snapshot();
         match &mut disk.synced_state {
             None => disk.synced_state = Some(current_state),
             Some(synced_state) if should_flush => {
@@ -347,7 +487,7 @@ impl Simulation {
                 if let StoreRequest::Update { partition, key, .. } = &request
                     && is_planted(PlantedBug::NonAtomicRowUpdate)
                 {
-                    self.nodes[node].disk.store.remove_row(*partition, key);
+                    self.nodes[node].disk.memory().remove_row(*partition, key);
                 }
                 continue;
             }
@@ -370,7 +510,7 @@ impl Simulation {
 
     /// Delivers a store reply after a delay, so that a crash can fall between commit and
     /// acknowledgement.
-    fn schedule_store_reply(
+    pub(super) fn schedule_store_reply(
         &mut self,
         node: usize,
         job: JobId,
@@ -383,19 +523,23 @@ impl Simulation {
         self.schedule(at_ms - self.now_ms, node, SimEvent::Input(input));
     }
 
-    /// Applies a write to the store, and checks that each stored dot (write identifier) belongs to
-    /// only one client write.
+    /// Records the time from which a request makes the change logs count, if it does.
+    pub(super) fn audit_log_start(&mut self, node: usize, request: &StoreRequest) {
+        if let StoreRequest::SetChangeRetention(retention) = request
+            && retention.advances_sequence
+        {
+            let incarnation = self.nodes[node].disk.incarnation();
+            self.audit.record_log_start(incarnation, retention.now_us);
+        }
+    }
+
+    /// Applies a write to the in-memory store, and checks the result.
     fn execute_write(
         &mut self,
         node: usize,
         request: StoreRequest,
     ) -> Result<StoreReply, StoreError> {
-        if let StoreRequest::SetChangeRetention(retention) = &request
-            && retention.advances_sequence
-        {
-            let incarnation = self.nodes[node].disk.store.incarnation();
-            self.audit.record_log_start(incarnation, retention.now_us);
-        }
+        self.audit_log_start(node, &request);
         if let StoreRequest::UpdateMany { partition, rows } = request {
             return Ok(StoreReply::updated_many(rows.into_iter().map(|(key, mutation)| {
                 let request = StoreRequest::Update { partition, key, mutation, hints: Vec::new() };
@@ -412,31 +556,26 @@ impl Simulation {
         if stores_value && self.nodes[node].disk.has_only_reserve {
             return Err(StoreError::Full);
         }
-        let (file, key) = (file_for_partition(*partition), key.clone());
-        let written = &mut self.nodes[node].disk.last_written_rows;
-        written.insert(file, (*partition, key.clone()));
-        let mut incoming_versions: Vec<(Dot, Option<Bytes>)> = Vec::new();
-        let mut context_newest_us = None;
-        match mutation {
-            Mutation::Write { write, .. } => {
-                context_newest_us = Some(write.client_context.newest_us())
-            }
-            Mutation::Sync { set, .. }
-            | Mutation::Repair { set, .. }
-            | Mutation::Replace { row: kinfold_protocol::replica::Row { set, .. }, .. }
-            | Mutation::Join { planned: kinfold_protocol::replica::Row { set, .. }, .. } => {
-                incoming_versions.extend(dotted_values(set))
-            }
-        }
-        // Do not count an anti-entropy repair that carries only a causal context as a row write.
-        // Such repairs are expected from a replica that missed the garbage collection of a
-        // tombstone.
-        let is_context_only_repair =
-            matches!(mutation, Mutation::Repair { set, .. } if set.is_absent());
-        let reply = execute_sync(&*self.nodes[node].disk.store, request);
-        if let Ok(StoreReply::Updated(outcome, leaf)) = &reply {
+        let update = RowUpdate::of(&request).expect("the request updates a row");
+        self.nodes[node].disk.last_written_rows.insert(update.file, (*partition, key.clone()));
+        let reply = execute_sync(self.nodes[node].disk.memory(), request);
+        self.audit_update(node, update, &reply);
+        reply
+    }
+
+    /// Records the result of an update, and checks that each stored dot (write identifier) belongs to
+    /// only one client write.
+    pub(super) fn audit_update(&mut self, node: usize, update: RowUpdate, reply: &StoreResult) {
+        let RowUpdate {
+            file,
+            key,
+            mut incoming_versions,
+            context_newest_us,
+            is_context_only_repair,
+        } = update;
+        if let Ok(StoreReply::Updated(outcome, leaf)) = reply {
             if let Some(log_entry) = leaf.as_ref().and_then(|leaf| leaf.log_entry) {
-                let log = (self.nodes[node].disk.store.incarnation(), file);
+                let log = (self.nodes[node].disk.incarnation(), file);
                 self.audit.record_change(log, log_entry.sequence, &key);
             }
             match outcome {
@@ -484,7 +623,6 @@ impl Simulation {
                 }
             }
         }
-        reply
     }
 
     /// Checks that each client write was executed only once, and so has one dot (unique write id).
@@ -528,19 +666,29 @@ pub(super) fn execute_sync(
 
 /// Reads an item's sibling set directly from a store. Fails if the row is corrupt.
 pub(super) fn read_sibling_set(
-    store: &MemoryStore,
+    disk: &SimDisk,
     partition: Partition,
     key: &ItemKey,
 ) -> Result<SiblingSet, StoreError> {
     let key = key.clone();
-    match execute_sync(store, StoreRequest::Read { partition, key })? {
+    match disk.inspect(StoreRequest::Read { partition, key })? {
         StoreReply::Row(row) => Ok(row.map(|(row, _)| row.set).unwrap_or_default()),
         other => panic!("a read gave {other:?}"),
     }
 }
 
-pub(super) fn count_hints(store: &MemoryStore) -> Result<u64, StoreError> {
-    match execute_sync(store, StoreRequest::CountHints)? {
+/// Loads the Raft state of the store that `execute` accesses.
+pub(super) fn load_strict_state(
+    execute: impl FnOnce(StoreRequest) -> StoreResult,
+) -> StoreResult<StoredNode> {
+    match execute(StoreRequest::Strict(StrictStoreRequest::LoadNode))? {
+        StoreReply::Strict(StrictStoreReply::StoredNode(state)) => Ok(*state),
+        other => panic!("loading the Raft state gave {other:?}"),
+    }
+}
+
+pub(super) fn count_hints(disk: &SimDisk) -> Result<u64, StoreError> {
+    match disk.inspect(StoreRequest::CountHints)? {
         StoreReply::HintCounts(counts) => Ok(counts.iter().map(|(_, count)| count).sum()),
         other => panic!("counting hints gave {other:?}"),
     }

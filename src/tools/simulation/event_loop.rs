@@ -4,7 +4,6 @@ use kinfold_causality::id::NodeId;
 use kinfold_protocol::effect::{Address, Effect, Input, JobId, ModuleCost, ModuleResponse};
 use kinfold_protocol::format::frame::{self, FrameError};
 use kinfold_protocol::message::Message;
-use kinfold_store::Store;
 
 use crate::network::{Frame, RouteOutcome};
 use crate::random::Choose;
@@ -47,6 +46,7 @@ impl Simulation {
             SimEvent::Deliver(frame) => self.deliver(&frame),
             SimEvent::Input(input) => self.step(node, *input),
             SimEvent::Commit => self.commit_next_write(node),
+            SimEvent::StorageStep => self.step_storage(node),
             SimEvent::StoreRead(job, request) => self.execute_read(node, job, *request),
             SimEvent::ModuleCompleted(job, reply) => self.on_module_completed(node, job, reply),
             SimEvent::ClientRequest { request, item, sent_at_ms } => {
@@ -65,6 +65,7 @@ impl Simulation {
         let delay_ms = self.settings.tick_ms * self.slowdown_factor(node).min(4);
         self.schedule(delay_ms, node, SimEvent::Tick);
         self.step(node, Input::Tick);
+        self.tick_storage(node);
         self.check_rebuild(node);
         self.sample_failure_detector(node);
         self.recheck_admission(node);
@@ -156,8 +157,7 @@ impl Simulation {
                     assert!(!is_duplicate, "duplicate response to an item request");
                 }
                 Effect::RenewIncarnation { incarnation } => {
-                    let store = &self.nodes[node].disk.store;
-                    store.renew_incarnation(incarnation).expect("the in-memory store cannot fail");
+                    self.nodes[node].disk.renew_incarnation(incarnation)
                 }
                 Effect::ServeModule { to, address, digest } => {
                     self.serve_module(node, to, &address, digest)

@@ -257,7 +257,7 @@ mod tests {
                 let response = sim.responses.remove(&id);
                 assert!(matches!(response, Some(Response::Written { .. })), "{response:?}");
             }
-            hourly_row_counts.push(sim.nodes[0].disk.store.rows().len());
+            hourly_row_counts.push(sim.nodes[0].disk.memory().rows().len());
         }
         // Expect fewer than three hours' worth of rows: a row remains for its 30-minute TTL, then
         // until the next expiry scan, and then until the replicas agree to garbage-collect its

@@ -14,6 +14,7 @@ use crate::coverage::Coverage;
 use crate::detection::FailureDetectorStats;
 use crate::faults::FaultKind;
 use crate::plan::{SimulationPlan, Tempo};
+use crate::storage::StorageFactory;
 use crate::workload::WorkloadRun;
 use crate::{Simulation, Violation};
 
@@ -108,7 +109,7 @@ impl RunResult {
 pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
     let run = || match plan.settings.site_count {
         _ if plan.has_operator => Ok(crate::operator::run_seed(seed, plan)),
-        1 => Ok(run_with_faults(seed, plan)),
+        1 => Ok(run_with_faults(seed, plan, None)),
         _ => crate::replication::run_seed(seed, plan),
     };
     let outcome = with_limits(plan.limits, || catch_unwind(run));
@@ -121,17 +122,24 @@ pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
     result
 }
 
-fn run_with_faults(seed: u64, plan: SimulationPlan) -> RunResult {
+/// Runs a plan's workload and faults in one cluster, on the given storage or on in-memory stores. The
+/// caller applies the plan's limits.
+pub fn run_with_faults(
+    seed: u64,
+    plan: SimulationPlan,
+    storage: Option<StorageFactory>,
+) -> RunResult {
     // Unwind safety: after a panic, `run` is only read to build the report.
     let mut run = None;
-    let outcome = catch_unwind(AssertUnwindSafe(|| match WorkloadRun::new(seed, plan) {
-        Ok(new_run) => {
-            let run = run.insert(new_run);
-            run.run_workload();
-            check_invariants(run)
-        }
-        Err(message) => Err(Violation { invariant: 0, item: None, at_ms: 0, message }),
-    }));
+    let outcome =
+        catch_unwind(AssertUnwindSafe(|| match WorkloadRun::with_storage(seed, plan, storage) {
+            Ok(new_run) => {
+                let run = run.insert(new_run);
+                run.run_workload();
+                check_invariants(run)
+            }
+            Err(message) => Err(Violation { invariant: 0, item: None, at_ms: 0, message }),
+        }));
     let violation = match outcome {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some(violation),

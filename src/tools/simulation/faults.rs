@@ -49,6 +49,7 @@ enum HealAction {
     Restart(usize),
     FreeDiskSpace(usize),
     StopReadErrors(usize),
+    HealStorage(usize, FaultKind),
     RestoreModules(usize),
     /// Cuts the power of a node whose disk has been ignoring fsync.
     LoseWriteCache(usize),
@@ -266,6 +267,9 @@ impl Nemesis {
             }
             HealAction::FreeDiskSpace(node) => sim.nodes[node].disk.is_full = false,
             HealAction::StopReadErrors(node) => sim.nodes[node].disk.read_error_percent = 0,
+            HealAction::HealStorage(node, kind) => {
+                sim.nodes[node].disk.storage().expect("the fault began there").heal(kind)
+            }
             HealAction::RestoreModules(node) => {
                 sim.nodes[node].module_behavior = ModuleBehavior::Normal
             }

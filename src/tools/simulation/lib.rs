@@ -9,7 +9,8 @@
 //! Guarantees: the same seed and the same calls produce the same sequence of events, which
 //! [`Simulation::trace_hash`] verifies.
 //!
-//! - Environment: `network`, `disk`, `clocks`, `module_runner` and `admission`.
+//! - Environment: `network`, `disk`, `clocks`, `module_runner` and `admission`. With `storage`, a
+//!   test replaces the in-memory store with SQLite.
 //! - Inputs: `faults` injects faults, `workload` runs clients, and `strict` adds a strict table.
 //!   `setup` and `limits` vary the configuration, and `operator` follows the manual's procedures.
 //! - Verification: `check` compares the client history with the protocol's invariants, and
@@ -53,6 +54,7 @@ mod scans;
 pub mod seeds;
 pub mod settings;
 pub mod setup;
+pub mod storage;
 mod strict;
 pub mod tables;
 mod trace;
@@ -66,17 +68,20 @@ use std::hash::{DefaultHasher, Hasher};
 use bytes::Bytes;
 
 use self::audit::StoreAudit;
+pub use self::check::wait_for_convergence;
 use self::client_requests::WriteDeadlines;
 use self::clocks::NodeClock;
 use self::coverage::Coverage;
 use self::detection::{CrashRecord, FailureDetectorStats};
-use self::disk::{SimDisk, read_sibling_set};
+pub use self::disk::Durability;
+use self::disk::{SimDisk, load_strict_state, read_sibling_set};
 use self::event_loop::ScheduledCrash;
 use self::members::NodeRole;
 use self::module_runner::{ModuleBehavior, Scenario};
 use self::network::{Frame, Network};
 use self::rebuild_check::LostRow;
 pub use self::settings::{FAST_REPAIR, NO_REPAIR, NORMAL_REPAIR, SimSettings};
+use self::storage::StorageFactory;
 pub use self::tables::{RAW_TABLE, UNION_TABLE};
 use self::trace::Tracer;
 pub use self::violation::Violation;
@@ -91,12 +96,12 @@ use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_protocol::changes::ChangeFeedPage;
 use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
 use kinfold_protocol::effect::{
-    Address, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage, StoreRequest,
+    Address, Effect, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage,
+    StoreRequest, StoreResult,
 };
 use kinfold_protocol::machine::{CURSORS_RECORD, Machine, PublishError};
 use kinfold_protocol::message::{ItemRequest, Rejection, Response};
 use kinfold_reconcile::native::NativeModuleRunner;
-use kinfold_store::Store;
 use kinfold_strict::request::Response as StrictResponse;
 
 /// An event for one incarnation of a node. It is dropped if the node has restarted since.
@@ -116,6 +121,8 @@ enum SimEvent {
     Commit,
     /// A node's store executes a read.
     StoreRead(JobId, Box<StoreRequest>),
+    /// The threads of a node's [`storage::Storage`] run.
+    StorageStep,
     ModuleCompleted(JobId, ModuleResponse),
     /// A node that was not admitted to the cluster tries to start again.
     RetryAdmission,
@@ -183,7 +190,7 @@ pub struct Simulation {
     /// Change feed responses that the test has not consumed yet.
     change_feed_responses: BTreeMap<RequestId, Result<ChangeFeedPage, Rejection>>,
     /// Strict table responses that the test has not consumed yet.
-    strict_responses: BTreeMap<RequestId, StrictResponse>,
+    pub strict_responses: BTreeMap<RequestId, StrictResponse>,
     /// Partition and key of each item in the strict table. Empty if the run has no strict table.
     strict_items: Vec<(Partition, ItemKey)>,
     /// Number of times that a node discarded its outdated strict table data.
@@ -209,6 +216,8 @@ pub struct Simulation {
     /// Enabled when the simulation injects node identity faults, such as cloned nodes.
     rechecks_admission: bool,
     scenario: Scenario,
+    /// Creates the nodes' storage. `None` selects the in-memory store.
+    storage_factory: Option<StorageFactory>,
     /// Executes module calls, unless the scenario has a module under test.
     execute_module: fn(&ModuleRequest) -> ModuleResponse,
     tracer: Option<Tracer>,
@@ -222,6 +231,11 @@ fn address(node: usize) -> Address {
 impl Simulation {
     /// Creates a cluster and starts all its nodes.
     pub fn new(seed: u64, settings: SimSettings) -> Self {
+        Simulation::with_storage(seed, settings, None)
+    }
+
+    /// Creates and starts a cluster on the given storage, or on in-memory stores if it is `None`.
+    pub fn with_storage(seed: u64, settings: SimSettings, storage: Option<StorageFactory>) -> Self {
         let scenario = if settings.site_count > 1 {
             Scenario::replicated()
         } else if settings.change_feeds {
@@ -229,11 +243,20 @@ impl Simulation {
         } else {
             Scenario::default()
         };
-        Simulation::with_scenario(seed, settings, scenario)
+        Simulation::create(seed, settings, scenario, storage)
     }
 
     /// Creates and starts a cluster with custom tables and modules.
     fn with_scenario(seed: u64, settings: SimSettings, scenario: Scenario) -> Self {
+        Simulation::create(seed, settings, scenario, None)
+    }
+
+    fn create(
+        seed: u64,
+        settings: SimSettings,
+        scenario: Scenario,
+        storage_factory: Option<StorageFactory>,
+    ) -> Self {
         let mut sim = Simulation {
             settings,
             now_ms: 0,
@@ -262,6 +285,7 @@ impl Simulation {
             audit: StoreAudit::default(),
             rechecks_admission: false,
             scenario,
+            storage_factory,
             execute_module: NativeModuleRunner::execute,
             tracer: None,
             trace_hasher: DefaultHasher::new(),
@@ -294,7 +318,7 @@ impl Simulation {
             replicas: 3,
         };
         self.node_by_address.insert(address(node), node);
-        let disk = SimDisk::new(self.rng.next_u64());
+        let disk = self.new_disk(node);
         self.nodes.push(SimNode {
             identity,
             disk,
@@ -317,6 +341,18 @@ impl Simulation {
 
     fn now(&self, node: usize) -> Now {
         self.nodes[node].clock.now(self.now_ms)
+    }
+
+    /// Calls a node's state machine, and executes the effects. Returns `None` if the node is down.
+    pub fn update_machine<T>(
+        &mut self,
+        node: usize,
+        update: impl FnOnce(&mut Machine, Now) -> (T, Vec<Effect>),
+    ) -> Option<T> {
+        let now = self.now(node);
+        let (result, effects) = update(self.nodes[node].machine.as_mut()?, now);
+        self.execute_effects(node, effects);
+        Some(result)
     }
 
     /// Returns the factor by which a node's delays are multiplied.
@@ -356,7 +392,7 @@ impl Simulation {
     }
 
     /// Appends an event to the trace, if tracing is enabled.
-    fn trace_event(&mut self, item: Option<&ItemKey>, text: impl FnOnce() -> String) {
+    pub fn trace_event(&mut self, item: Option<&ItemKey>, text: impl FnOnce() -> String) {
         if let Some(tracer) = &mut self.tracer {
             tracer.record(self.now_ms, item, text());
         }
@@ -373,11 +409,19 @@ impl Simulation {
     /// check, in which peers verify the node's identity.
     pub fn start(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
+        if let Err(error) = self.try_start(node) {
+            self.on_failed_start(node, &error);
+        }
+    }
+
+    fn try_start(&mut self, node: usize) -> StoreResult<()> {
         self.update_seeds(node);
-        let Some(persisted_membership) = self.admit_starting_node(node) else {
-            return;
+        let Some(persisted_membership) = self.admit_starting_node(node)? else {
+            return Ok(());
         };
-        self.restart_store(node);
+        if self.storage_factory.is_none() {
+            self.restart_store(node);
+        }
         let seed = self.rng.next_u64();
         let now = self.now(node);
         let gossip_timing = GossipTiming::new(self.settings.gossip_interval_ms);
@@ -397,19 +441,16 @@ impl Simulation {
             sim_node.identity.clone(),
             gossip_timing,
             persisted_membership,
-            sim_node.disk.store.incarnation(),
+            sim_node.disk.incarnation(),
             now,
             Box::new(move || rng.next_u64()),
         );
         machine.set_repair_settings(self.settings.repair);
-        let cursors =
-            sim_node.disk.store.read_metadata(CURSORS_RECORD).expect("memory is readable");
-        machine.load_cursors(&cursors.unwrap_or_default());
-        let data_loss = sim_node.disk.store.read_metadata(DATA_LOSS_RECORD);
-        if let Some(record) = data_loss.expect("memory is readable") {
+        machine.load_cursors(&self.read_record(node, CURSORS_RECORD).unwrap_or_default());
+        if let Some(record) = self.read_record(node, DATA_LOSS_RECORD) {
             machine.load_data_loss(&record);
         }
-        let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
+        let strict_state = load_strict_state(|request| self.nodes[node].disk.call(request))?;
         effects.extend(machine.load_raft_state(strict_state));
         if self.declares_tables(node) {
             let define_tables = self.scenario.define_tables.clone();
@@ -417,7 +458,7 @@ impl Simulation {
             self.register_tables = tables::register_table_ids(machine.tables());
         }
         self.nodes[node].machine = Some(machine);
-        self.persist_incarnation(node);
+        self.persist_incarnation(node)?;
         self.record_node_fault(node);
         self.reset_liveness_view(node);
         let name = self.trace_name(node);
@@ -426,6 +467,7 @@ impl Simulation {
         self.schedule(tick_ms, node, SimEvent::Tick);
         self.execute_effects(node, effects);
         self.report_stored_modules(node);
+        Ok(())
     }
 
     /// Crashes a node immediately. Uncommitted writes are lost.
@@ -433,13 +475,13 @@ impl Simulation {
         self.terminate(node, false);
     }
 
-    /// Terminates a node's process. If `drops_packets`, its host drops packets instead of refusing
-    /// connections.
-    fn terminate(&mut self, node: usize, drops_packets: bool) {
+    /// Terminates a node's process. If `drops_packets`, its host has lost power, and drops packets
+    /// instead of refusing connections.
+    pub fn terminate(&mut self, node: usize, drops_packets: bool) {
         let at_ms = self.now_ms;
         let sim_node = &mut self.nodes[node];
         sim_node.machine = None;
-        sim_node.disk.write_queue.clear();
+        sim_node.disk.stop(drops_packets);
         sim_node.paused_events = None;
         sim_node.scheduled_crash = None;
         sim_node.last_crash = Some(CrashRecord { at_ms, drops_packets });
@@ -457,8 +499,7 @@ impl Simulation {
     /// Erases a node's disk. The node must be down.
     pub fn wipe_disk(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
-        let incarnation = self.rng.next_u64();
-        self.nodes[node].disk = SimDisk::new(incarnation);
+        self.nodes[node].disk = self.new_disk(node);
     }
 
     /// Returns true if the node is running or paused.
@@ -522,7 +563,7 @@ impl Simulation {
     /// Returns an item's sibling set in a node's store. Empty if the row is missing or unreadable.
     pub fn stored_state(&self, node: usize, table: &str, key: &[u8]) -> SiblingSet {
         let state = self.locate_item(table, key).and_then(|(partition, key)| {
-            read_sibling_set(&self.nodes[node].disk.store, partition, &key).ok()
+            read_sibling_set(&self.nodes[node].disk, partition, &key).ok()
         });
         state.unwrap_or_default()
     }
@@ -539,12 +580,16 @@ impl Simulation {
 
     /// Runs until `done` returns true. Returns false on timeout.
     pub fn run_until(&mut self, timeout_ms: u64, done: impl Fn(&Simulation) -> bool) -> bool {
-        let until_ms = self.now_ms + timeout_ms;
+        let start_ms = self.now_ms;
+        let until_ms = start_ms + timeout_ms;
         while self.now_ms < until_ms {
             if done(self) {
                 return true;
             }
-            self.run(self.settings.tick_ms);
+            // Inspecting real storage is slow, so poll it less often the longer the wait lasts.
+            let backoff_ms =
+                if self.storage_factory.is_some() { (self.now_ms - start_ms) / 4 } else { 0 };
+            self.run(self.settings.tick_ms.max(backoff_ms));
         }
         done(self)
     }

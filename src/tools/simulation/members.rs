@@ -218,9 +218,9 @@ impl Simulation {
 
     /// Returns the total number of undelivered hints on all members.
     pub fn pending_hints(&self) -> usize {
-        let hint_count_on = |&node: &usize| match count_hints(&self.nodes[node].disk.store) {
+        let hint_count_on = |&node: &usize| match count_hints(&self.nodes[node].disk) {
             Ok(count) => count as usize,
-            Err(error) => panic!("the in-memory store cannot fail: {error}"),
+            Err(error) => panic!("the hints of n{node} are unreadable: {error}"),
         };
         self.members().iter().map(hint_count_on).sum()
     }
@@ -235,8 +235,9 @@ impl Simulation {
             if !machine.trees().all_built() {
                 return Some(format!("n{node} has not built its Merkle trees"));
             }
-            let store = &self.nodes[*node].disk.store;
-            if let Some((_, key)) = store.corrupt_rows().first() {
+            if self.storage_factory.is_none()
+                && let Some((_, key)) = self.nodes[*node].disk.memory().corrupt_rows().first()
+            {
                 return Some(format!("n{node} has a corrupt row {key:?}"));
             }
             if !machine.is_repair_idle() {
@@ -272,7 +273,10 @@ impl Simulation {
             }
         }
         machines.iter().find_map(|(node, machine)| {
-            let partition = find_stale_tree(machine, &self.nodes[*node].disk.store)?;
+            let partition = match self.nodes[*node].disk.rows() {
+                Ok(rows) => find_stale_tree(machine, rows)?,
+                Err(error) => return Some(format!("n{node} cannot read its rows: {error}")),
+            };
             Some(format!("n{node}'s trees of {partition:?} differ from its rows"))
         })
     }
@@ -282,26 +286,27 @@ impl Simulation {
         let Some((partition, key)) = self.locate_item(table, key) else {
             return false;
         };
-        self.nodes[node].disk.store.corrupt_row(partition, &key)
+        self.nodes[node].disk.memory().corrupt_row(partition, &key)
     }
 
     /// Corrupts one of a node's rows, selected by the random number `choice`. Returns false if the
     /// node has no rows, or if no other node has an identical copy of the row.
     pub(super) fn corrupt_random_row(&mut self, node: usize, choice: u64) -> bool {
-        let store = &self.nodes[node].disk.store;
+        let store = self.nodes[node].disk.memory();
         let rows = store.rows();
         let Some((partition, key, row)) = rows.get(choice as usize % rows.len().max(1)) else {
             return false;
         };
         // Never corrupt the only replica, because no guarantee could survive that.
         let has_other_replica = (0..self.nodes.len()).any(|other_node| {
-            let replica_row = self.nodes[other_node].disk.store.row(*partition, key);
+            let replica_row = self.nodes[other_node].disk.memory().row(*partition, key);
             other_node != node && replica_row.is_some_and(|replica_row| replica_row.set == row.set)
         });
         has_other_replica && store.corrupt_row(*partition, key)
     }
 
-    pub(super) fn locate_item(&self, table: &str, key: &[u8]) -> Option<(Partition, ItemKey)> {
+    /// Returns an item's partition and key, or `None` if the first live node lacks its table or a ring.
+    pub fn locate_item(&self, table: &str, key: &[u8]) -> Option<(Partition, ItemKey)> {
         let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref())?;
         let id = machine.tables().get(table)?.id;
         let partition = machine.ring()?.partition(RingPosition::from_key(table, key));
@@ -314,7 +319,7 @@ impl Simulation {
         let Some((partition, key)) = self.locate_item(table, key) else {
             return false;
         };
-        let set = crate::disk::read_sibling_set(&self.nodes[node].disk.store, partition, &key);
+        let set = crate::disk::read_sibling_set(&self.nodes[node].disk, partition, &key);
         set.map_or(true, |set| !set.is_empty())
     }
 }

@@ -5,6 +5,7 @@
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::StoreError;
 
 use crate::Simulation;
 use crate::coverage::Check;
@@ -23,7 +24,7 @@ impl Simulation {
     /// fully replicated.
     pub(super) fn lose_disk(&mut self, node: usize) {
         let tables = self.machine(node).expect("the node is up").tables();
-        let rows = self.nodes[node].disk.store.rows().into_iter();
+        let rows = self.nodes[node].disk.rows().unwrap_or_default().into_iter();
         let rows = rows.filter_map(|(partition, key, row)| {
             let table = tables.values().find(|table| table.id == key.table())?;
             let replication_factor = table.definition.n as usize;
@@ -50,7 +51,7 @@ impl Simulation {
     }
 
     fn stored_copy(&self, node: usize, row: &LostRow) -> SiblingSet {
-        read_sibling_set(&self.nodes[node].disk.store, row.partition, &row.key).unwrap_or_default()
+        read_sibling_set(&self.nodes[node].disk, row.partition, &row.key).unwrap_or_default()
     }
 
     /// Reports a violation if the node has just finished a rebuild without one of its lost rows.
@@ -67,7 +68,9 @@ impl Simulation {
                 continue;
             }
             self.coverage.record(Check::Rebuild);
-            if self.stored_copy(node, &row).is_empty() {
+            let copy = read_sibling_set(&self.nodes[node].disk, row.partition, &row.key);
+            // An I/O error means that the node is crashing.
+            if !matches!(copy, Err(StoreError::Io(_))) && copy.unwrap_or_default().is_empty() {
                 self.report_violation(1, Some(&row.key), || {
                     format!("n{node} reports that it is rebuilt, but lacks {:?}", row.key)
                 });

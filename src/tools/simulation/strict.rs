@@ -15,12 +15,11 @@ use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_cluster::catalog::{Consistency, TableDefinition};
 use kinfold_protocol::effect::{Input, RequestId, StoreReply, StoreRequest};
 use kinfold_protocol::strict_tables::{StrictItemRequest, StrictStatusQuery};
-use kinfold_store::Store;
 use kinfold_store::memory::MemoryStore;
 use kinfold_strict::request::Response;
 use kinfold_strict::storage::{StoredGroup, StrictStoreReply, StrictStoreRequest};
 
-use crate::disk::execute_sync;
+use crate::disk::load_strict_state;
 use crate::{NodeEvent, SimEvent, Simulation};
 
 /// Name of the simulated strict table.
@@ -58,7 +57,7 @@ impl Simulation {
 
     /// Sends a strict table request to a node. Returns `None` if the node is down. The table need
     /// not be in that node's catalog.
-    pub(crate) fn send_strict_request(
+    pub fn send_strict_request(
         &mut self,
         node: usize,
         item: StrictItemRequest,
@@ -115,13 +114,17 @@ impl Simulation {
     /// Gives a stopped node an empty strict store with a new store id, so that it rejoins its Raft
     /// groups as a new member.
     pub(super) fn reset_strict_store(&mut self, node: usize) {
-        if self.strict_items.is_empty() {
+        let storage = self.nodes[node].disk.storage();
+        if self.strict_items.is_empty() && storage.is_none() {
             return;
         }
         let (store_id, name) = (self.rng.next_u64(), self.trace_name(node));
         self.trace_event(None, || format!("{name} discards its strict table data"));
-        self.nodes[node].disk.replace_strict_file(&MemoryStore::new(store_id));
-        self.strict_store_resets += 1;
+        match storage {
+            Some(storage) => storage.archive_strict_tables(),
+            None => self.nodes[node].disk.replace_strict_file(&MemoryStore::new(store_id)),
+        }
+        self.strict_store_resets += u64::from(!self.strict_items.is_empty());
     }
 
     /// Corrupts one node's copy of a strict table item, selected by the random number `choice`.
@@ -134,7 +137,7 @@ impl Simulation {
         let is_corrupt = |node| self.read_strict_item(node, location).is_none();
         let is_replica = |node: &usize| self.applied_index(*node, location.0).is_some();
         if !self.members().into_iter().filter(is_replica).any(is_corrupt) {
-            self.nodes[node].disk.store.corrupt_strict_item(location.0, &location.1);
+            self.nodes[node].disk.memory().corrupt_strict_item(location.0, &location.1);
         }
     }
 
@@ -146,7 +149,7 @@ impl Simulation {
     ) -> Option<StrictStoreReply> {
         let read_request =
             StrictStoreRequest::Read { group: *group, key: key.clone(), request_id: None };
-        match execute_sync(&*self.nodes[node].disk.store, StoreRequest::Strict(read_request)) {
+        match self.nodes[node].disk.inspect(StoreRequest::Strict(read_request)) {
             Ok(StoreReply::Strict(reply)) => Some(reply),
             _ => None,
         }
@@ -154,8 +157,8 @@ impl Simulation {
 
     /// Returns a node's persisted Raft state for a group, or `None` if it has none.
     fn stored_group(&self, node: usize, group: Partition) -> Option<StoredGroup> {
-        let raft_state = self.nodes[node].disk.store.load_strict_state();
-        let groups = raft_state.expect("memory is readable").groups;
+        let raft_state = load_strict_state(|request| self.nodes[node].disk.inspect(request));
+        let groups = raft_state.unwrap_or_default().groups;
         groups.into_iter().find(|stored_group| stored_group.group == group)
     }
 
@@ -181,7 +184,7 @@ impl Simulation {
 
     /// Returns the strict table warning that `kinfold cluster status` would show on this node, if
     /// any.
-    pub(crate) fn replication_warning(&mut self, node: usize) -> Option<String> {
+    pub fn replication_warning(&mut self, node: usize) -> Option<String> {
         let now = self.now(node);
         let Some(machine) = &mut self.nodes[node].machine else {
             return Some(format!("n{node} is down"));
@@ -229,8 +232,8 @@ impl Simulation {
     fn memberships_diverge(&self) -> bool {
         let mut members_by_index = BTreeMap::new();
         self.members().into_iter().any(|node| {
-            let raft_state = self.nodes[node].disk.store.load_strict_state();
-            let groups = raft_state.expect("memory is readable").groups.into_iter();
+            let raft_state = load_strict_state(|request| self.nodes[node].disk.inspect(request));
+            let groups = raft_state.unwrap_or_default().groups.into_iter();
             groups.filter(|state| state.missing_state.is_none()).any(|state| {
                 let first_seen_members = members_by_index.entry((state.group, state.applied.0));
                 *first_seen_members.or_insert_with(|| state.members.clone()) != state.members

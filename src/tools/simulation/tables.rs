@@ -11,7 +11,6 @@ use kinfold_cluster::catalog::{
 };
 use kinfold_protocol::machine::{Machine, Tables};
 use kinfold_reconcile::native::COUNTER_DIGEST;
-use kinfold_store::Store;
 
 use crate::{Simulation, change_feed};
 
@@ -145,8 +144,7 @@ impl Simulation {
         let mut primaries = self.preference_list(table.name, key);
         primaries.truncate(table.replication_factor as usize);
         let disks = self.nodes.iter();
-        let disks =
-            disks.map(|sim_node| (sim_node.identity.node, sim_node.disk.store.incarnation()));
+        let disks = disks.map(|sim_node| (sim_node.identity.node, sim_node.disk.incarnation()));
         disks.filter(|(node, _)| primaries.contains(node)).collect()
     }
 

@@ -25,6 +25,7 @@ use crate::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
 use crate::plan::{MIN_DURABLE_ACKS, SimulationPlan};
 use crate::random::Choose;
 use crate::scans::ScanClient;
+use crate::storage::StorageFactory;
 use crate::strict::StrictClients;
 use crate::tables::WorkloadKind;
 use crate::{Simulation, expiry};
@@ -128,7 +129,16 @@ pub struct WorkloadRun {
 impl WorkloadRun {
     /// Creates a simulated cluster, waits for it to form and sets up the clients.
     pub fn new(seed: u64, plan: SimulationPlan) -> Result<Self, String> {
-        let mut sim = Simulation::new(seed, plan.settings);
+        WorkloadRun::with_storage(seed, plan, None)
+    }
+
+    /// Does the same on the given storage, or on in-memory stores if it is `None`.
+    pub(crate) fn with_storage(
+        seed: u64,
+        plan: SimulationPlan,
+        storage: Option<StorageFactory>,
+    ) -> Result<Self, String> {
+        let mut sim = Simulation::with_storage(seed, plan.settings, storage);
         if plan.records_trace {
             sim.enable_tracing();
         }

@@ -9,6 +9,7 @@ use crate::disk::Durability;
 use crate::event_loop::ScheduledCrash;
 use crate::module_runner::ModuleBehavior;
 use crate::random::Choose;
+use crate::storage::MEMORY_ONLY_FAULTS;
 
 /// Latency multiplier of a slow node or disk.
 const SLOWDOWN_FACTOR: u64 = 20;
@@ -42,7 +43,19 @@ impl Nemesis {
     /// Injects a fault of the given kind at a random node and schedules its heal action.
     pub(super) fn inject(&mut self, sim: &mut Simulation, kind: FaultKind) {
         let node = self.random_node(sim);
+        let storage = sim.nodes[node].disk.storage();
         let heal_action = match kind {
+            _ if storage.is_some() && MEMORY_ONLY_FAULTS.contains(&kind) => None,
+            FaultKind::DiskFull
+            | FaultKind::ReadErrors
+            | FaultKind::TornWrites
+            | FaultKind::Corruption
+                if let Some(storage) = storage =>
+            {
+                storage.inject(kind);
+                self.has_data_loss |= kind == FaultKind::Corruption;
+                Some(HealAction::HealStorage(node, kind))
+            }
             FaultKind::Delay
             | FaultKind::Loss
             | FaultKind::Duplication
@@ -166,7 +179,9 @@ impl Nemesis {
                 if sim.settings.durability == Durability::Os {
                     self.has_data_loss = true;
                     let incarnation = self.rng.next_u64();
-                    sim.nodes[node].disk.lose_unsynced_writes(incarnation);
+                    if sim.storage_factory.is_none() {
+                        sim.nodes[node].disk.lose_unsynced_writes(incarnation);
+                    }
                 }
                 HealAction::Restart(node)
             }
@@ -266,7 +281,7 @@ impl Nemesis {
             // deletes whose tombstones have been garbage-collected.
             let age_ms = MIN_SNAPSHOT_AGE_ROUNDS * sim.settings.gossip_interval_ms;
             let restore_at_ms = sim.now_ms + age_ms * (1 + self.rng.below(5));
-            let disk_image = sim.nodes[node].disk.store.snapshot();
+            let disk_image = sim.nodes[node].disk.memory().snapshot();
             self.pending_rollback =
                 is_healthy(sim, node).then_some((node, restore_at_ms, disk_image));
             return None;
@@ -276,7 +291,7 @@ impl Nemesis {
             return None;
         }
         sim.terminate(source_node, false);
-        sim.nodes[source_node].disk.store.restore(disk_image);
+        sim.nodes[source_node].disk.memory().restore(disk_image);
         self.has_data_loss = true;
         Some(HealAction::Restart(source_node))
     }

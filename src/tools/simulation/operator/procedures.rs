@@ -178,11 +178,11 @@ impl Operator {
     }
 
     fn restore_snapshot(&mut self, node: usize) -> Outcome {
-        let snapshot = self.sim.nodes[node].disk.store.snapshot();
+        let snapshot = self.sim.nodes[node].disk.memory().snapshot();
         self.pass_time(SNAPSHOT_AGE_ROUNDS * self.sim.settings.gossip_interval_ms)?;
         self.step(|operator| {
             operator.sim.crash(node);
-            operator.sim.nodes[node].disk.store.restore(snapshot);
+            operator.sim.nodes[node].disk.memory().restore(snapshot);
             operator.start_later(node)
         })
     }

@@ -53,7 +53,7 @@ impl Operator {
             let reply = self.sim.read_strict_item(node, location);
             return matches!(reply, Some(StrictStoreReply::Item { item: Some(_), .. }));
         }
-        read_sibling_set(&self.sim.nodes[node].disk.store, location.0, &location.1)
+        read_sibling_set(&self.sim.nodes[node].disk, location.0, &location.1)
             .is_ok_and(|set| set.has_versions())
     }
 

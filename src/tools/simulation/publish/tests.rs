@@ -95,7 +95,7 @@ fn publish_ok(sim: &mut Simulation, node: usize, change: &CatalogChange) {
 
 /// Reads the catalog from a node's disk.
 fn stored_catalog(sim: &Simulation, node: usize) -> Catalog {
-    let record = sim.nodes[node].disk.store.read_metadata(MEMBERSHIP_RECORD);
+    let record = sim.nodes[node].disk.memory().read_metadata(MEMBERSHIP_RECORD);
     record.expect("the in-memory store is infallible").map_or_else(Catalog::default, |bytes| {
         Machine::decode_membership_record(&bytes).expect("valid record").catalog
     })

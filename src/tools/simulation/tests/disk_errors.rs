@@ -54,7 +54,8 @@ fn cluster(nodes: usize, n: u32, repair: RepairSettings, expires_in_us: Option<u
         let request =
             StoreRequest::sync(partition, key, single_version(VALUE, expires_at_us), 20, vec![]);
         for node in ranked_nodes(&sim, index).into_iter().take(n as usize) {
-            execute_sync(&*sim.nodes[node].disk.store, request.clone()).expect("the row is stored");
+            execute_sync(sim.nodes[node].disk.memory(), request.clone())
+                .expect("the row is stored");
         }
     }
     restart(&mut sim, 0..nodes);
@@ -143,7 +144,7 @@ fn row_without_intact_copy_is_reported_until_acknowledged_and_can_be_written_aga
 fn record_of_lost_items_is_bounded() {
     let mut sim = cluster(1, 1, FAST_REPAIR, None);
     (0..ITEMS).for_each(|index| assert!(sim.corrupt_row(0, RAW_TABLE, &key(index))));
-    wait_until(&mut sim, |sim| sim.nodes[0].disk.store.corrupt_rows().is_empty());
+    wait_until(&mut sim, |sim| sim.nodes[0].disk.memory().corrupt_rows().is_empty());
     let loss = report(&mut sim, 0, false).loss;
     assert_eq!((loss.item_count, loss.items.len()), (ITEMS as u64, MAX_LISTED_ITEMS));
 }

@@ -60,7 +60,7 @@ fn store_row(
 ) {
     let set = single_version(Bytes::from_static(b"x"), expires_at_us);
     let request = StoreRequest::sync(partition, key, set, 20, vec![]);
-    execute_sync(&*sim.nodes[node].disk.store, request).expect("the in-memory store cannot fail");
+    execute_sync(sim.nodes[node].disk.memory(), request).expect("the in-memory store cannot fail");
 }
 
 /// Writes items directly to the stores of `nodes`, whose trees lack them until they restart.
@@ -101,7 +101,7 @@ fn total(sim: &Simulation, counter: impl Fn(Counters) -> u64) -> usize {
 }
 
 pub(super) fn row_count(sim: &Simulation, node: usize) -> usize {
-    sim.nodes[node].disk.store.rows().len()
+    sim.nodes[node].disk.memory().rows().len()
 }
 
 #[test]

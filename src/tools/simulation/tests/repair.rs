@@ -133,7 +133,7 @@ fn tamper_with_row(
             hints: false,
         }
     };
-    execute_sync(&*sim.nodes[node].disk.store, request).expect("the in-memory store cannot fail");
+    execute_sync(sim.nodes[node].disk.memory(), request).expect("the in-memory store cannot fail");
 }
 
 #[test]
@@ -395,12 +395,12 @@ fn rollback_past_gc_scenario() {
     wait_for_convergence(&mut sim);
     let primary = (0..4).find(|&node| sim.has_row(node, RAW_TABLE, &item_key));
     let primary = primary.expect("an owner");
-    let disk_image = sim.nodes[primary].disk.store.snapshot();
+    let disk_image = sim.nodes[primary].disk.memory().snapshot();
     delete(&mut sim, 0, &item_key, context);
     let is_purged = sim.run_until(WAIT_TIMEOUT_MS, |sim| replica_count(sim, &item_key) == 0);
     assert!(is_purged, "the tombstone was not collected");
     sim.crash(primary);
-    sim.nodes[primary].disk.store.restore(disk_image);
+    sim.nodes[primary].disk.memory().restore(disk_image);
     sim.start(primary);
     wait_for_convergence(&mut sim);
     assert_eq!(replica_count(&sim, &item_key), 0, "a deleted item is back");

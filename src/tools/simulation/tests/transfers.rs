@@ -38,7 +38,7 @@ fn filled_cluster(seed: u64, partitions: u32, repair: RepairSettings) -> Simulat
         let (partition, key) = sim.locate_item(RAW_TABLE, &key(index)).expect("a ring");
         let request = StoreRequest::sync(partition, key, single_version(VALUE, None), 20, vec![]);
         for node in &sim.nodes {
-            execute_sync(&*node.disk.store, request.clone()).expect("the row is stored");
+            execute_sync(node.disk.memory(), request.clone()).expect("the row is stored");
         }
     }
     (0..3).for_each(|node| sim.crash(node));

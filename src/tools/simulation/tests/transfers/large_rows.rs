@@ -56,7 +56,7 @@ fn store_items(
         let hints = hint_for.iter().map(|target| sim.node_id(*target)).collect();
         let request =
             StoreRequest::sync(partition, key, single_version(value.into(), None), 20, hints);
-        execute_sync(&*sim.nodes[node].disk.store, request).expect("the row is stored");
+        execute_sync(sim.nodes[node].disk.memory(), request).expect("the row is stored");
     }
     sim.crash(node);
     sim.start(node);
