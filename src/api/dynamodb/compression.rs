@@ -12,7 +12,8 @@ use flate2::bufread::{GzEncoder, MultiGzDecoder, ZlibDecoder, ZlibEncoder};
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderName};
 use kinfold_api::limiter::RequestPermit;
-use tokio::task::spawn_blocking;
+use kinfold_node::host;
+use tokio::runtime::Handle;
 
 use crate::error::{self, Result};
 
@@ -108,7 +109,7 @@ impl Encoding {
                 reserved_bytes.max(FIRST_STEP_BYTES).min(limit_bytes + 1 - reserved_bytes);
             permit.reserve_body(step_bytes)?;
             reserved_bytes += step_bytes;
-            let step = spawn_blocking(move || {
+            let step = host::spawn_blocking(&Handle::current(), move || {
                 output.reserve_exact(step_bytes as usize);
                 decoder.by_ref().take(step_bytes).read_to_end(&mut output)?;
                 io::Result::Ok((decoder, output))
@@ -121,7 +122,7 @@ impl Encoding {
 
     /// Compresses a response body. Returns `None` if the runtime is shutting down.
     pub async fn compress(self, body: Bytes) -> Option<Bytes> {
-        let task = spawn_blocking(move || {
+        let task = host::spawn_blocking(&Handle::current(), move || {
             let (mut output, level) = (Vec::new(), Compression::fast());
             let result = match self {
                 Encoding::Gzip => GzEncoder::new(&body[..], level).read_to_end(&mut output),

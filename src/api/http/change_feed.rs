@@ -394,8 +394,9 @@ async fn stream_changes(
             return;
         }
         let next = tokio::select! {
-            next = reader.next_page(&page_stream.node) => next,
+            biased;
             () = page_stream.sender.closed() => return,
+            next = reader.next_page(&page_stream.node) => next,
         };
         page = match next {
             Ok(page) => page,

@@ -238,6 +238,7 @@ async fn stream_progress(
             return;
         }
         tokio::select! {
+            biased;
             outcome = &mut report => break outcome,
             () = line_sender.closed() => return,
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}

@@ -332,9 +332,7 @@ impl Api {
             yjs: None,
             is_starting: false,
             request_ids: RequestIdGenerator::new(id_prefix),
-            limiter: Arc::new(ConcurrencyLimiter::new(
-                std::thread::available_parallelism().map_or(1, usize::from),
-            )),
+            limiter: Arc::new(ConcurrencyLimiter::new(kinfold_node::host::available_cores())),
             background_limiter: Arc::new(ConcurrencyLimiter::for_background()),
             access_control: AccessControl::default(),
             idle_timeout: IDLE_TIMEOUT,

@@ -3,7 +3,7 @@
 //! Guarantees: a room exists from the moment that its first client joins until its last client has
 //! left and its edits have been stored or given up.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub struct Rooms {
     node: Arc<Node>,
     node_id: NodeId,
     subscriptions: Mutex<Subscriptions>,
-    rooms: Mutex<HashMap<ItemKey, Arc<RoomDriver>>>,
+    rooms: Mutex<BTreeMap<ItemKey, Arc<RoomDriver>>>,
     next_client_id: AtomicU64,
     socket_permits: Arc<Semaphore>,
     is_shutting_down: AtomicBool,

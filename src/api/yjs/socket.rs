@@ -54,11 +54,17 @@ pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_document_byte
     let socket = Socket::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config));
     let (mut sink, mut stream) = socket.await.split();
     let outbox = &membership.client.outbox;
+    let read = async {
+        read_messages(&mut stream, &membership).await;
+        Err::<(), _>(ConnectionEnded)
+    };
     let write = async {
         // Keep reading after a failed write, because the client's last edits may be unread.
         let _result = write_messages(&mut sink, outbox).await;
-        pending().await
+        Ok(())
     };
+    // `try_join!` polls each direction first in turn, so that a busy one cannot starve the other.
+    let transfer = async { tokio::try_join!(read, write) };
     let close_deadline = async {
         let cause = outbox.closed().await.cause;
         sleep(if cause.accepts_updates() { DRAIN_TIMEOUT } else { CLOSE_TIMEOUT }).await;
@@ -70,11 +76,14 @@ pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_document_byte
         }
     };
     tokio::select! {
-        () = read_messages(&mut stream, &membership) => {}
-        () = write => {}
+        biased;
         () = close_deadline => {}
+        _ = transfer => {}
     }
 }
+
+/// Nothing more can be read from a socket, so writing to it stops too.
+struct ConnectionEnded;
 
 async fn write_messages(
     sink: &mut (impl Sink<Message, Error = Error> + Unpin),

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::dry_run::{Coverage, DryRunReport, InvalidItem};
 use crate::table_names::TableNameError;
-use crate::{ModuleError, Node, UploadCheck, ValidatedUpload, lock};
+use crate::{ModuleError, Node, UploadCheck, ValidatedUpload, host, lock};
 
 /// The result of a module upload.
 #[derive(Clone, Debug)]
@@ -351,7 +351,7 @@ impl Node {
         // If the client disconnects, this future and the receiver are dropped, which cancels the
         // validation.
         let (cancel_sender, _cancel_guard) = oneshot::channel::<()>();
-        let validation_task = tokio::task::spawn_blocking(move || {
+        let validation_task = host::spawn_blocking(&self.runtime, move || {
             let cancel_sender = Rc::new(cancel_sender);
             let cancellation = cancel_sender.clone();
             let is_client_connected = move || !cancellation.is_closed();

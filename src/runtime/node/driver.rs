@@ -18,7 +18,7 @@ use kinfold_protocol::message::Message;
 
 use crate::live_clients::ItemEvent;
 use crate::machine_lock::MachineGuard;
-use crate::{Node, cluster_events, lock, send_response};
+use crate::{Node, cluster_events, host, lock, send_response};
 
 /// Maximum capacity, in elements, of a per-thread effect or input buffer that is kept for reuse.
 /// Larger buffers are freed.
@@ -193,7 +193,7 @@ impl Node {
             Effect::Strict { request, response } => self.send_strict_response(request, *response),
             Effect::ServeModule { to, address, digest } => {
                 let node = self.to_arc();
-                self.runtime.spawn_blocking(move || {
+                host::spawn_blocking(&self.runtime, move || {
                     let bytes = node.services.modules.bytes(digest).unwrap_or_else(|error| {
                         tracing::warn!(%digest, %error, "failed to read a module");
                         None
@@ -204,7 +204,7 @@ impl Node {
             }
             Effect::SaveModule { digest, bytes } => {
                 let node = self.to_arc();
-                self.runtime.spawn_blocking(move || {
+                host::spawn_blocking(&self.runtime, move || {
                     match node.services.modules.install(digest, &bytes) {
                         Ok(()) => {
                             tracing::info!(%digest, "installed a module from a peer");

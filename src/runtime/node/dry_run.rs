@@ -35,7 +35,7 @@ use self::comparison::{DryRunResults, ModuleComparator};
 use self::operations::OperationComparator;
 pub use self::preflight::coverage::Coverage;
 pub use self::preflight::validation::InvalidItem;
-use crate::{AdminError, ModuleRegistry, Node};
+use crate::{AdminError, ModuleRegistry, Node, host};
 
 /// Default number of items tested by a dry run.
 pub const DEFAULT_ITEM_LIMIT: u64 = 1_000;
@@ -173,7 +173,7 @@ impl Node {
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
         let task_table = table.clone();
         let seed = is_upload.then(|| self.services.clock.now().wall_us);
-        let prepare_task = self.runtime.spawn_blocking(move || {
+        let prepare_task = host::spawn_blocking(&self.runtime, move || {
             let mut prepared_run = prepare_dry_run(&*modules, task_table, candidate, seed, permit)?;
             prepared_run.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared_run)
@@ -195,8 +195,9 @@ impl Node {
             // If the client disconnects, the scan is dropped, which closes the merge thread's
             // queue.
             let result = tokio::select! {
-                result = scanner.run(prepared_run) => result,
+                biased;
                 () = report.closed() => return,
+                result = scanner.run(prepared_run) => result,
             };
             if report.send(result).is_err() {
                 tracing::debug!("client disconnected before the dry run finished");
@@ -381,6 +382,8 @@ impl DryRunScanner {
         // Buffer one batch while another is being merged.
         let (batch_sender, batches) = mpsc::channel(1);
         let (clock, progress) = (self.node.services.clock.clone(), self.progress.clone());
+        // This needs a real thread, because it waits for the scan. Simulated nodes have no sandbox,
+        // so they never get here.
         let merge_task = self.node.runtime.spawn_blocking(move || {
             merge_batches(prepared_run, &*clock, &progress, batches, deadline_ms)
         });

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use foldhash::quality::RandomState;
+use foldhash::quality::SeedableRandomState;
+use kinfold_base::simulated;
 use kinfold_causality::id::{MAX_PARTITION_KEY_BYTES, NodeId, TableId};
 use kinfold_cluster::catalog::MAX_TABLES;
 use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
@@ -61,14 +62,24 @@ pub struct ClusterHotKeys {
 }
 
 /// The sketches of all tables on one node.
-#[derive(Default)]
 pub(super) struct HotKeyTracker {
     /// Randomly seeded, so that clients cannot choose keys that share a bucket.
-    hasher: RandomState,
+    hasher: SeedableRandomState,
     /// The number of the current interval on the monotonic clock.
     interval: u64,
     current: BTreeMap<TableId, Sketch>,
     previous: BTreeMap<TableId, Sketch>,
+}
+
+impl Default for HotKeyTracker {
+    fn default() -> Self {
+        let hasher = if simulated::is_active() {
+            SeedableRandomState::fixed()
+        } else {
+            SeedableRandomState::random()
+        };
+        HotKeyTracker { hasher, interval: 0, current: BTreeMap::new(), previous: BTreeMap::new() }
+    }
 }
 
 impl HotKeyTracker {

@@ -8,7 +8,7 @@ use kinfold_cluster::membership::admission::{PeerReport, StoredIdentity};
 use kinfold_cluster::membership::{Address, MembershipFault};
 
 use crate::admin::map_join_error;
-use crate::{AdminError, ModuleError, Node};
+use crate::{AdminError, ModuleError, Node, host};
 
 impl Node {
     /// Returns this node's knowledge of the member `name`, for a peer that is starting under that
@@ -69,7 +69,7 @@ impl Node {
         // Only the former members have the modules' files. Load them, so that peers can fetch them.
         let modules = self.services.modules.clone();
         let digests = self.catalog().module_digests();
-        let load_task = tokio::task::spawn_blocking(move || {
+        let load_task = host::spawn_blocking(&self.runtime, move || {
             let loaded_digests = modules.loaded_digests();
             for digest in digests.into_iter().filter(|digest| !loaded_digests.contains(digest)) {
                 if let Some(bytes) = modules.bytes(digest)? {

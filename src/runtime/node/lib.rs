@@ -27,6 +27,7 @@ mod driver;
 pub mod dry_run;
 mod emptiness_check;
 mod history;
+pub mod host;
 mod hot_keys;
 mod identity;
 mod indexes;
@@ -53,7 +54,7 @@ pub mod table_names;
 mod tasks;
 mod views;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
@@ -151,7 +152,7 @@ pub struct NodeServices {
 }
 
 /// Response channels of in-flight requests, by request id.
-type ResponseChannels<T> = Mutex<HashMap<RequestId, oneshot::Sender<T>>>;
+type ResponseChannels<T> = Mutex<BTreeMap<RequestId, oneshot::Sender<T>>>;
 
 /// A running node: the protocol state machine, its I/O services and its in-flight requests.
 pub struct Node {

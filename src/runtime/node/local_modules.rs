@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 
 use crate::admin::map_join_error;
-use crate::{AdminError, Node};
+use crate::{AdminError, Node, host};
 
 impl Node {
     /// Compiles a built-in module that `change` is the first to need. Returns whether there was one.
@@ -32,7 +32,7 @@ impl Node {
         bytes: Bytes,
     ) -> Result<(), AdminError> {
         let modules = self.services.modules.clone();
-        let install = tokio::task::spawn_blocking(move || modules.install(digest, &bytes));
+        let install = host::spawn_blocking(&self.runtime, move || modules.install(digest, &bytes));
         map_join_error(install.await)??;
         self.announce_loaded_modules(vec![digest]);
         Ok(())
@@ -52,7 +52,7 @@ impl Node {
             return;
         }
         let node = self.to_arc();
-        self.runtime.spawn_blocking(move || {
+        host::spawn_blocking(&self.runtime, move || {
             for digest in missing_digests {
                 // Skip a module that is missing or corrupt on disk. The node fetches such a module
                 // from a peer instead.

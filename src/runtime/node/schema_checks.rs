@@ -1,12 +1,11 @@
 //! Runs expensive JSON Schema validations on blocking threads, so that they delay no other request.
 
 use std::sync::Arc;
-use std::thread;
 
 use kinfold_protocol::effect::{ModuleResponse, SchemaCheck};
 use tokio::sync::Semaphore;
 
-use crate::Node;
+use crate::{Node, host};
 
 /// Maximum number of validations that are queued or running: several full batches. A validation
 /// stays queued even if its request times out.
@@ -21,7 +20,7 @@ pub(crate) struct SchemaChecks {
 impl Default for SchemaChecks {
     /// Leaves half of the cores to other requests.
     fn default() -> Self {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let cores = host::available_cores();
         SchemaChecks {
             pending: Semaphore::new(MAX_PENDING_CHECKS),
             running: Arc::new(Semaphore::new(cores.div_ceil(2))),
@@ -35,7 +34,7 @@ impl Node {
         let SchemaChecks { pending, running } = &self.schema_checks;
         let Ok(_slot) = pending.try_acquire() else { return ModuleResponse::Overloaded };
         let permit = running.clone().acquire_owned().await;
-        let task = self.runtime.spawn_blocking(move || {
+        let task = host::spawn_blocking(&self.runtime, move || {
             let _permit = permit;
             check.run()
         });

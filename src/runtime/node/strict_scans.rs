@@ -17,8 +17,8 @@ use kinfold_protocol::render_with_module;
 use kinfold_protocol::strict_tables::conversions;
 use kinfold_strict::request::{Item, Rejection as StrictRejection, ScanProjection, size_bytes};
 
-use crate::Node;
 use crate::strict_client::{GroupPage, PageOptions, Pager};
+use crate::{Node, host};
 
 /// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
 pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;
@@ -118,7 +118,7 @@ impl Node {
     ) -> Result<ValueResponse, Rejection> {
         let (table, key, module_runner) =
             (table.clone(), key.clone(), self.services.module_runner.clone());
-        let render_task = self.runtime.spawn_blocking(move || {
+        let render_task = host::spawn_blocking(&self.runtime, move || {
             let mut did_run = true;
             let response = render_with_module(&table, &key, set, |request| {
                 let (sender, receiver) = mpsc::channel();

@@ -31,7 +31,7 @@ use super::{
     DryRunReport, DutyCycleThrottle, StopReason, elapsed_since, invalid_module_error,
     load_module_bytes,
 };
-use crate::{AdminError, ModuleRegistry, Node};
+use crate::{AdminError, ModuleRegistry, Node, host};
 
 /// Time budget for sampling items; see [`Node::sample_items`].
 const SAMPLING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -126,7 +126,7 @@ impl Node {
             samples.iter().all(|sample| sample.pages_read == 0 && !sample.is_complete);
 
         let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
-        let task = self.runtime.spawn_blocking(move || {
+        let task = host::spawn_blocking(&self.runtime, move || {
             let comparisons = compare_samples(&*modules, &changes, &samples, &*clock)?;
             let tables = comparisons.into_iter().zip(changes.iter().zip(&samples));
             let reports =

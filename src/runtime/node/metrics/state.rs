@@ -124,8 +124,12 @@ fn resident_bytes() -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// Returns the process's limit on open files, or `None` if it is unknown or unlimited.
+/// Returns the process's limit on open files, or `None` if it is unknown or unlimited, as it is in
+/// a simulation.
 pub fn max_open_files() -> Option<u64> {
+    if kinfold_base::simulated::is_active() {
+        return None;
+    }
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()

@@ -19,7 +19,7 @@ use super::sampling::{ItemSample, SampleRequest, in_test_order};
 use super::{Coverage, SAMPLING_TIMEOUT, TableChange};
 use crate::dry_run::comparison::DEFAULT_EXAMPLE_COUNT;
 use crate::dry_run::{DutyCycleThrottle, elapsed_since, invalid_module_error, load_module_bytes};
-use crate::{AdminError, ModuleRegistry, Node};
+use crate::{AdminError, ModuleRegistry, Node, host};
 
 /// Time budget for validating the sampled items of all tables. Other table changes wait meanwhile.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +72,7 @@ impl Node {
         }
 
         let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
-        let task = self.runtime.spawn_blocking(move || {
+        let task = host::spawn_blocking(&self.runtime, move || {
             SampleChecker::default().check_samples(&*modules, &changes, &samples, &*clock)
         });
         let findings = crate::admin::map_join_error(task.await)??;
