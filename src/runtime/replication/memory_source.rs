@@ -2,6 +2,7 @@
 //! do.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -57,18 +58,27 @@ impl Servers {
     }
 }
 
+/// Receives the outcome of each request over a link.
+type Observer = Arc<dyn Fn(&dyn Debug) + Send + Sync>;
+
 /// The network path from a destination cluster to its source.
 #[derive(Clone)]
 pub struct Link {
     servers: Servers,
     latency: Duration,
     failing: Arc<Mutex<Vec<Traffic>>>,
+    observer: Option<Observer>,
 }
 
 impl Link {
     /// Creates a link that delays each request and each response by `latency`.
     pub fn new(servers: Servers, latency: Duration) -> Self {
-        Link { servers, latency, failing: Arc::default() }
+        Link { servers, latency, failing: Arc::default(), observer: None }
+    }
+
+    /// Passes the server, the table and the response or error of each request to `observer`.
+    pub fn with_observer(self, observer: impl Fn(&dyn Debug) + Send + Sync + 'static) -> Self {
+        Link { observer: Some(Arc::new(observer)), ..self }
     }
 
     /// Creates a client for a node of the destination.
@@ -128,7 +138,7 @@ impl Client {
     }
 
     /// Runs `handler` on one server after another, until one gives a final response.
-    fn call<'a, T: Send, F>(
+    fn call<'a, T: Debug + Send, F>(
         &'a self,
         traffic: Traffic,
         table: &SourceTable,
@@ -153,6 +163,9 @@ impl Client {
                     response.map_err(rejection)
                 });
                 result = round_trip.await.unwrap_or_else(|_| Err(unreachable("timed out")));
+                if let Some(observer) = &self.link.observer {
+                    observer(&(server.node.name(), &table.name, &result));
+                }
                 if matches!(result, Ok(_) | Err(SourceError::Rejected { status: ..500, .. })) {
                     break;
                 }

@@ -71,7 +71,7 @@ impl SourceTable {
 }
 
 /// A table's `read_only` setting after a change.
-#[derive(Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct ReadOnlyStatus {
     #[serde(default)]
     pub read_only: bool,

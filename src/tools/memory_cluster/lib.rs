@@ -1,9 +1,12 @@
 //! A cluster of real nodes in one process, with in-memory stores and an in-memory network.
 //!
 //! By default the nodes follow Tokio's clock, so a test with `#[tokio::test(start_paused = true)]`
-//! runs in virtual time. The modules are native Rust fakes, see [`modules`].
+//! runs in virtual time, and [`enter_simulation`] makes it repeatable. The modules are native Rust
+//! fakes, see [`modules`].
 
+mod message_trace;
 pub mod modules;
+mod simulation;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -12,6 +15,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kinfold_base::clock::{Clock, Now, SeededRng};
+use kinfold_base::simulated;
+use kinfold_causality::format;
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
 use kinfold_cluster::membership::{GossipTiming, MembershipRecord, NodeIdentity};
@@ -26,7 +31,9 @@ use kinfold_transport::Transport;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+pub use self::message_trace::MessageTrace;
 use self::modules::FakeModules;
+pub use self::simulation::{enter_simulation, paused_runtime};
 
 /// The initial time of the clocks, in milliseconds since the Unix epoch.
 pub const START_TIME_MS: u64 = 1_700_000_000_000;
@@ -86,6 +93,8 @@ pub struct Setup {
     pub seed: u64,
     pub clock: Arc<dyn Clock>,
     pub on_start: OnStart,
+    /// Records every message that a node sends, even if it is lost.
+    pub message_trace: Option<MessageTrace>,
 }
 
 impl Default for Setup {
@@ -97,6 +106,7 @@ impl Default for Setup {
             seed: 0,
             clock: Arc::new(VirtualClock::default()),
             on_start: Box::new(|_| Box::new(())),
+            message_trace: None,
         }
     }
 }
@@ -113,6 +123,7 @@ struct Endpoint {
     network: Arc<Network>,
     node: NodeId,
     is_killed: AtomicBool,
+    message_trace: Option<MessageTrace>,
 }
 
 impl Transport for Endpoint {
@@ -121,6 +132,10 @@ impl Transport for Endpoint {
     }
 
     fn send_to_address(&self, address: &Address, message: Message) {
+        if let Some(trace) = &self.message_trace {
+            let bytes = format::encode(&message, format::NEWEST).expect("the newest format");
+            trace.record((self.node, address, bytes));
+        }
         if !self.is_killed.load(Ordering::Relaxed)
             && !self.network.is_partitioned.load(Ordering::Relaxed)
             && let Some(inbox) = self.network.inboxes.lock().unwrap().get(address)
@@ -175,9 +190,10 @@ impl MemoryCluster {
     }
 
     /// Starts copies of this cluster's disks as `--as-new-cluster NAME` does. `setup` must have the
-    /// same node names.
+    /// same node names. The copies add to this cluster's message trace.
     pub fn fork(&self, name: &str, setup: Setup) -> Self {
-        let mut clone = MemoryCluster::without_nodes(setup);
+        let message_trace = self.setup.message_trace.clone();
+        let mut clone = MemoryCluster::without_nodes(Setup { message_trace, ..setup });
         for (index, host) in self.hosts.iter().enumerate() {
             let store = Arc::new(MemoryStore::new(0));
             store.restore(host.store.snapshot());
@@ -201,8 +217,9 @@ impl MemoryCluster {
         self.nodes.push(node);
     }
 
-    /// Starts a cluster with the built-in modules, and waits until it is ready.
+    /// Starts a simulated cluster with the built-in modules, and waits until it is ready.
     pub async fn start(setup: Setup) -> Self {
+        assert!(simulated::is_active(), "call `enter_simulation` first");
         let cluster = MemoryCluster::new(setup);
         wait_until("the cluster is ready", async || cluster.is_ready()).await;
         cluster.nodes[0].propose_built_ins(modules::built_in_modules()).await.expect("modules");
@@ -310,7 +327,7 @@ impl MemoryCluster {
             address: address(name),
             weight_milli: 1000,
             zone: format!("zone of {name}").into(),
-            wire_version: kinfold_protocol::format::NEWEST,
+            wire_version: format::NEWEST,
             seeds: names.iter().copied().map(address).collect(),
             partitions: self.setup.partitions,
             replicas: 3,
@@ -319,6 +336,7 @@ impl MemoryCluster {
             network: self.network.clone(),
             node: identity.node,
             is_killed: false.into(),
+            message_trace: self.setup.message_trace.clone(),
         });
         let mut rng = SeededRng::from_seed(self.rng.next_u64());
         let (mut machine, mut effects) = Machine::new(

@@ -80,7 +80,11 @@ pub fn strict_request(node: &Node, item: ItemId, kind: RequestKind) -> Result<St
 }
 
 /// Builds a request that reads from all replicas, or writes to a majority.
-fn eventual_request(node: &Node, item: ItemId, operation: ItemOperation) -> Result<ItemRequest> {
+pub fn eventual_request(
+    node: &Node,
+    item: ItemId,
+    operation: ItemOperation,
+) -> Result<ItemRequest> {
     let table = table(node, item.table)?;
     let key = encode(item.key.into());
     let replicas = table.definition.n.min(node.strict_replica_counts().0);

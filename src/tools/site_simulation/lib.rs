@@ -8,7 +8,7 @@
 //! - `procedures` performs the steps, and `remedies` follows the advice in error messages.
 //! - `invariants` checks that the sites converge, or report that they will not.
 //!
-//! Guarantees: a plan always produces the same trace.
+//! Guarantees: a plan always produces the same trace, and the same messages at the same times.
 
 mod clients;
 mod history;
@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use anyhow::anyhow;
+use kinfold_memory_cluster::{MessageTrace, enter_simulation, paused_runtime};
 
 use self::plan::Plan;
 use self::world::World;
@@ -41,14 +42,20 @@ pub struct Report {
     pub remedies: BTreeMap<&'static str, u64>,
     /// The operator's actions and the clients' writes, with their virtual times.
     pub trace: Vec<String>,
+    /// The hash of all messages within and between the sites, if it was requested.
+    message_hash: Option<u64>,
 }
 
 /// Runs a plan until it ends or violates an invariant. Must be called outside a Tokio runtime.
 pub fn run(plan: &Plan) -> Report {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_time().start_paused(true).build().expect("it needs no I/O");
+    run_plan(plan, false)
+}
+
+fn run_plan(plan: &Plan, hashes_messages: bool) -> Report {
+    let runtime = paused_runtime();
     let _context = runtime.enter();
-    let world = World::new(plan);
+    let _simulation = enter_simulation(plan.seed);
+    let world = World::new(plan, hashes_messages.then(MessageTrace::start));
     let simulation = async {
         world.link_sites().await?;
         tokio::select! {
@@ -62,5 +69,9 @@ pub fn run(plan: &Plan) -> Report {
     // Unwind safety: after a panic, only the report is read.
     let result = catch_unwind(AssertUnwindSafe(|| runtime.block_on(Box::pin(simulation))));
     let result = result.unwrap_or_else(|_| Err(anyhow!("the simulation panicked")));
-    Report { violation: result.err().map(|error| format!("{error:#}")), ..world.report.take() }
+    Report {
+        violation: result.err().map(|error| format!("{error:#}")),
+        message_hash: world.message_trace.as_ref().map(MessageTrace::hash),
+        ..world.report.take()
+    }
 }

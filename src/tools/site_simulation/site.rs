@@ -145,6 +145,7 @@ impl Site {
             seed: random.next_u64(),
             clock: Arc::new(clock.clone()),
             on_start: start_jobs(servers.clone(), links.clone(), random.next_u64()),
+            message_trace: None,
         }));
         Site { name, size, cluster, clock, servers, links, is_recovering: false.into(), random }
     }

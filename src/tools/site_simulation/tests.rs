@@ -1,5 +1,7 @@
 //! Runs each procedure on small sites, and replays random plans.
 
+mod determinism;
+
 use crate::plan::{Phase, Plan, Procedure, Step};
 use crate::{Report, run};
 
@@ -20,12 +22,6 @@ fn perform(procedure: Procedure, site: usize, site_sizes: &[usize]) -> Vec<&'sta
     let report = run_successfully(&Plan { seed: 1, site_sizes: site_sizes.to_vec(), steps });
     assert_eq!(report.procedures[procedure.name()], 1);
     report.remedies.into_keys().collect()
-}
-
-#[test]
-fn seed_replays_identically() {
-    let plan = Plan::from_seed(0, 2);
-    assert_eq!(run_successfully(&plan), run(&plan));
 }
 
 /// The clock steps back during an outage, when no later progress can correct the lag.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kinfold_cluster::catalog::TableDefinition;
-use kinfold_memory_cluster::MemoryCluster;
+use kinfold_memory_cluster::{MemoryCluster, MessageTrace, Setup};
 use kinfold_replication::memory_source::{Link, Servers, Traffic};
 use serde_json::{Map, json};
 use tokio::sync::RwLock;
@@ -57,28 +57,29 @@ pub struct World {
     pub converged_at: Cell<Instant>,
     pub random: Random,
     pub report: RefCell<Report>,
+    pub message_trace: Option<MessageTrace>,
     started_at: Instant,
 }
 
 impl World {
     /// Starts the nodes of all sites.
-    pub fn new(plan: &Plan) -> Self {
+    pub fn new(plan: &Plan, message_trace: Option<MessageTrace>) -> Self {
         let random = Random::new(plan.seed);
         let tables = &TABLES[..random.pick(&[2, 3, 4])];
         let latency = Duration::from_millis(random.pick(&[1, 20, 100]));
         let servers: Vec<_> = plan.site_sizes.iter().map(|_| Servers::default()).collect();
+        let link_to = |source: &Servers| {
+            let link = Link::new(source.clone(), latency);
+            let Some(trace) = message_trace.clone() else { return link };
+            link.with_observer(move |outcome| trace.record(format!("{outcome:?}")))
+        };
         let sites = plan.site_sizes.iter().enumerate().map(|(index, size)| {
-            let links = servers.iter().map(|source| Link::new(source.clone(), latency));
+            let links = servers.iter().map(link_to);
             let links = SITE_NAMES.into_iter().zip(links).collect();
             let seed = random.next_u64();
-            Site::new(
-                SITE_NAMES[index],
-                *size,
-                servers[index].clone(),
-                links,
-                seed,
-                MemoryCluster::new,
-            )
+            Site::new(SITE_NAMES[index], *size, servers[index].clone(), links, seed, |setup| {
+                MemoryCluster::new(Setup { message_trace: message_trace.clone(), ..setup })
+            })
         });
         let world = World {
             sites: sites.collect(),
@@ -90,6 +91,7 @@ impl World {
             converged_at: Cell::new(Instant::now()),
             random,
             report: RefCell::default(),
+            message_trace,
             started_at: Instant::now(),
         };
         world.trace(format_args!(

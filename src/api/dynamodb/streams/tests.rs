@@ -7,7 +7,7 @@ use std::time::Duration;
 use kinfold_attributes::json;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::TableDefinition;
-use kinfold_memory_cluster::{MemoryCluster, Setup, VirtualClock, wait_until};
+use kinfold_memory_cluster::{MemoryCluster, Setup, VirtualClock, enter_simulation, wait_until};
 use kinfold_strict::request::{ChangeQueryStart, Condition, ExpiryPolicy, RequestKind, Version};
 use tokio::time::{Instant, sleep};
 
@@ -160,6 +160,7 @@ impl Consumer {
 
 #[tokio::test(start_paused = true)]
 async fn records_arrive_once_and_in_order_through_crashes_rollovers_and_splits() {
+    let _simulation = enter_simulation(0);
     for seed in 0..3 {
         let names = ["a", "b", "c", "d", "e"][..3 + seed as usize].to_vec();
         let (partitions, latency) =
@@ -207,6 +208,7 @@ async fn records_arrive_once_and_in_order_through_crashes_rollovers_and_splits()
 
 #[tokio::test(start_paused = true)]
 async fn record_is_readable_within_a_second_on_a_node_without_its_replica() {
+    let _simulation = enter_simulation(0);
     let setup = Setup { names: vec!["a", "b", "c", "d", "e"], partitions: 16, ..Setup::default() };
     let mut harness = Harness::start(setup, true).await;
     harness.write(1).await;
@@ -229,6 +231,7 @@ async fn record_is_readable_within_a_second_on_a_node_without_its_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn reader_fails_only_if_an_unread_record_was_trimmed() {
+    let _simulation = enter_simulation(0);
     let mut harness = Harness::start(Setup::default(), true).await;
     harness.configure(|table| table.stream_rollover = Some(24 * HOUR_MS as u64)).await;
     harness.write(20).await;
@@ -252,6 +255,7 @@ async fn reader_fails_only_if_an_unread_record_was_trimmed() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_of_an_earlier_release_keeps_a_shard_per_partition() {
+    let _simulation = enter_simulation(0);
     let mut harness = Harness::start(Setup::default(), false).await;
     harness.write(30).await;
     harness.skip_hours(5).await;

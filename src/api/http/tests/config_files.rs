@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kinfold_base::clock::SeededRng;
 use kinfold_cluster::catalog::{CatalogChange, Digest, TableDefinition};
 use kinfold_cluster::config_file::{MAX_REPORTED_DIFFERENCES, TableSection};
-use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
+use kinfold_memory_cluster::{MemoryCluster, Setup, enter_simulation, wait_until};
 use kinfold_node::config_file::{ConfigApplier, ConfigFile, ConfigModule};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -116,6 +116,7 @@ impl Deployment {
 
 #[tokio::test(start_paused = true)]
 async fn first_seed_decides_at_bootstrap_and_wiped_nodes_change_nothing() {
+    let _simulation = enter_simulation(0);
     for seed in 0..12 {
         let (mut deployment, mut rng) = (Deployment::new(seed), SeededRng::from_seed(seed));
         let files = [(); 3].map(|()| random_file(&mut rng));
@@ -146,6 +147,7 @@ async fn first_seed_decides_at_bootstrap_and_wiped_nodes_change_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn wiped_node_creates_no_table_that_a_stopped_node_may_have() {
+    let _simulation = enter_simulation(0);
     let empty = ConfigFile::default();
     let mut deployment = Deployment::with_file(&empty).await;
     // Only a and c store the table. Then c loses it, and meets only b.
@@ -166,6 +168,7 @@ async fn wiped_node_creates_no_table_that_a_stopped_node_may_have() {
 
 #[tokio::test(start_paused = true)]
 async fn isolated_node_applies_only_new_edits_when_it_returns() {
+    let _simulation = enter_simulation(0);
     let mut deployment = Deployment::with_file(&file_with(json!({"t": {}}))).await;
     deployment.cluster.kill(2);
     deployment.reload(0, file_with(json!({"t": {"max_siblings": 9}}))).await;
@@ -187,6 +190,7 @@ async fn isolated_node_applies_only_new_edits_when_it_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn differences_beyond_the_limit_are_only_counted() {
+    let _simulation = enter_simulation(0);
     let tables = (0..=MAX_REPORTED_DIFFERENCES)
         .map(|number| (format!("t{number}"), json!({"reconciler": "absent"})));
     let deployment = Deployment::with_file(&file_with(tables.collect())).await;
@@ -197,6 +201,7 @@ async fn differences_beyond_the_limit_are_only_counted() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_are_ready_only_with_all_tables_of_a_large_file() {
+    let _simulation = enter_simulation(0);
     let file = file_with((0..300).map(|number| (format!("t{number}"), json!({}))).collect());
     for node in &Deployment::with_file(&file).await.cluster.nodes {
         assert_eq!(node.tables().len(), file.tables.len());

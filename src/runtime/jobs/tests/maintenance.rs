@@ -63,9 +63,9 @@ fn dynamodb_table(changed_us: u64, stream: Value) -> TableDefinition {
     TableDefinition { schema, ..definition(json!({"history": "24h"})) }
 }
 
-#[tokio::test(start_paused = true)]
-async fn index_is_built_and_deleted() {
-    for seed in seeds() {
+#[test]
+fn index_is_built_and_deleted() {
+    for_each_seed(async |seed| {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
         add_filled_table(&cluster, "orders", definition(json!({})), ITEMS).await;
         cluster.set_table("orders", indexed_table()).await;
@@ -77,11 +77,12 @@ async fn index_is_built_and_deleted() {
         cluster.set_table("orders", definition(json!({}))).await;
         finish_despite_crashes(&mut cluster, "index_cleanup", seed).await;
         assert_eq!(read_rows(&cluster.nodes[0], range).await, []);
-    }
+    });
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_node_backfills_its_share_and_a_peer_adopts_that_of_a_failed_node() {
+    let _simulation = enter_simulation(0);
     for has_failure in [false, true] {
         let mut cluster = MemoryCluster::start(setup(2)).await;
         add_filled_table(&cluster, "orders", definition(json!({})), 400).await;
@@ -102,6 +103,7 @@ async fn each_node_backfills_its_share_and_a_peer_adopts_that_of_a_failed_node()
 
 #[tokio::test(start_paused = true)]
 async fn small_backfill_overtakes_a_large_one_that_clients_write_to() {
+    let _simulation = enter_simulation(0);
     let cluster = MemoryCluster::start(setup(6)).await;
     add_filled_table(&cluster, "orders", definition(json!({})), 400).await;
     add_filled_table(&cluster, "small", definition(json!({})), 1).await;
@@ -117,6 +119,7 @@ async fn small_backfill_overtakes_a_large_one_that_clients_write_to() {
 
 #[tokio::test(start_paused = true)]
 async fn joining_node_with_the_lowest_id_does_not_stop_jobs() {
+    let _simulation = enter_simulation(0);
     let mut names = vec!["a", "b", "c", "d", "e"];
     names.sort_by_key(|name| NodeId::from_name(name));
     let lowest = names.remove(0);
@@ -133,9 +136,9 @@ async fn joining_node_with_the_lowest_id_does_not_stop_jobs() {
     wait_until("the job has moved", async || nodes_with_job().eq([4])).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn index_is_repaired_daily_and_after_a_member_is_removed() {
-    for seed in seeds() {
+#[test]
+fn index_is_repaired_daily_and_after_a_member_is_removed() {
+    for_each_seed(async |seed| {
         let clock = VirtualClock::default();
         let mut cluster =
             MemoryCluster::start(Setup { clock: Arc::new(clock.clone()), ..setup(seed) }).await;
@@ -162,12 +165,12 @@ async fn index_is_repaired_daily_and_after_a_member_is_removed() {
         }
         wait_until("the index is correct", async || index_is_correct(&cluster.nodes[0]).await)
             .await;
-    }
+    });
 }
 
-#[tokio::test(start_paused = true)]
-async fn migration_visits_each_item_once() {
-    for seed in seeds() {
+#[test]
+fn migration_visits_each_item_once() {
+    for_each_seed(async |seed| {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
         cluster.set_table("counters", definition(json!({"reconciler": "sum"}))).await;
         let (expiry, condition) = (ExpiryPolicy::Never, Condition::None);
@@ -196,7 +199,7 @@ async fn migration_visits_each_item_once() {
             migration_statuses(&Cluster::new(node)).await["counters"],
             MigrationStatus::Done(progress)
         );
-    }
+    });
 }
 
 /// Creates a DynamoDB table with items, of which the first `invalid` are unreadable, and enables TTL.
@@ -214,9 +217,9 @@ async fn count_expiring_items(node: &Node) -> u32 {
     items.iter().filter(|(.., item)| item.expires_at_us.is_some()).count() as u32
 }
 
-#[tokio::test(start_paused = true)]
-async fn ttl_reaches_all_items_and_is_not_backfilled_again() {
-    for seed in seeds() {
+#[test]
+fn ttl_reaches_all_items_and_is_not_backfilled_again() {
+    for_each_seed(async |seed| {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
         enable_ttl(&cluster, 0).await;
         finish_despite_crashes(&mut cluster, "ttl_backfill", seed).await;
@@ -225,11 +228,12 @@ async fn ttl_reaches_all_items_and_is_not_backfilled_again() {
         cluster.kill(node);
         let is_adopted = |job: &JobStatus| job.subject.contains('/') && job.state == JobState::Done;
         assert_eq!(cluster.wait_for_job("ttl_backfill", is_adopted).await.1.steps, 1);
-    }
+    });
 }
 
 #[tokio::test(start_paused = true)]
 async fn failing_item_blocks_no_other_and_is_reported_by_every_node() {
+    let _simulation = enter_simulation(0);
     let cluster = MemoryCluster::start(setup(0)).await;
     enable_ttl(&cluster, 2).await;
     let (leader, _) = cluster.wait_for_job("ttl_backfill", |job| job.stalled_seconds == 20).await;
@@ -248,6 +252,7 @@ async fn failing_item_blocks_no_other_and_is_reported_by_every_node() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_stream_is_removed() {
+    let _simulation = enter_simulation(0);
     let mut cluster = MemoryCluster::start(setup(0)).await;
     let stream = json!({"view": "KEYS_ONLY", "begun_us": 0, "is_on": false, "is_late": false, "ended_us": 1});
     cluster.set_table("sessions", dynamodb_table(0, stream)).await;
@@ -258,9 +263,9 @@ async fn expired_stream_is_removed() {
     wait_until("the stream's history is disabled", async || history().is_none()).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn tables_that_predate_the_raft_groups_get_reservations() {
-    for seed in seeds() {
+#[test]
+fn tables_that_predate_the_raft_groups_get_reservations() {
+    for_each_seed(async |seed| {
         let mut cluster = MemoryCluster::start(setup(seed)).await;
         for name in ["one", "two", "three"] {
             cluster.set_table(name, TableDefinition::default()).await;
@@ -269,11 +274,12 @@ async fn tables_that_predate_the_raft_groups_get_reservations() {
         finish_despite_crashes(&mut cluster, "table_name_sync", seed).await;
         let records = KeyRange::for_table(TableId::from_name("", 1));
         assert_eq!(read_rows(&cluster.nodes[0], records).await.len(), 4);
-    }
+    });
 }
 
 #[tokio::test(start_paused = true)]
 async fn system_records_are_where_earlier_releases_stored_them() {
+    let _simulation = enter_simulation(0);
     let cluster = MemoryCluster::start(setup(2)).await;
     let node = &cluster.nodes[0];
     let key = |name, generation| ItemKey::new(TableId::from_name(name, generation), b"k", None);

@@ -11,7 +11,7 @@ use kinfold_base::clock::SeededRng;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::range::KeyRange;
 use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
-use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
+use kinfold_memory_cluster::{MemoryCluster, Setup, enter_simulation, paused_runtime, wait_until};
 use kinfold_node::Node;
 use kinfold_node::strict_client::{PageOptions, Pager};
 use kinfold_protocol::jobs::{JobState, JobStatus};
@@ -24,12 +24,17 @@ use crate::Cluster;
 /// Number of seeds per test, unless `KINFOLD_RUNS` sets another.
 const DEFAULT_RUNS: u64 = 3;
 
-/// Returns the seeds to test, which start at `KINFOLD_SEED`.
-fn seeds() -> impl Iterator<Item = u64> {
+/// Runs `test` in a new simulation for each seed, starting at `KINFOLD_SEED`.
+fn for_each_seed(test: impl AsyncFn(u64)) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let first = number("KINFOLD_SEED").unwrap_or(0);
-    (first..first + number("KINFOLD_RUNS").unwrap_or(DEFAULT_RUNS))
-        .inspect(|seed| println!("seed {seed}"))
+    for seed in first..first + number("KINFOLD_RUNS").unwrap_or(DEFAULT_RUNS) {
+        println!("seed {seed}");
+        paused_runtime().block_on(async {
+            let _simulation = enter_simulation(seed);
+            test(seed).await;
+        });
+    }
 }
 
 /// Returns a setup with all maintenance jobs. The seed selects the size and the latency.

@@ -9,6 +9,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn strict_rebuild_keeps_to_the_rate_of_either_side_and_is_visible_on_every_node() {
     const TOTAL_BYTES: u64 = 40_000_000;
+    let _simulation = enter_simulation(0);
     for (limited_nodes, bytes_per_second) in [(2..3, 2_000_000), (0..2, 1_000_000)] {
         let mut cluster = MemoryCluster::start(setup(2)).await;
         cluster.set_table("orders", definition(json!({}))).await;

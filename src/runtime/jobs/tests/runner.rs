@@ -67,6 +67,7 @@ fn pauses_ms(log: &StepLog) -> Vec<u128> {
 
 #[tokio::test(start_paused = true)]
 async fn subjects_take_turns_and_share_the_throttle() {
+    let _simulation = enter_simulation(0);
     let (cluster, _runner, log) = start(["..........", "----------"]).await;
     let (_, job) = cluster.wait_for_job("scripted", |job| job.steps == 4).await;
     assert_eq!(job.remaining_seconds, Some(6 * 4));
@@ -76,6 +77,7 @@ async fn subjects_take_turns_and_share_the_throttle() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_and_blocked_steps_back_off_and_count_as_stalled() {
+    let _simulation = enter_simulation(0);
     let (cluster, _runner, log) = start(["eeeebbbb.e"]).await;
     let (_, job) = cluster.wait_for_job("scripted", |job| job.stalled_seconds == 20).await;
     assert_eq!((job.state, job.last_error.as_deref()), (JobState::Waiting, Some("blocked")));
@@ -88,6 +90,7 @@ async fn failed_and_blocked_steps_back_off_and_count_as_stalled() {
 
 #[tokio::test(start_paused = true)]
 async fn state_survives_an_error_but_not_a_panic_or_a_hung_step() {
+    let _simulation = enter_simulation(0);
     for (script, done, error) in
         [("..e.", 3, "€"), ("..p.", 1, "panicked"), ("..h.", 1, "took over")]
     {
@@ -104,6 +107,7 @@ async fn state_survives_an_error_but_not_a_panic_or_a_hung_step() {
 
 #[tokio::test(start_paused = true)]
 async fn status_is_bounded_and_shutdown_cancels_all_steps() {
+    let _simulation = enter_simulation(0);
     let (cluster, _runner, log) = start(0..=MAX_REPORTED_JOBS).await;
     sleep(Duration::from_millis(500)).await;
     assert_eq!(cluster.nodes[0].local_jobs().len(), MAX_REPORTED_JOBS);

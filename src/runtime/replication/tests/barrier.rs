@@ -6,6 +6,7 @@ use crate::worker::{Worker, WorkerSpec};
 
 #[tokio::test(start_paused = true)]
 async fn barrier_applies_the_batches_that_a_paused_worker_has_committed() {
+    let _simulation = enter_simulation(0);
     let mut sites = Sites::start(STRICT, 1).await;
     sites.wait_caught_up(0).await;
     let (node, replicator) = sites.node(0);

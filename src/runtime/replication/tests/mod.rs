@@ -12,7 +12,7 @@ use kinfold_base::clock::SeededRng;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::{ChangeOutcome, TableDefinition};
 use kinfold_jobs::Runner;
-use kinfold_memory_cluster::{MemoryCluster, OnStart, Setup, wait_until};
+use kinfold_memory_cluster::{MemoryCluster, OnStart, Setup, enter_simulation, wait_until};
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response as StrictResponse};

@@ -86,16 +86,19 @@ async fn crash_after_each_action(fails: bool, expected: Outcome) {
 
 #[tokio::test(start_paused = true)]
 async fn planned_promotion_survives_a_crash_after_each_action() {
+    let _simulation = enter_simulation(0);
     crash_after_each_action(false, Outcome::Promoted { is_forced: false }).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn abort_survives_a_crash_after_each_action() {
+    let _simulation = enter_simulation(0);
     crash_after_each_action(true, Outcome::Aborted).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn forced_promotion_is_completed_without_the_source() {
+    let _simulation = enter_simulation(0);
     for actions in 0.. {
         let (mut sites, mut driver) = Sites::before_promotion(Goal::Forced, actions).await;
         sites.link.fail(&[Traffic::Metadata, Traffic::Items]);
@@ -126,6 +129,7 @@ async fn pause_before_setting(value: bool) -> (Sites, Driver) {
 
 #[tokio::test(start_paused = true)]
 async fn late_request_of_an_abort_does_not_make_both_sites_writable() {
+    let _simulation = enter_simulation(0);
     let (sites, mut driver) = pause_before_setting(false).await;
     sites.promote().await;
     while driver.step().await.is_none() {}
@@ -134,6 +138,7 @@ async fn late_request_of_an_abort_does_not_make_both_sites_writable() {
 
 #[tokio::test(start_paused = true)]
 async fn late_request_of_an_aborted_promotion_does_not_make_both_sites_read_only() {
+    let _simulation = enter_simulation(0);
     let (sites, mut driver) = pause_before_setting(true).await;
     while driver.step().await.is_none() {}
     assert_eq!(sites.writable(), [true, false]);

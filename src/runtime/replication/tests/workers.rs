@@ -15,6 +15,7 @@ impl Sites {
 
 #[tokio::test(start_paused = true)]
 async fn replication_survives_a_crash_after_each_step() {
+    let _simulation = enter_simulation(0);
     for table in [STRICT, EVENTUAL] {
         // Enough steps to cover the initial copy, and some changes after it.
         for steps in 1..=7 {
@@ -38,6 +39,7 @@ async fn replication_survives_a_crash_after_each_step() {
 
 #[tokio::test(start_paused = true)]
 async fn job_is_stalled_only_while_the_source_fails() {
+    let _simulation = enter_simulation(0);
     for table in [STRICT, EVENTUAL] {
         let sites = Sites::start(table, 0).await;
         for traffic in [&[Traffic::Items][..], &[Traffic::Items, Traffic::Metadata]] {
@@ -62,6 +64,7 @@ async fn job_is_stalled_only_while_the_source_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn state_and_lag_survive_a_restart_of_all_nodes_without_the_source() {
+    let _simulation = enter_simulation(0);
     for table in [STRICT, EVENTUAL] {
         let mut sites = Sites::start(table, 0).await;
         sites.wait_caught_up(0).await;
@@ -87,6 +90,7 @@ async fn state_and_lag_survive_a_restart_of_all_nodes_without_the_source() {
 
 #[tokio::test(start_paused = true)]
 async fn rebuilt_node_never_reports_that_there_is_no_replication() {
+    let _simulation = enter_simulation(0);
     for index in 0..3 {
         let mut sites = Sites::start(EVENTUAL, index as u64).await;
         sites.wait_caught_up(0).await;
