@@ -1,4 +1,4 @@
-//! Checks the dependency rules between crates, the purity of the state machines, and that every
+//! Checks the dependency rules between crates, the determinism of simulated code, and that every
 //! source file has a module comment.
 
 use std::collections::BTreeMap;
@@ -57,6 +57,38 @@ const FORBIDDEN_NAMES: &[(&str, &[&str])] = &[
 
 /// Dependencies that the state machines and the simulator must not have.
 const IMPURE_CRATES: &[&str] = &["hyper", "rand", "rusqlite", "tokio", "tracing", "wasmtime"];
+
+/// The asynchronous code that runs in simulations.
+const SIMULATED_DIRS: &[&str] = &[
+    "src/api/",
+    "src/runtime/jobs/",
+    "src/runtime/node/",
+    "src/runtime/replication/",
+    "src/tools/memory_cluster/",
+    "src/tools/site_simulation/",
+];
+
+/// Identifiers that let the host decide a simulated run, and what to use instead.
+const NONDETERMINISTIC_NAMES: &[(&str, &str)] = &[
+    ("HashMap", "BTreeMap"),
+    ("HashSet", "BTreeSet"),
+    ("RandomState", "a hasher that is fixed in simulations"),
+    ("SystemClock", "the node's clock"),
+    ("available_parallelism", "host::available_cores"),
+    ("block_in_place", "host::spawn_blocking"),
+    ("core_count", "host::available_cores"),
+    ("spawn_blocking", "host::spawn_blocking"),
+    ("thread", "host::spawn_blocking"),
+];
+
+/// The files in [`SIMULATED_DIRS`] that may use some of those identifiers.
+const MAY_BE_NONDETERMINISTIC: &[(&str, &[&str])] = &[
+    // A model checker's set of visited states, which is never iterated.
+    ("src/api/dynamodb/streams/model.rs", &["HashSet"]),
+    // The merge thread needs a sandbox, which simulated nodes lack.
+    ("src/runtime/node/dry_run.rs", &["spawn_blocking", "thread"]),
+    ("src/runtime/node/host.rs", &["available_parallelism", "spawn_blocking", "thread"]),
+];
 
 /// Crates and types that may be used only under the given paths.
 const RESTRICTED_NAMES: &[(&str, &[&str])] = &[
@@ -195,6 +227,34 @@ fn imports_respect_the_layers() {
                     "{name} uses {krate}, which is allowed only in {allowed_paths:?}"
                 ));
             }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+#[test]
+fn simulated_code_is_deterministic() {
+    let mut violations = Vec::new();
+    for (name, text) in rust_sources() {
+        if !SIMULATED_DIRS.iter().any(|dir| name.starts_with(dir)) || is_test_code(&name) {
+            continue;
+        }
+        let code = strip_comments(&text);
+        let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let code = code.replace("host::spawn_blocking", "").replace("thread::panicking", "");
+        let exemption = MAY_BE_NONDETERMINISTIC.iter().find(|(other, _)| *other == name);
+        for (forbidden, replacement) in NONDETERMINISTIC_NAMES {
+            let is_exempt = exemption.is_some_and(|(_, names)| names.contains(forbidden));
+            if !is_exempt && code.contains(forbidden) && words(&code).any(|word| word == *forbidden)
+            {
+                violations.push(format!("{name} uses {forbidden}; use {replacement}"));
+            }
+        }
+        let mut selects = code.split("select! {").skip(1);
+        if selects.any(|branches| !branches.trim_start().starts_with("biased;")) {
+            violations.push(format!(
+                "{name} has a random `select!`; add `biased;`, and put the busiest branch last"
+            ));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
