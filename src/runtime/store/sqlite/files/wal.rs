@@ -6,7 +6,7 @@
 //!
 //! Guarantees: detects a corrupt header, and valid frames that follow a transaction with a corrupt
 //! frame. Power loss cannot cause the latter as long as each commit is fsynced before the next
-//! begins. Corruption in the last transaction, or in the salt of the frame before it, is
+//! begins. Corruption in the last transaction, and some in the frame before it, is
 //! indistinguishable from a torn write and is not detected.
 //!
 //! File format: <https://www.sqlite.org/fileformat2.html#walformat>.
@@ -15,8 +15,12 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
+use super::file::PAGE_BYTES;
+
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
+/// The smallest unit that a disk writes atomically.
+const SECTOR_BYTES: usize = 512;
 /// Magic number of a WAL file. Its lowest bit selects the byte order used for checksums.
 const WAL_MAGIC: u32 = 0x377f_0682;
 const WAL_FORMAT_VERSION: u32 = 3_007_000;
@@ -79,33 +83,43 @@ fn find_corruption_in(mut wal: impl Read) -> io::Result<Option<&'static str>> {
         read_u32(&header, 0) & !1 == WAL_MAGIC && read_u32(&header, 4) == WAL_FORMAT_VERSION;
     let is_valid_page_size = page_bytes.is_power_of_two() && (512..=65_536).contains(&page_bytes);
     if !(is_known_format && is_valid_page_size && checksum_matches) {
-        return Ok(Some("corrupt WAL header"));
+        // SQLite fsyncs a new header before it writes a frame, so a crash can tear only a lone header.
+        let has_frame =
+            try_read_exact(&mut wal, &mut [0; FRAME_HEADER_BYTES + PAGE_BYTES as usize])?;
+        return Ok(has_frame.then_some("corrupt WAL header"));
     }
     let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
     // Each frame's checksum is seeded with the checksum stored in the previous frame.
     let mut stored_checksum = read_checksum(&header, 24);
-    // Whether the transaction that contains the first corrupt frame has ended. `None` while no
-    // corrupt frame has been found.
-    let mut corrupt_transaction_ended: Option<bool> = None;
+    let (mut has_corrupt_frame, mut offset) = (false, HEADER_BYTES);
+    // The computed checksum of the previous frame, if that ended a transaction after a corrupt frame.
+    let mut commit_checksum = None;
     while try_read_exact(&mut wal, &mut frame)? {
         let (frame_header, page) = frame.split_at(FRAME_HEADER_BYTES);
-        let checksum = update_checksum(
-            update_checksum(stored_checksum, &frame_header[..8], big_endian),
-            page,
-            big_endian,
-        );
+        let checksum_after = |previous| {
+            update_checksum(
+                update_checksum(previous, &frame_header[..8], big_endian),
+                page,
+                big_endian,
+            )
+        };
+        let checksum = checksum_after(stored_checksum);
         stored_checksum = read_checksum(frame_header, 16);
         let salt_matches = frame_header[8..16] == header[16..24];
         let is_valid = salt_matches && checksum == stored_checksum;
-        let is_commit_frame = salt_matches && read_u32(frame_header, 4) != 0;
-        corrupt_transaction_ended = match corrupt_transaction_ended {
-            Some(true) if is_valid => {
-                return Ok(Some("committed transactions follow a corrupt WAL frame"));
-            }
-            Some(has_ended) => Some(has_ended || is_commit_frame),
-            None if is_valid => None,
-            None => Some(is_commit_frame),
-        };
+        // Only a frame that continues a commit's checksum was written after that commit. Other valid
+        // frames may remain from a longer transaction that failed.
+        if let Some(previous) = commit_checksum
+            && (is_valid || salt_matches && checksum_after(previous) == stored_checksum)
+        {
+            return Ok(Some("committed transactions follow a corrupt WAL frame"));
+        }
+        has_corrupt_frame |= !is_valid;
+        // A torn header can have the commit field of the frame that it was to replace.
+        let may_be_torn = !is_valid && offset % SECTOR_BYTES + FRAME_HEADER_BYTES > SECTOR_BYTES;
+        let is_commit_frame = salt_matches && read_u32(frame_header, 4) != 0 && !may_be_torn;
+        commit_checksum = (has_corrupt_frame && is_commit_frame).then_some(checksum);
+        offset += frame.len();
     }
     Ok(None)
 }
@@ -197,6 +211,23 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn torn_header_of_a_new_wal_is_not_corruption() {
+        assert_eq!(corruption_in(&[0; 2 * HEADER_BYTES]), None);
+    }
+
+    #[test]
+    fn remains_of_a_failed_transaction_are_not_corruption() {
+        let (_dir, wal) = sample_wal();
+        let frames: Vec<&[u8]> = wal[HEADER_BYTES..].chunks_exact(FRAME_BYTES).collect();
+        // The commit frame of a torn transaction, then two frames of an unrelated one.
+        let commit_frame = frames[current_frame_count(&wal) - 1];
+        assert_eq!(
+            corruption_in(&[&wal[..HEADER_BYTES], commit_frame, frames[0], frames[1]].concat()),
+            None
+        );
     }
 
     #[test]
