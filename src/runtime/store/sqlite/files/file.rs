@@ -208,10 +208,11 @@ pub fn open_writer(
         // Enabling the WAL writes the first page.
         set_page_layout(&connection).map_err(sqlite_error)?;
     }
+    // This statement commits after it has returned a row, so `execute_batch` would miss its failure.
+    connection.pragma(None, "journal_mode", "WAL", |_| Ok(())).map_err(sqlite_error)?;
     connection
         .execute_batch(&format!(
-            "PRAGMA journal_mode = WAL;
-             PRAGMA synchronous = FULL;
+            "PRAGMA synchronous = FULL;
              PRAGMA wal_autocheckpoint = 0;
              PRAGMA journal_size_limit = {MAX_WAL_BYTES};
              PRAGMA cache_size = -{WRITER_CACHE_KIB};
