@@ -12,3 +12,6 @@ mod threads;
 pub use self::disk::{Corruption, Crash, Disk, Fault};
 pub use self::options::random_options;
 pub use self::threads::{Entered, Process};
+
+#[cfg(test)]
+mod tests;

@@ -145,6 +145,17 @@ impl Scheduler for Threads {
     }
 }
 
+/// Keeps glibc from reusing the caches of closed stores. Clearing those takes a quarter of a run,
+/// whereas a new mapping costs only the pages that are used.
+#[allow(unsafe_code)]
+fn map_large_allocations() {
+    // SAFETY: the call takes the allocator's lock, and no memory is passed.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 500 << 10)
+    };
+}
+
 /// The threads, the clock and the entropy of one simulated process.
 pub struct Process {
     threads: Rc<Threads>,
@@ -167,6 +178,7 @@ impl Drop for Entered {
 impl Process {
     /// Creates a process whose only thread is the caller.
     pub fn new(seed: u64) -> Self {
+        map_large_allocations();
         let mut rng = SeededRng::from_seed(seed);
         let (now, caller) = (Rc::<Cell<Duration>>::default(), Rc::<Thread>::default());
         let clock = now.clone();
