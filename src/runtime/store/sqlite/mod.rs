@@ -510,6 +510,9 @@ impl SqliteStore {
             match writers.into_iter().collect::<Option<Vec<_>>>() {
                 Some(connections) => {
                     if let Err(error) = record_clean_shutdown(&connections) {
+                        connections
+                            .iter()
+                            .for_each(|connection| file::keep_wal_on_close(connection));
                         tracing::error!(%error, "failed to shut down the store cleanly");
                     }
                 }

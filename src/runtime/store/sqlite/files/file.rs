@@ -263,6 +263,7 @@ pub fn open_checkpointer(path: &Path) -> Result<Database, OpenError> {
     let sqlite_error = |source| OpenError::sqlite_error(path, source);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Database::connect(path, || checkpoint_pacing::VFS_SHIM.connect(path, flags))?;
+    keep_wal_on_close(&connection);
     connection
         .execute_batch(
             "PRAGMA synchronous = FULL;
@@ -271,6 +272,13 @@ pub fn open_checkpointer(path: &Path) -> Result<Database, OpenError> {
         )
         .map_err(sqlite_error)?;
     Ok(connection)
+}
+
+/// Keeps the connection from checkpointing and deleting the WAL when it is closed. After a failed
+/// fsync, that would rely on pages that are only in the OS page cache.
+pub fn keep_wal_on_close(connection: &Connection) {
+    let result = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+    result.expect("the bundled SQLite has this setting");
 }
 
 /// Applies the settings common to reader and writer connections, which reuse prepared statements.

@@ -99,6 +99,25 @@ pub enum CheckpointProgress {
 }
 
 impl CheckpointHandle {
+    /// Waits until no background checkpoint of the file is running.
+    pub async fn wait_until_idle(&self) {
+        drop(
+            self.shared
+                .lock_when(None, |state| !matches!(state, CheckpointState::InProgress))
+                .await,
+        );
+    }
+
+    /// Returns the text of an fsync failure that the writer has not polled yet.
+    pub fn fsync_failure(&self) -> Option<String> {
+        match &*self.shared.lock() {
+            CheckpointState::Done(Err(error)) if error.is_fsync_failure() => {
+                Some(error.to_string())
+            }
+            _ => None,
+        }
+    }
+
     /// Starts a background WAL checkpoint, or polls the running one. If `wait` is set, blocks until
     /// the checkpoint finishes, which limits WAL growth.
     pub fn start_or_poll(&self, wait: bool) -> Result<CheckpointProgress, CheckpointError> {
@@ -112,9 +131,8 @@ impl CheckpointHandle {
         }
         if wait {
             drop(state);
-            state = block_on(
-                self.shared.lock_when(None, |state| !matches!(state, CheckpointState::InProgress)),
-            );
+            block_on(self.wait_until_idle());
+            state = self.shared.lock();
         }
         match std::mem::take(&mut *state) {
             CheckpointState::Done(result) => result.map(|()| CheckpointProgress::Done),

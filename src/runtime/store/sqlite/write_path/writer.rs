@@ -214,6 +214,7 @@ impl<'c> Writer<'c> {
         self.update_free_bytes();
         while !jobs.is_empty() || self.reclaim_until_next_batch(&mut jobs).await {
             wait_for_batch(&self.ctx.queue, &mut jobs).await;
+            self.check_background_fsync();
             self.commit_batch(&mut jobs).await;
             end_step().await;
             if is_planted(PlantedBug::StoreAcksBeforeCommit)
@@ -226,10 +227,22 @@ impl<'c> Writer<'c> {
             self.load_bloom_filter_if_needed();
             self.checkpoint_if_due();
         }
+        self.ctx.checkpoint_handle.wait_until_idle().await;
+        self.check_background_fsync();
         if let Err(failure) = self.index_before_closing() {
             self.handle_failure(failure);
         }
         self.fatal_error.is_none()
+    }
+
+    /// Enters read-only mode if an fsync of the checkpoint thread has failed. The kernel need not
+    /// report that failure to the writer's own next fsync.
+    fn check_background_fsync(&mut self) {
+        if self.fatal_error.is_none()
+            && let Some(failure) = self.ctx.checkpoint_handle.fsync_failure()
+        {
+            self.enter_read_only_mode(&failure);
+        }
     }
 
     /// Completes the key index of a corrupt or small file. An unindexed row has the only copy of its
@@ -425,6 +438,7 @@ impl<'c> Writer<'c> {
             self.ctx.file_index
         ));
         tracing::error!(%error, "fatal store error");
+        file::keep_wal_on_close(self.connection);
         self.ctx.shared.report_failed_commit(&error);
         self.fatal_error = Some(error);
     }
