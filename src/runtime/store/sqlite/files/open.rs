@@ -230,8 +230,10 @@ pub fn open_files(options: &StoreOptions, kind: StoreKind) -> Result<OpenedFiles
         file_status.push(repair::inspect_file(options, file, kind)?);
     }
     // Create a new store if there are no files, or only one empty file left by an interrupted
-    // creation.
-    if matches!(file_status[..], [] | [FileStatus::Empty]) {
+    // creation. With a marker, that file is the unfinished replacement of a corrupt one.
+    if matches!(file_status[..], [] | [FileStatus::Empty])
+        && !file::suspect_marker_path(dir, 0).exists()
+    {
         create_first_file(options)?;
         file_status = vec![repair::inspect_file(options, 0, kind)?];
     }

@@ -42,6 +42,9 @@ use crate::sqlite::{MAX_FILES, OpenError, StoreOptions, leaf_storage};
 const PARTIAL_SUFFIX: &str = ".salvaging";
 /// Suffix of a complete salvaged copy, until it has replaced the corrupt file.
 const SALVAGED_SUFFIX: &str = ".salvaged";
+/// Extension of the marker that records a corrupt WAL until the store has recorded its loss. An
+/// interrupted startup may leave no other evidence.
+const LOST_COMMITS_EXTENSION: &str = "lost-commits";
 /// The store property of a salvaged file that holds its [`Loss`], until startup has dealt with that.
 pub const SALVAGED_PROPERTY: &str = "salvaged";
 
@@ -147,6 +150,8 @@ pub fn inspect_file(
         // overwrites the file.
         let quarantine_path = with_suffix(&wal_path, &quarantine_suffix(options.fresh_incarnation));
         fs::copy(&wal_path, &quarantine_path).map_err(io_error)?;
+        File::open(&quarantine_path).and_then(|copy| copy.sync_all()).map_err(io_error)?;
+        create_marker(&path, LOST_COMMITS_EXTENSION).map_err(io_error)?;
         tracing::error!(
             path = %path.display(),
             aside = %quarantine_path.display(),
@@ -154,7 +159,8 @@ pub fn inspect_file(
             "corrupt WAL: commits were lost; a copy of the WAL was saved"
         );
     }
-    let lost_commits = wal_corruption.is_some();
+    let lost_commits =
+        path.with_extension(LOST_COMMITS_EXTENSION).try_exists().map_err(io_error)?;
     let needs_check = lost_commits || file::suspect_marker_path(dir, file).exists();
     let load = |needs_check| {
         read_errors::without_failures(|| load_file(options, &path, lost_commits, needs_check))
@@ -377,7 +383,11 @@ pub fn mark_suspect(dir: &Path, file: u32) -> io::Result<()> {
 
 /// Like [`mark_suspect`], for the database file at `path`.
 pub fn mark_path_suspect(path: &Path) -> io::Result<()> {
-    File::create(path.with_extension("suspect"))?.sync_all()?;
+    create_marker(path, "suspect")
+}
+
+fn create_marker(path: &Path, extension: &str) -> io::Result<()> {
+    File::create(path.with_extension(extension))?.sync_all()?;
     sync_dir(path.parent().expect("a database file is in a directory"))
 }
 
@@ -386,6 +396,7 @@ pub fn mark_path_suspect(path: &Path) -> io::Result<()> {
 pub fn clear_suspect_markers(dir: &Path, file_count: u32) -> Result<(), OpenError> {
     for file in 0..file_count {
         let marker_path = file::suspect_marker_path(dir, file);
+        remove_if_present(&marker_path.with_extension(LOST_COMMITS_EXTENSION))?;
         match fs::remove_file(&marker_path) {
             Ok(()) => tracing::info!(mark = %marker_path.display(), "removed suspect marker"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
