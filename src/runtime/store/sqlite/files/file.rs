@@ -30,6 +30,7 @@ use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
 
+use super::corruption::is_corruption;
 use super::vfs::{checkpoint_pacing, read_errors, wal_buffer};
 use crate::sqlite::{Durability, OpenError};
 
@@ -443,9 +444,7 @@ pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
     }
     match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => StoreError::Full,
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-            StoreError::Corrupt(error.to_string())
-        }
+        _ if is_corruption(error) => StoreError::Corrupt(error.to_string()),
         // Report lock contention as overload, so that the caller retries. Nothing was modified.
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => StoreError::Overloaded,
         _ => StoreError::Io(error.to_string()),

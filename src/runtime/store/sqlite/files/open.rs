@@ -18,6 +18,7 @@ use kinfold_base::shared_file::sync_dir;
 use kinfold_protocol::effect::StoreError;
 use rusqlite::{Connection, ErrorCode};
 
+use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::generations::{self, Stamp};
 use super::repair::{self, FileStatus, Loss, SALVAGED_PROPERTY};
@@ -160,6 +161,9 @@ fn remedy(error: &rusqlite::Error) -> &'static str {
         ) => {
             "; nothing was changed: check the disk, its mount options and the file's owner, then \
              start again"
+        }
+        _ if is_corruption(error) => {
+            "; the file is corrupt: free as much disk space as it takes, so that it can be salvaged, then start again"
         }
         _ => "",
     }

@@ -27,7 +27,7 @@ use rusqlite::Connection;
 
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
-use super::salvage::{Damage, Source};
+use super::salvage::{Damage, Source, wrong_type_condition};
 use super::vfs::read_errors;
 use super::{page_cache, system, vacuum, wal};
 use crate::leaf_index::LeafIndex;
@@ -345,6 +345,17 @@ fn check_integrity(connection: &Connection) -> rusqlite::Result<Option<String>> 
         connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))?;
     if first_error != "ok" {
         return Ok(Some(first_error));
+    }
+    let mut tables = connection.prepare("SELECT name FROM sqlite_schema WHERE type = 'table'")?;
+    for table in tables.query_map([], |row| row.get::<_, String>(0))? {
+        let table = table?;
+        let has_wrong_type = wrong_type_condition(connection, &table)?;
+        if connection
+            .prepare(&format!("SELECT 1 FROM \"{table}\" WHERE {has_wrong_type}"))?
+            .exists([])?
+        {
+            return Ok(Some(format!("a value in the table {table} has the wrong type")));
+        }
     }
     let has_bad_index_entry = connection
         .prepare(

@@ -80,6 +80,13 @@ fn unless_corrupt<T>(result: rusqlite::Result<T>) -> rusqlite::Result<Option<T>>
     }
 }
 
+/// Returns an SQL condition for the rows of a table that have a value of another type than its column.
+pub fn wrong_type_condition(connection: &Connection, table: &str) -> rusqlite::Result<String> {
+    connection.query_row(
+            r#"SELECT ifnull(group_concat(format('typeof("%w") NOT IN (%Q, ''null'')', name, lower(type)), ' OR '), '0')
+           FROM pragma_table_info(?1) WHERE type IN ('INTEGER', 'BLOB', 'TEXT')"#, [table], |row| row.get(0))
+}
+
 impl Source {
     /// Opens a corrupt database. Returns `None` if even its schema is unreadable.
     pub fn open(path: &Path) -> rusqlite::Result<Option<Source>> {
@@ -121,8 +128,13 @@ impl Source {
             if !target.table_exists(None, table.as_str())? {
                 added_tables.insert(table);
             }
-            if added_tables.contains(table) {
-                target.execute_batch(sql)?;
+            // If the definition itself is corrupt, opening the store creates the table again.
+            if added_tables.contains(table)
+                && (unless_corrupt(target.execute_batch(sql))?.is_none()
+                    || !target.table_exists(None, table.as_str())?)
+            {
+                damage.incomplete_tables.insert(table.clone());
+                continue;
             }
             if *is_table {
                 self.copy_table(target, table, &mut damage)?;
@@ -161,7 +173,10 @@ impl Source {
         } else {
             self.scan_by_row_id(table, &mut copy_row)?
         };
-        if has_rejected_rows {
+        let has_wrong_type = wrong_type_condition(target, table)?;
+        if target.execute(&format!("DELETE FROM {table} WHERE {has_wrong_type}"), [])? > 0
+            || has_rejected_rows
+        {
             last_missing_id = Some(i64::MAX);
         }
         damage.incomplete_tables.extend(last_missing_id.map(|_| table.to_owned()));

@@ -15,9 +15,10 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::effect::{BucketSet, MerkleLeaf, StoreError, StoreReply, StoreResult};
 use kinfold_protocol::replica::Row;
 use kinfold_protocol::scan::{self, KeyRange, StoreScan};
-use rusqlite::{CachedStatement, Connection, ErrorCode, OptionalExtension};
+use rusqlite::{CachedStatement, Connection, OptionalExtension};
 
 use crate::row::{self, RowDecodeError};
+use crate::sqlite::files::corruption::is_corruption;
 use crate::sqlite::unindexed::UnindexedRows;
 use crate::sqlite::write_path::write_op::sibling_value_bytes;
 use crate::sqlite::{SharedStoreState, file_for_partition};
@@ -271,7 +272,7 @@ impl<'c> PartitionScanner<'c> {
                 self.shared.record_corrupt_row(self.partition, key, &RowDecodeError::MissingRow);
                 self.mark_suspect("an index entry points to a missing row");
             }
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt) => {
+            Err(error) if is_corruption(&error) => {
                 self.shared.record_corrupt_row(self.partition, key, &error);
                 self.mark_suspect(&error.to_string());
             }
