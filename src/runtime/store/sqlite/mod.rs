@@ -69,6 +69,7 @@ use self::read_path::state_cache::StateHashCache;
 use self::read_path::threads::{MAX_BACKGROUND_THREADS, MAX_CLIENT_THREADS, ReaderPool};
 use self::scheduling::{Thread, block_on, oneshot};
 use self::strict::dedup::DedupTable;
+use self::strict::key_check::KeyCheck;
 use self::strict::{LazyStrictStore, StoreKind};
 use self::unindexed::UnindexedRows;
 use self::write_path::change_log;
@@ -144,6 +145,7 @@ pub(crate) struct SharedStoreState {
     generation_rounds: Rounds,
     /// Request deduplication table of the Raft groups.
     dedup_table: DedupTable,
+    key_check: KeyCheck,
     /// Lock file of the data directory, held while the store is open.
     dir_lock: Mutex<Option<File>>,
 }
@@ -276,6 +278,7 @@ impl SqliteStore {
             needs_rebuild: AtomicBool::new(needs_rebuild),
             generation_rounds: Rounds::new(generation),
             dedup_table,
+            key_check: KeyCheck::default(),
             dir_lock: Mutex::new(Some(dir_lock)),
         });
         for (file, reason) in corrupt_files {

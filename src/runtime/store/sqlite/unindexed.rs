@@ -373,6 +373,14 @@ fn load_progress(connection: &Connection) -> rusqlite::Result<Option<(Vec<i64>, 
     Ok(ids.pop().map(|next_row_id| (ids, next_row_id)))
 }
 
+/// Returns whether the stored progress allows all of these rows to be missing from the key index.
+pub fn may_all_be_unindexed(connection: &Connection, row_ids: &[i64]) -> rusqlite::Result<bool> {
+    let watermark = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
+    let (listed_ids, first_later_id) =
+        load_progress(connection)?.unwrap_or((Vec::new(), watermark.cast_signed()));
+    Ok(row_ids.iter().all(|id| *id >= first_later_id || listed_ids.binary_search(id).is_ok()))
+}
+
 /// Rebuilds the in-memory index from the rows that may be missing from the on-disk key index. The
 /// inner error describes corruption that makes the file unusable.
 pub fn load(

@@ -157,6 +157,14 @@ impl PartitionScanner<'_> {
             last_key = Some(key);
             Ok(ControlFlow::Continue(()))
         })?;
+        match self.shared.key_check.finds_unlisted_row(self.connection) {
+            Ok(false) => {}
+            Ok(true) => {
+                self.shared.schedule_integrity_check(0, "a row is missing from the key index")
+            }
+            // The failure may concern another group, and the check starts at the same row again.
+            Err(error) => self.shared.mark_suspect_if_corrupt(0, &error),
+        }
         let page_count: u32 =
             self.connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
         Ok(StoreReply::Strict(StrictStoreReply::CorruptRows {

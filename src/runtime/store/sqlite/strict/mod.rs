@@ -16,6 +16,7 @@ pub mod encoding;
 pub mod expiry;
 pub mod gc;
 pub mod group_commit;
+pub mod key_check;
 pub mod ordered_reads;
 pub mod raft_log;
 pub mod salvage;

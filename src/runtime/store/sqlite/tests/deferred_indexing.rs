@@ -99,6 +99,7 @@ impl TestDatabase {
         TestDatabase {
             connection,
             shared: SharedStoreState {
+                key_check: Default::default(),
                 file_count: 1,
                 incarnation: AtomicU64::new(7),
                 commit_count: AtomicU64::new(0),
