@@ -272,7 +272,8 @@ impl Source {
         ))?;
         let is_index_complete = self.scan_from_both_ends("places", |entry| {
             if let (Some((partition, key)), Ok(id)) = (item_of(entry, 0), entry.get(2)) {
-                damage.unreadable_rows += u64::from(restore_key(target, partition, &key, id)?);
+                damage.unreadable_rows +=
+                    u64::from(restore_key(&self.connection, target, partition, &key, id)?);
             }
             Ok(())
         })?;
@@ -306,9 +307,39 @@ fn is_intact(key: &ItemKey, row: ValueRef<'_>) -> bool {
         .any(|error| error.as_ref().is_none_or(row::RowDecodeError::is_newer_format))
 }
 
+/// Judges the partition of an index entry by the entry's position. Returns `None` at either end of a
+/// partition, where a corrupt entry can be in order too.
+fn is_partition_correct(
+    source: &Connection,
+    partition: u32,
+    key: &ItemKey,
+) -> rusqlite::Result<Option<bool>> {
+    let finds = |operator| {
+        let sql = format!("SELECT 1 FROM places WHERE partition = ?1 AND key {operator} ?2");
+        unless_corrupt(source.prepare(&sql)?.exists((partition, key.as_bytes())))
+    };
+    Ok(match (finds("<")?, finds("=")?, finds(">")?) {
+        (Some(true), Some(true), Some(true)) => Some(true),
+        (_, Some(false), _) => Some(false),
+        _ => None,
+    })
+}
+
+/// Stores a row in a second partition too.
+fn copy_to_partition(target: &Connection, id: i64, partition: u32) -> rusqlite::Result<()> {
+    target.execute(
+        "INSERT INTO items(partition, key, row) SELECT ?2, key, row FROM items WHERE id = ?1",
+        (id, partition),
+    )?;
+    target.execute_batch(
+        "INSERT INTO places SELECT partition, key, id FROM items WHERE id = last_insert_rowid()",
+    )
+}
+
 /// Ensures that a key of the source's index is not silently absent from `target`. Returns true if
 /// that took a placeholder.
 fn restore_key(
+    source: &Connection,
     target: &Connection,
     partition: u32,
     key: &ItemKey,
@@ -333,6 +364,14 @@ fn restore_key(
         // The index entry is the corrupt one.
         Some((true, _, row_key)) if row_key != *key => return Ok(false),
         Some((is_intact, row_partition, row_key)) => {
+            // No checksum covers the partition, so either the row's or the entry's may be corrupt.
+            if is_intact {
+                match is_partition_correct(source, partition, key)? {
+                    Some(true) => {}
+                    Some(false) => return Ok(false),
+                    None => return copy_to_partition(target, id, partition).map(|()| false),
+                }
+            }
             target.execute(
                 "DELETE FROM places WHERE partition = ?1 AND key = ?2 AND id = ?3",
                 (row_partition, row_key.as_bytes(), id),
