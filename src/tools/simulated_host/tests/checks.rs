@@ -12,7 +12,7 @@ use kinfold_store::Store;
 use kinfold_store::sqlite::Durability;
 use kinfold_strict::storage::StrictStoreRequest;
 
-use super::items::{Exposure, PARTITIONS, TABLE};
+use super::items::{Exposure, Item, PARTITIONS, TABLE};
 use super::workload::corruption_as_error;
 use super::world::World;
 
@@ -25,7 +25,9 @@ impl World {
     pub fn check_error(&self, error: &StoreError) {
         let is_explained = match error {
             StoreError::Corrupt(_) => self.is_damaged,
-            StoreError::Io(_) => self.has_io_failed() || self.is_damaged || self.is_stopping,
+            StoreError::Io(_) => {
+                self.has_io_failed() || self.has_damaged_schema || self.is_stopping
+            }
             StoreError::Full => self.has_io_failed() || self.was_space_limited,
             StoreError::Overloaded => false,
         };
@@ -90,13 +92,24 @@ impl World {
             assert!(!is_quarantined, "an intact file was quarantined");
         }
         assert!(!self.finds_corrupt_file(), "a file is corrupt after a restart");
-        (0..self.items.len()).for_each(|number| self.check_item(number));
+        self.items.iter().for_each(|item| self.check_item(item));
         true
     }
 
     /// Scrubs all files and reads all items. Returns whether the store then reports a corrupt file.
     fn finds_corrupt_file(&self) -> bool {
-        for file in 0..self.file_count() {
+        // In a large file, each pass looks up only one in 16 keys.
+        let pass_count = if self.is_damaged
+            && self
+                .items
+                .iter()
+                .any(|item| self.position(item).is_ok_and(|position| position < item.acknowledged))
+        {
+            16
+        } else {
+            1
+        };
+        for file in (0..pass_count).flat_map(|_| 0..self.file_count()) {
             let has_ended = (0..MAX_REQUESTS).any(|_| {
                 let request = StoreRequest::Scrub { file, max_rows: ROWS_PER_REQUEST };
                 match self.load_tree(Partition(file)).and_then(|_| self.call(request)) {
@@ -124,8 +137,8 @@ impl World {
         self.server().store.stats().corrupt_files > 0
     }
 
-    fn check_item(&mut self, number: usize) {
-        let (item, store) = (&self.items[number], &self.server().store);
+    /// Reads an item, and returns the position of its write.
+    fn position(&self, item: &Item) -> StoreResult<usize> {
         let result = if item.is_strict && !self.is_bootstrapped {
             Ok(None)
         } else {
@@ -133,9 +146,24 @@ impl World {
                 .and_then(corruption_as_error)
                 .map(|reply| item.value_in(&reply))
         };
-        let result = result.map(|value| item.position_of(&value));
+        result.map(|value| item.position_of(&value))
+    }
+
+    fn check_item(&self, item: &Item) {
+        let (store, result) = (&self.server().store, self.position(item));
         let is_reported = match &result {
             Ok(position) if *position >= item.acknowledged => return,
+            // A deletion misses a row that a damaged index entry hides, and the salvage finds it again.
+            Ok(_)
+                if self.has_flipped_bit
+                    && item.has_damaged_entry
+                    && item.exposure == Exposure::Lost
+                    && item.values[item.acknowledged].is_none() =>
+            {
+                return;
+            }
+            // A row with a damaged key is reported as corrupt under that key.
+            Ok(_) if self.has_flipped_bit && store.stats().corrupt_rows > 0 => true,
             Ok(_) if item.is_strict => store.has_strict_loss(),
             Ok(_) => store.needs_rebuild(),
             Err(error) => matches!(error, StoreError::Corrupt(_)),
@@ -167,6 +195,12 @@ impl World {
                 hash.0 = hash.0.wrapping_add(leaf_hash(key_hash(&item.key), state_hash));
             }
         }
-        assert!(self.load_tree(partition) == Ok(buckets), "a stored tree differs from the rows");
+        let stored = self.load_tree(partition).expect("the tree loads");
+        let differs = |item: &&Item| {
+            let bucket = bucket_of(&item.key, MAX_WIDTH);
+            stored.get(&bucket) != buckets.get(&bucket)
+        };
+        let names: Vec<_> = self.items.iter().filter(differs).map(|item| &item.name).collect();
+        assert!(stored == buckets, "a stored tree differs from the rows {names:?}");
     }
 }

@@ -8,7 +8,7 @@ use super::items::Exposure;
 use super::world::World;
 use crate::{Corruption, Fault};
 
-const PAGE_BYTES: usize = 4096;
+pub const PAGE_BYTES: usize = 4096;
 const WAL_HEADER_BYTES: usize = 32;
 const WAL_FRAME_BYTES: usize = 24 + PAGE_BYTES;
 
@@ -50,12 +50,23 @@ fn settled_wal_bytes(wal: &[u8]) -> usize {
     commits.iter().nth_back(2).map_or(0, |count| WAL_HEADER_BYTES + count * WAL_FRAME_BYTES)
 }
 
+/// Returns the offsets in a page that are likely to be headers, pointers or keys. Most bytes are
+/// unused, or text that a checksum covers.
+pub fn structural_offsets(page: &[u8]) -> Vec<usize> {
+    let is_structural = |offset: &usize| {
+        *offset < 8
+            || matches!(page[*offset], 1..48) && page[*offset] != b'.' && page[*offset] != b' '
+            || page[*offset..].starts_with(b">.")
+    };
+    (0..PAGE_BYTES).filter(is_structural).collect()
+}
+
 impl World {
     pub fn inject(&mut self, kind: FaultKind) {
         self.trace(format!("inject {kind:?}"));
         match kind {
             FaultKind::Io(fault) => {
-                let max_calls = self.choose(&[3, 30, 300]);
+                let max_calls = self.choose(&[3, 10, 40, 300]);
                 let (after_calls, count) =
                     (self.below(max_calls), self.choose(&[1, 1, 1, 4, u64::MAX]));
                 self.disk.inject(fault, after_calls as u64, count);
@@ -64,7 +75,7 @@ impl World {
                 let max_bytes = self.choose(&[100_000, 12_000_000]);
                 let free_bytes = self.below(max_bytes);
                 self.disk.set_free_bytes(Some(free_bytes as u64));
-                self.was_space_limited = true;
+                (self.is_space_limited, self.was_space_limited) = (true, true);
             }
             FaultKind::Crash => self.crash(),
             FaultKind::Restart => self.stop(),
@@ -78,6 +89,7 @@ impl World {
         self.trace("heal".into());
         self.disk.heal();
         self.disk.set_free_bytes(None);
+        self.is_space_limited = false;
     }
 
     fn random_file(&mut self, extension: &str) -> Option<(PathBuf, Vec<u8>)> {
@@ -89,32 +101,50 @@ impl World {
         Some((path.clone(), self.disk.read(&path)))
     }
 
-    /// Damages one of the whole pages in `bytes`, and returns its previous contents.
-    fn damage_page<'a>(&mut self, path: &Path, bytes: &'a [u8]) -> &'a [u8] {
+    /// Chooses where and how to damage one of the whole pages in `bytes`.
+    fn random_damage(&mut self, bytes: &[u8]) -> (usize, Corruption) {
         // Prefer pages with items, because most pages of a small file are the roots of empty tables.
-        let starts = [(); 3].map(|()| PAGE_BYTES * self.below(bytes.len() / PAGE_BYTES));
+        let starts = [(); 5].map(|()| PAGE_BYTES * self.below(bytes.len() / PAGE_BYTES));
         let start = starts
             .into_iter()
-            .find(|start| bytes[*start..][..PAGE_BYTES].contains(&b'<'))
+            .find(|start| *start > 0 && bytes[*start..][..PAGE_BYTES].contains(&b'<'))
             .unwrap_or(starts[0]);
-        let page = &bytes[start..start + PAGE_BYTES];
-        let (offset, corruption) = if self.below(2) == 0 {
-            (0, Corruption::ZeroPage)
-        } else {
-            self.has_flipped_bit = true;
-            // The headers are at the start of a page, and the first records at its end.
-            let offsets =
-                [self.below(32), self.below(PAGE_BYTES), PAGE_BYTES - 1 - self.below(256)];
-            (self.choose(&offsets), Corruption::FlipBit(self.below(8) as u8))
+        let offset = match self.below(6) {
+            0..2 => return (start, Corruption::ZeroPage),
+            2 => self.below(PAGE_BYTES),
+            _ => self.choose(&structural_offsets(&bytes[start..][..PAGE_BYTES])),
         };
+        (start + offset, Corruption::FlipBit(self.below(8) as u8))
+    }
+
+    /// Damages a database or a WAL, and records which items that exposes.
+    pub fn damage(&mut self, path: &Path, (offset, corruption): (usize, Corruption)) {
+        let bytes = self.disk.read(path);
+        let page = &bytes[offset - offset % PAGE_BYTES..][..PAGE_BYTES];
         self.trace(format!(
-            "{corruption:?} at {offset} of page {} in {}",
-            1 + start / PAGE_BYTES,
+            "{corruption:?} at {} of page {} (type {}) in {}",
+            offset % PAGE_BYTES,
+            1 + offset / PAGE_BYTES,
+            page[0],
             path.display()
         ));
-        self.disk.corrupt(path, (start + offset) as u64, corruption);
+        self.disk.corrupt(path, offset as u64, corruption);
         self.is_damaged = true;
-        page
+        self.has_flipped_bit |= matches!(corruption, Corruption::FlipBit(_));
+        let text = String::from_utf8_lossy(page);
+        let is_wal = path.extension().is_some_and(|extension| extension != "db");
+        self.has_damaged_schema = !is_wal && offset < PAGE_BYTES
+            || text.contains("CREATE ")
+            || text.contains("SQLite format");
+        // SQLite reaches rows only through the schema and the interior pages.
+        let affects_all = is_wal || self.has_damaged_schema || page[0] == TABLE_INTERIOR;
+        self.expose(path, |name| match page[0] {
+            _ if affects_all => Exposure::Lost,
+            INDEX_INTERIOR => Exposure::Hidden,
+            INDEX_LEAF if text.contains('<') => Exposure::Hidden,
+            _ if text.contains(name) => Exposure::Lost,
+            _ => Exposure::None,
+        });
     }
 
     fn damage_database(&mut self) {
@@ -123,25 +153,18 @@ impl World {
             self.stop();
         }
         let Some((path, bytes)) = self.random_file("db") else { return };
-        let page = self.damage_page(&path, &bytes);
-        let text = String::from_utf8_lossy(page);
-        let is_schema = text.starts_with("SQLite format") || text.contains("CREATE ");
-        self.trace(format!("the page has type {}", page[0]));
-        self.expose(&path, |name| match page[0] {
-            INDEX_INTERIOR => Exposure::Hidden,
-            INDEX_LEAF if text.contains('<') => Exposure::Hidden,
-            // SQLite reaches rows only through these pages.
-            TABLE_INTERIOR => Exposure::Lost,
-            _ if is_schema || text.contains(name) => Exposure::Lost,
-            _ => Exposure::None,
-        });
+        let damage = self.random_damage(&bytes);
+        self.damage(&path, damage);
     }
 
     fn damage_wal(&mut self) {
         let Some((path, bytes)) = self.random_file("db-wal") else { return };
         if let length @ PAGE_BYTES.. = settled_wal_bytes(&bytes) {
-            self.damage_page(&path, &bytes[..length]);
-            self.expose(&path, |_| Exposure::Lost);
+            let damage = self.random_damage(&bytes[..length]);
+            self.damage(&path, damage);
+            if self.below(2) == 0 {
+                self.crash();
+            }
         }
     }
 
@@ -177,6 +200,7 @@ impl World {
                     .ends_with(format!("items-{:02}", item.partition.0 % file_count))
             {
                 item.exposure = item.exposure.max(exposure_of(&item.name));
+                item.has_damaged_entry = item.exposure == Exposure::Hidden;
             }
         }
     }

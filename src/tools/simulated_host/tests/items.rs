@@ -22,6 +22,7 @@ pub enum Exposure {
     Lost,
 }
 
+#[derive(Clone)]
 pub struct Item {
     /// Occurs in the key and throughout each value, so that a page shows which items it holds.
     pub name: String,
@@ -33,6 +34,8 @@ pub struct Item {
     /// The position in `values` of the latest write that the store must have.
     pub acknowledged: usize,
     pub exposure: Exposure,
+    /// Whether the page with the item's index entry is damaged.
+    pub has_damaged_entry: bool,
 }
 
 impl Item {
@@ -46,6 +49,7 @@ impl Item {
             values: vec![None],
             acknowledged: 0,
             exposure: Exposure::None,
+            has_damaged_entry: false,
         }
     }
 

@@ -9,8 +9,10 @@
 
 mod checks;
 mod faults;
+mod full_disk;
 mod items;
 mod raft_logs;
+mod sweeps;
 mod workload;
 mod world;
 
@@ -20,7 +22,6 @@ use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
 
 use self::faults::{FaultKind, TRANSIENT_FAULTS};
 use self::world::World;
-use crate::Fault;
 
 /// Runs a seed, and returns the hash of its trace. Panics if a check fails.
 fn run(seed: u64) -> u64 {
@@ -36,15 +37,23 @@ fn run(seed: u64) -> u64 {
         OutdatedFile,
     ]);
     let damages_disk = world.below(2) == 0;
-    let action_count = world.choose(&[80, 120, 200]);
-    let damage_from = action_count - world.choose(&[3, 20, 60]);
-    for action in 0..action_count {
-        if world.below(if world.server.is_some() { 20 } else { 2 }) == 0 {
+    let damage_from = world.choose(&[40, 100]);
+    for action in 0..damage_from + world.choose(&[2, 10, 60]) {
+        // A file is copied early, so that it is outdated when it is put back.
+        let is_damage_due = action >= damage_from || matches!((action, damage), (20, OutdatedFile));
+        if damages_disk && !world.is_damaged && is_damage_due {
+            world.inject(damage);
+        }
+        // Restarts are slow, so a run with damage has none before it.
+        if damages_disk == world.is_damaged
+            && world.below(if world.server.is_some() { 12 } else { 2 }) == 0
+        {
             let fault = world.choose(&faults);
             world.inject(fault);
-        }
-        if damages_disk && action >= damage_from && !world.is_damaged && world.below(2) == 0 {
-            world.inject(damage);
+            if world.below(6) == 0 {
+                // The fault may then hit the shutdown.
+                world.stop();
+            }
         }
         if world.has_io_failed() && world.below(4) == 0 || world.below(60) == 0 {
             world.heal();
@@ -115,7 +124,6 @@ fn random_seeds_find_planted_store_bugs() {
         ReadErrorTakenForCorruption,
         CorruptFileNotSalvaged,
         OutdatedFileUndetected,
-        SalvagedCopyNotSynced,
         PageCacheTrusted,
         CorruptPageIsFatal,
     ] {
@@ -126,56 +134,4 @@ fn random_seeds_find_planted_store_bugs() {
         assert_eq!(run_with_bug(seed), Err(message));
         run(seed);
     }
-}
-
-/// Creates a store, writes both table types, recovers from a crash, writes again, and shuts down.
-fn short_workload(world: &mut World) {
-    for end in [World::crash, World::stop] {
-        world.start();
-        for round in 0..2 {
-            for number in 0..world.items.len() {
-                world.write(number, Some(700).filter(|_| round == 0 || number % 3 != 0));
-            }
-            world.drain();
-        }
-        end(world);
-    }
-}
-
-/// Injects a fault at the first I/O call of the short workload, then at the second, and so on.
-fn fail_each_call(fault: Fault, count: u64) {
-    let new_world = || {
-        let mut world = World::new(0);
-        world.items = (0..4).map(|number| items::Item::new(number, number < 2, 8)).collect();
-        world.options.durability = kinfold_store::sqlite::Durability::Commit;
-        (world.options.file_count, world.options.checkpoint_pages) = (Some(1), 4);
-        (world.options.max_unindexed_rows, world.options.max_buffered_leaves) = (1, 4);
-        world
-    };
-    let mut world = new_world();
-    short_workload(&mut world);
-    println!("the workload makes {} calls", world.disk.call_count());
-    let failures = (0..world.disk.call_count()).filter_map(|call| {
-        let result = attempt(|| {
-            let mut world = new_world();
-            world.disk.inject(fault, call, count);
-            short_workload(&mut world);
-            assert!(world.audit(), "the store does not open");
-        });
-        Some((call, result.err()?))
-    });
-    assert_eq!(failures.collect::<Vec<_>>(), []);
-}
-
-#[test]
-#[ignore = "full tier"]
-fn store_survives_an_error_at_each_io_call() {
-    fail_each_call(Fault::AnyError, 1);
-}
-
-#[test]
-#[ignore = "long tier"]
-fn store_survives_a_lasting_error_or_a_crash_at_each_io_call() {
-    fail_each_call(Fault::AnyError, u64::MAX);
-    fail_each_call(Fault::Halt, 1);
 }

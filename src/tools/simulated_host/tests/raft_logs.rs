@@ -14,7 +14,7 @@ use super::workload::Purpose;
 use super::world::World;
 
 /// The log of one group. An entry that was not stored is appended again.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct RaftLog {
     /// Each entry, with the number of its item and the position of its write.
     entries: Vec<(Arc<Entry>, usize, usize)>,

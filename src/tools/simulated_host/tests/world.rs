@@ -36,6 +36,8 @@ pub struct World {
     pub disk: Disk,
     pub options: StoreOptions,
     pub server: Option<Server>,
+    /// The ways in which a process may end.
+    pub crashes: &'static [Crash],
     pub items: Vec<Item>,
     pub logs: Vec<RaftLog>,
     pub is_bootstrapped: bool,
@@ -47,8 +49,11 @@ pub struct World {
     /// Whether bytes on the disk were changed behind the store's back.
     pub is_damaged: bool,
     pub has_flipped_bit: bool,
+    /// Whether a file's header or table definitions are damaged, so that any statement may fail.
+    pub has_damaged_schema: bool,
     /// An earlier copy of one database file.
     pub old_copy: Option<(PathBuf, Vec<u8>)>,
+    pub is_space_limited: bool,
     pub was_space_limited: bool,
     /// Whether the store is closed, and so rejects requests.
     pub is_stopping: bool,
@@ -68,6 +73,7 @@ impl World {
             rng,
             disk,
             server: None,
+            crashes: &[Crash::Process, Crash::PowerLoss],
             items: Vec::new(),
             logs: (0..PARTITIONS).map(|_| RaftLog::default()).collect(),
             is_bootstrapped: false,
@@ -77,7 +83,9 @@ impl World {
             max_value_bytes: 0,
             is_damaged: false,
             has_flipped_bit: false,
+            has_damaged_schema: false,
             old_copy: None,
+            is_space_limited: false,
             was_space_limited: false,
             is_stopping: false,
             failed_calls_at_start: 0,
@@ -162,12 +170,15 @@ impl World {
             // The operator is told which file is at fault, and nothing is replaced.
             Err(
                 OpenError::RaftStateLost { .. }
-                | OpenError::NoSpaceToSalvage { .. }
-                | OpenError::NewerSchema { .. }
                 | OpenError::NotKinfoldDatabase { .. }
                 | OpenError::WrongStore { .. },
             ) if self.is_damaged => {}
-            Err(error) => assert!(self.has_io_failed(), "the store does not open: {error}"),
+            // A salvage needs space.
+            Err(_) if self.is_damaged && self.is_space_limited => {}
+            Err(error) => assert!(
+                self.has_io_failed() || self.has_damaged_schema,
+                "the store does not open: {error}"
+            ),
         }
         self.crash();
     }
@@ -188,7 +199,7 @@ impl World {
     /// Ends the process, and sometimes cuts the power.
     pub fn crash(&mut self) {
         self.kill_server();
-        let crash = self.choose(&[Crash::Process, Crash::PowerLoss]);
+        let crash = self.choose(self.crashes);
         self.trace(format!("crash: {crash:?}"));
         self.disk.restart(crash);
     }
