@@ -28,6 +28,7 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tools/backup", &["api", "base", "client", "reconcile"]),
     ("tools/bench", &["base", "client", "net"]),
     ("tools/memory_cluster", &["base", "node", "reconcile", "store", "transport"]),
+    ("tools/simulated_host", &["base", "store"]),
     ("tools/simulation", &["base", "reconcile", "store"]),
     ("tools/site_simulation", &["base", "jobs", "memory-cluster", "node", "replication"]),
 ];
@@ -92,6 +93,7 @@ const MAY_BE_NONDETERMINISTIC: &[(&str, &[&str])] = &[
 
 /// Crates and types that may be used only under the given paths.
 const RESTRICTED_NAMES: &[(&str, &[&str])] = &[
+    ("kinfold_simulated_host", &["tools/simulation/tests/"]),
     (
         "rusqlite::",
         &["runtime/store/sqlite", "tools/backup/", "tools/simulation/tests/sqlite_cluster/"],
@@ -319,7 +321,7 @@ fn crates_have_only_the_listed_dependencies() {
 
 /// Returns whether a file contains only tests or test support.
 fn is_test_code(name: &str) -> bool {
-    const TEST_MODULES: &[&str] = &["planted_bugs", "samples", "tests"];
+    const TEST_MODULES: &[&str] = &["planted_bugs", "samples", "simulated_host", "tests"];
     name.trim_end_matches(".rs").split('/').any(|part| TEST_MODULES.contains(&part))
 }
 
@@ -341,7 +343,7 @@ fn public_item_name(line: &str) -> Option<&str> {
 
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
 const FOR_TESTS_OF_OTHER_CRATES: &[&str] =
-    &["revoke_in_legacy_format", "set_partitioned", "wait_for_job"];
+    &["revoke_in_legacy_format", "set_partitioned", "set_scheduler", "wait_for_job"];
 
 /// An item that only tests use must be marked `#[cfg(test)]` or removed.
 #[test]

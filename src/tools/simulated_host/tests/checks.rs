@@ -12,6 +12,7 @@ use kinfold_store::Store;
 use kinfold_store::sqlite::Durability;
 use kinfold_strict::storage::StrictStoreRequest;
 
+use super::faults::PAGE_BYTES;
 use super::items::{Exposure, Item, PARTITIONS, TABLE};
 use super::workload::corruption_as_error;
 use super::world::World;
@@ -38,6 +39,13 @@ impl World {
     pub fn check_recovery(&mut self) -> StoreResult<()> {
         let store = self.server().store.clone();
         let reports_loss = store.needs_rebuild() || store.has_strict_loss();
+        // SQLite ignores a failed fsync of the directory. A power loss can then tear a new file's first
+        // page and lose its journal, which looks like a destroyed database.
+        self.is_damaged |= reports_loss
+            && self.disk.files().iter().any(|(path, size)| {
+                path.to_string_lossy().contains(".db.damaged")
+                    && (1..=PAGE_BYTES as u64).contains(size)
+            });
         assert!(self.is_damaged || !reports_loss, "an intact store reports a loss");
         if self
             .incarnation

@@ -6,13 +6,14 @@
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
-use std::fs::File;
 use std::io;
 use std::mem::MaybeUninit;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+
+use kinfold_base::shared_file::SharedFile;
 
 /// The size of a file system, and the part of it that this process can still use.
 pub struct DiskSpace {
@@ -42,7 +43,7 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
 
 /// Returns whether a file is on a file system in memory.
 #[cfg(target_os = "linux")]
-pub fn is_in_memory(file: &File) -> bool {
+pub fn is_in_memory(file: &SharedFile) -> bool {
     /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
     const IN_MEMORY_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
     let mut stats = MaybeUninit::zeroed();
@@ -55,13 +56,13 @@ pub fn is_in_memory(file: &File) -> bool {
 
 /// Returns false, because only Linux reports the type of a file system in this way.
 #[cfg(not(target_os = "linux"))]
-pub fn is_in_memory(_: &File) -> bool {
+pub fn is_in_memory(_: &SharedFile) -> bool {
     false
 }
 
 /// Drops a file's clean pages from the OS page cache.
 #[cfg(target_os = "linux")]
-pub fn drop_cached_pages(file: &File) -> io::Result<()> {
+pub fn drop_cached_pages(file: &SharedFile) -> io::Result<()> {
     // SAFETY: the descriptor is open, and no memory is passed.
     match unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) } {
         0 => Ok(()),
