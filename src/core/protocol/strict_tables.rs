@@ -147,7 +147,9 @@ impl StrictTables {
     /// Starts the Raft groups when the first strict table appears, and updates their index and
     /// history settings.
     pub fn on_tables_changed(&mut self, io: &mut Io<'_>) {
-        if self.groups.is_none() && io.cluster.membership.catalog().has_strict_tables() {
+        // The catalog can change before `load`, in the machine's first tick. Groups that started then
+        // would bootstrap again, and overwrite the stored ones.
+        if self.persisted_state.is_some() && io.cluster.membership.catalog().has_strict_tables() {
             return self.start_groups(io);
         }
         self.update_table_settings(io);
