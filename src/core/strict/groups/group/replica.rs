@@ -86,7 +86,10 @@ impl RaftGroup {
                 }
             }
             SnapshotMessage::RowRequest { rpc_id, key, applied } => {
-                if self.core.nodes().any(|node| node == from) {
+                // A new member knows only its leader until the first snapshot page, which the leader
+                // cannot read while it waits for this response.
+                let leader = self.core.raft.leader().map(|leader| leader.node);
+                if self.core.nodes().chain(leader).any(|node| node == from) {
                     let is_receiving = self.snapshot.is_active();
                     row_repair::on_row_request(
                         &self.core,
