@@ -530,7 +530,8 @@ impl Machine {
         self.execute_gossip_effects(gossip_effects);
     }
 
-    /// Leaves the cluster if this node is decommissioning and has handed off all its data.
+    /// Leaves the cluster if this node is decommissioning and has handed off all its data. An
+    /// operator must first acknowledge any data loss, because only this node has the record of it.
     fn try_finish_decommission(&mut self) {
         let membership = &self.cluster.membership;
         if membership.local_member().status != MemberStatus::Leaving {
@@ -543,7 +544,8 @@ impl Machine {
         let is_drained = all_hints_delivered
             && trees.all_built()
             && misplaced::count_misplaced_items(&self.cluster, trees) == 0
-            && self.strict.may_leave();
+            && self.strict.may_leave()
+            && self.node_state.data_loss.loss().is_empty();
         let gossip_effects = self.cluster.membership.try_finish_leaving(is_drained);
         self.execute_gossip_effects(gossip_effects);
     }

@@ -94,7 +94,7 @@ use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::{ChangeOutcome, Digest};
 use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_protocol::changes::ChangeFeedPage;
-use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
+use kinfold_protocol::data_loss::{DATA_LOSS_RECORD, DataLoss};
 use kinfold_protocol::effect::{
     Address, Effect, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage,
     StoreRequest, StoreResult,
@@ -195,6 +195,8 @@ pub struct Simulation {
     strict_items: Vec<(Partition, ItemKey)>,
     /// Number of times that a node discarded its outdated strict table data.
     strict_store_resets: u64,
+    /// The losses that the operator has acknowledged, so that their nodes could leave.
+    pub acknowledged_losses: Vec<DataLoss>,
     last_request_id: u64,
     write_deadlines: WriteDeadlines,
     /// The value written under each dot (a write's actor and counter), for checking that no two
@@ -273,6 +275,7 @@ impl Simulation {
             strict_responses: BTreeMap::new(),
             strict_items: Vec::new(),
             strict_store_resets: 0,
+            acknowledged_losses: Vec::new(),
             last_request_id: 0,
             write_deadlines: WriteDeadlines::default(),
             value_by_dot: BTreeMap::new(),

@@ -8,6 +8,7 @@ use kinfold_causality::merkle::MerkleHash;
 use kinfold_cluster::layout::Layout;
 use kinfold_cluster::membership::{MemberStatus, RemoveError};
 use kinfold_protocol::machine::{Machine, RepairSettings};
+use kinfold_protocol::storage_reports::StorageReportRequest;
 
 use crate::detection::CrashRecord;
 use crate::disk::count_hints;
@@ -16,6 +17,8 @@ use crate::{NO_REPAIR, Simulation};
 
 /// Time after which gossip would have spread a node's departure to all members.
 const GOSSIP_PROPAGATION_MS: u64 = 30_000;
+/// Interval at which the operator reads the status of a leaving node. Most leave sooner.
+const STATUS_INTERVAL_S: u64 = 10;
 
 /// A node's membership state, as tracked by the simulator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,6 +92,11 @@ impl Simulation {
             // The node crashed before persisting or acknowledging the leave request, so retry it.
             self.leave(observer);
         }
+        if status == Some(MemberStatus::Leaving)
+            && (self.now_ms / 1_000).is_multiple_of(STATUS_INTERVAL_S)
+        {
+            self.acknowledge_loss(observer);
+        }
         for node in 0..self.nodes.len() {
             if self.nodes[observer].role != NodeRole::Member
                 || self.nodes[node].role != NodeRole::AwaitingRemoval
@@ -112,6 +120,14 @@ impl Simulation {
                 self.nodes[node].role = NodeRole::Removed;
             }
         }
+    }
+
+    fn acknowledge_loss(&mut self, node: usize) {
+        let request = StorageReportRequest { acknowledge: true };
+        let report =
+            self.update_machine(node, |machine, now| machine.storage_report(now, &request));
+        self.acknowledged_losses
+            .extend(report.map(|report| report.loss).filter(|loss| !loss.is_empty()));
     }
 
     /// Returns true if `node` crashed right after leaving the cluster and `observer` still lists it

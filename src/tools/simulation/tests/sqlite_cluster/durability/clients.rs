@@ -184,14 +184,15 @@ impl Run {
         Ok(values)
     }
 
-    /// Returns the losses that `kinfold cluster status` shows.
+    /// Returns the losses that `kinfold cluster status` shows, or showed until they were acknowledged.
     fn reported_losses(&mut self) -> Vec<DataLoss> {
         let request = StorageReportRequest { acknowledge: false };
         let members = self.sim.members().into_iter();
         let reports = members.filter_map(|node| {
             self.sim.update_machine(node, |machine, now| machine.storage_report(now, &request))
         });
-        reports.map(|report| report.loss).collect()
+        let losses = reports.map(|report| report.loss).collect();
+        [losses, self.sim.acknowledged_losses.clone()].concat()
     }
 
     /// Checks the items of a cluster that has recovered from all faults.
