@@ -24,6 +24,10 @@ pub const ELECTION_TIMEOUT_MS: u64 = 1000;
 /// message plus a disk write, so that split votes are rare.
 const FAST_ELECTION_TIMEOUT_MS: u64 = 150;
 
+/// How long a member lets a candidate that it supports finish its election. Covers the vote request,
+/// the vote and the winner's first message, each with a disk write.
+const CANDIDATE_GRACE_MS: u64 = 3 * FAST_ELECTION_TIMEOUT_MS;
+
 /// After this many failed elections, a member campaigns again only when a request arrives or a node
 /// recovers, since it may have been removed without knowing.
 const MAX_ELECTION_ATTEMPTS: u32 = 8;
@@ -85,14 +89,28 @@ impl Raft {
         }
     }
 
+    /// Abandons any pre-vote and defers campaigns, which would depose the winner of the election in
+    /// progress: members grant pre-votes until they hear from the new leader.
+    fn yield_to_candidate(&mut self, actions: &mut Vec<Action>) {
+        let mut follower = FollowerState::default();
+        follower.campaign_after_ms = self.now_ms + CANDIDATE_GRACE_MS;
+        self.become_role(Role::Follower(follower), actions);
+    }
+
     /// Becomes a follower in a higher term seen in a message (thesis §3.3).
     pub(super) fn enter_term(&mut self, term: Term, actions: &mut Vec<Action>) {
         assert!(term > self.hard_state.term, "term {term} cannot follow {}", self.hard_state.term);
         let was_leader = matches!(self.role, Role::Leader(_));
+        let has_successor = matches!(&self.role, Role::Leader(leader_state)
+            if leader_state.transfer.as_ref().is_some_and(|transfer| transfer.timeout_now_sent));
         self.hard_state = HardState { term, voted_for: None };
         self.is_hard_state_dirty = true;
         self.become_role(Role::Follower(FollowerState::default()), actions);
-        if was_leader {
+        if has_successor {
+            // The target's vote request waits for its disk, so another message can overtake it.
+            self.yield_to_candidate(actions);
+            self.deadline_ms = self.can_campaign().then_some(self.now_ms + CANDIDATE_GRACE_MS);
+        } else if was_leader {
             // Campaign again soon: no new leader is known yet, and the deposed leader has the most
             // up-to-date log.
             self.deadline_ms = None;
@@ -258,6 +276,9 @@ impl Raft {
         let granted = *self.hard_state.voted_for.get_or_insert(candidate) == candidate;
         let pre_vote = false;
         if granted {
+            if self.leader().is_none() {
+                self.yield_to_candidate(actions);
+            }
             self.is_hard_state_dirty = true;
             self.reset_election_timer();
             self.send_after_persist(
@@ -320,10 +341,19 @@ impl Raft {
 
     /// Starts a pre-vote immediately unless a leader is known, for example on the preferred leader
     /// after bootstrap. A candidate does not restart, since that would discard the votes in flight.
+    /// A member that has just voted first gives its candidate time to win.
     pub fn campaign(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
         let is_candidate = matches!(self.role, Role::Candidate { .. });
-        if self.leader().is_none() && self.can_campaign() && !is_candidate {
+        if self.leader().is_some() || !self.can_campaign() || is_candidate {
+            return;
+        }
+        if let Role::Follower(FollowerState { campaign_after_ms, .. }) = self.role
+            && now_ms < campaign_after_ms
+        {
+            self.needs_leader = true;
+            self.deadline_ms = self.deadline_ms.into_iter().chain([campaign_after_ms]).min();
+        } else {
             self.start_pre_vote(actions);
             self.advance(actions);
         }

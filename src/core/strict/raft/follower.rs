@@ -13,6 +13,8 @@ pub struct FollowerState {
     pub last_contact_ms: u64,
     /// True if the leader has announced quiescence, so that missing heartbeats are expected.
     pub is_quiescent: bool,
+    /// Until this time, another member's election is in progress, and [`Raft::campaign`] is deferred.
+    pub campaign_after_ms: u64,
     /// The local log is known to match the leader's up to this index, or up to the commit index if
     /// that is higher.
     matching_index: Index,

@@ -4,6 +4,8 @@
 use kinfold_causality::planted_bugs;
 
 use super::simulation::RaftSimulation;
+use crate::raft::Raft;
+use crate::raft::election::ELECTION_TIMEOUT_MS;
 
 /// Injects a fault into the leader of an active or idle Raft group. Returns the longest time until
 /// a new leader can serve requests, over 200 random seeds.
@@ -58,5 +60,66 @@ fn writes_resume_quickly_after_leader_failure() {
         assert!(
             transfer_ms < 250 && failover_after_kill_ms < 1500 && failover_after_hang_ms < 3500
         );
+    }
+}
+
+fn raft(sim: &RaftSimulation, node_index: usize) -> &Raft {
+    sim.nodes[node_index].raft.as_ref().expect("the node is up")
+}
+
+/// Elects a leader and starts a leadership transfer. Returns the leader and the target.
+fn start_transfer(sim: &mut RaftSimulation) -> (usize, usize) {
+    planted_bugs::clear();
+    for node in &mut sim.nodes {
+        node.max_disk_latency_ms = 30;
+    }
+    sim.run_until(5000);
+    let leader = (0..3).find(|&node| raft(sim, node).can_serve()).expect("a leader is elected");
+    let target = (leader + 1) % 3;
+    let member = sim.nodes[target].me;
+    sim.propose(leader);
+    sim.with_raft(leader, |raft, now, actions| {
+        raft.transfer_leadership(now, Some(member), actions)
+    });
+    (leader, target)
+}
+
+#[test]
+fn requests_do_not_disrupt_a_leadership_transfer() {
+    for seed in 0..100 {
+        let mut sim = RaftSimulation::new(seed, 3, 3);
+        let (leader, target) = start_transfer(&mut sim);
+        let term = raft(&sim, leader).hard_state().term;
+        for _ in 0..ELECTION_TIMEOUT_MS {
+            if seed % 2 == 0 {
+                // The target's response to a heartbeat can arrive before its vote request.
+                sim.with_raft(leader, Raft::wake);
+            }
+            // A request makes a member campaign if it knows no leader.
+            (0..3).for_each(|node| sim.with_raft(node, Raft::campaign));
+            sim.run_until(sim.now + 1);
+        }
+        assert!(raft(&sim, target).can_serve(), "seed {seed}");
+        assert_eq!(raft(&sim, target).hard_state().term, term + 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn deferred_campaign_starts_if_the_candidate_crashes() {
+    for seed in 0..100 {
+        let mut sim = RaftSimulation::new(seed, 3, 3);
+        let (leader, target) = start_transfer(&mut sim);
+        while raft(&sim, leader).hard_state().voted_for != Some(sim.nodes[target].me) {
+            sim.run_until(sim.now + 1);
+            assert!(sim.now < 10_000, "seed {seed}: the leader did not vote");
+        }
+        if raft(&sim, target).leader().is_some() {
+            // The third member's vote has already decided the election.
+            continue;
+        }
+        sim.crash(target);
+        sim.with_raft(leader, Raft::campaign);
+        sim.run_until(sim.now + ELECTION_TIMEOUT_MS);
+        assert!(raft(&sim, leader).can_serve(), "seed {seed}");
     }
 }

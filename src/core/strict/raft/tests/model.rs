@@ -420,6 +420,7 @@ fn normalize_time(mut raft: Raft) -> Raft {
     match &mut raft.role {
         Role::Follower(follower) => {
             follower.last_contact_ms = 0;
+            follower.campaign_after_ms = 0;
             follower.is_quiescent = false;
         }
         Role::Leader(leader_state) => {
