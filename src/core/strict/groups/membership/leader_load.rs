@@ -90,14 +90,18 @@ pub(crate) fn tick(ctx: &mut GroupContext, groups: &mut LocalGroups) {
     if elapsed_ms < WINDOW_MS {
         return;
     }
-    let rates = groups.running.iter_mut().filter_map(|(partition, group)| {
-        let rate = std::mem::take(&mut group.served_count) * 1_000 / elapsed_ms;
-        group.core.is_leader.then_some((*partition, rate))
+    let counts = groups.running.iter_mut().filter_map(|(partition, group)| {
+        let count = std::mem::take(&mut group.served_count);
+        group.core.is_leader.then_some((*partition, count))
     });
-    let rates: BTreeMap<Partition, u64> = rates.collect();
+    let counts: BTreeMap<Partition, u64> = counts.collect();
+    let to_rate = |count: u64| count * 1_000 / elapsed_ms;
+    let rates: BTreeMap<_, _> =
+        counts.iter().map(|(group, count)| (*group, to_rate(*count))).collect();
     let load = &mut ctx.leader_load;
     load.window_start_ms = now_ms;
-    load.own_rate = rates.values().sum::<u64>().try_into().unwrap_or(Rate::MAX);
+    // The groups' rates are rounded down, so their sum would be too low.
+    load.own_rate = to_rate(counts.values().sum()).try_into().unwrap_or(Rate::MAX);
     load.held_groups.retain(|group, until_ms| {
         if rates.get(group).is_some_and(|rate| *rate > 0) {
             *until_ms = now_ms + SETTLE_MS;

@@ -64,14 +64,15 @@ fn total_terms(cluster: &TestCluster) -> u64 {
 fn hot_partitions_spread_and_return_when_idle(seeds: Range<u64>) {
     for seed in seeds {
         let mut cluster = start_cluster(seed);
-        // Half of this rate still counts as busy, so a transfer that loses its election is repeated.
-        run_load(&mut cluster, &HOT_PARTITIONS, 125, 120);
+        let initial_terms = total_terms(&cluster);
+        run_load(&mut cluster, &HOT_PARTITIONS, 100, 120);
         let (counts, terms) = (hot_leader_counts(&cluster), total_terms(&cluster));
         assert!(counts.iter().all(|count| *count < 4), "seed {seed}: {counts:?}");
         let metrics = cluster.nodes[0].groups.as_ref().expect("the node is up").metrics();
         assert!((5..=6).contains(&metrics.load_transfer_count), "seed {seed}: {metrics:?}");
+        assert_eq!(terms - initial_terms, metrics.load_transfer_count, "seed {seed}: elections");
 
-        run_load(&mut cluster, &HOT_PARTITIONS, 125, 180);
+        run_load(&mut cluster, &HOT_PARTITIONS, 100, 180);
         assert_eq!(total_terms(&cluster), terms, "seed {seed}: steady load has moved a leader");
 
         cluster.run_until(cluster.now_ms + 90_000);
@@ -79,6 +80,14 @@ fn hot_partitions_spread_and_return_when_idle(seeds: Range<u64>) {
     }
 }
 seeded_tests!(hot_partitions_spread_and_return_when_idle, quick: 1, full: 4);
+
+#[test]
+fn node_rate_includes_fractional_rates_of_groups() {
+    let mut cluster = start_cluster(0);
+    run_load(&mut cluster, &HOT_PARTITIONS, 5, 25);
+    let groups = cluster.nodes[0].groups.as_ref().expect("the node is up");
+    assert_eq!(groups.ctx.leader_load.own_rate(), 5);
+}
 
 #[test]
 fn leaders_stay_if_a_transfer_would_not_help() {
