@@ -103,6 +103,11 @@ fn store_seeds() {
 }
 
 #[test]
+fn salvage_prefers_a_repair_to_the_row_with_a_flipped_id() {
+    run(1_000_506);
+}
+
+#[test]
 fn seeds_replay_identically() {
     for seed in 0..12 {
         assert_eq!(run(seed), run(seed), "seed {seed}");

@@ -141,6 +141,7 @@ impl Source {
             }
         }
 
+        self.drop_row_with_inflated_id(target)?;
         self.rebuild_key_index(target, &mut damage)?;
         transaction.commit().map(|()| damage)
     }
@@ -260,6 +261,21 @@ impl Source {
             })?;
             last_missing_id = Some(gap_end);
         }
+    }
+
+    /// Deletes the first row whose id is higher than the next one's, if its item has another row. A
+    /// flipped bit in its id would make it look newer than the repair that has replaced it.
+    fn drop_row_with_inflated_id(&self, target: &Connection) -> rusqlite::Result<()> {
+        let (mut previous_id, mut inflated_id) = (i64::MIN, None);
+        self.scan("SELECT rowid FROM items", |row| {
+            let id = row.get(0)?;
+            inflated_id = inflated_id.or((id < previous_id).then_some(previous_id));
+            previous_id = id;
+            Ok(())
+        })?;
+        let sql = "DELETE FROM items AS i WHERE id = ?1 AND EXISTS
+                   (SELECT 1 FROM items o WHERE o.partition = i.partition AND o.key = i.key AND o.id <> i.id)";
+        target.execute(sql, [inflated_id]).map(drop)
     }
 
     /// Indexes the copied rows, and adds a placeholder for each other key in the source's index.
