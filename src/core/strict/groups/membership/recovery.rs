@@ -81,8 +81,14 @@ impl GroupReset {
         if is_group_available(&replicas) {
             return None;
         }
-        let freshness_rank =
-            |(_, report): &&(&Member, &ReplicaReport)| (report.has_full_state, report.last_log);
+        // Without a complete replica, one that has lost a few items is better than a witness.
+        let freshness_rank = |(member, report): &&(&Member, &ReplicaReport)| {
+            (
+                report.has_full_state,
+                report.has_full_state || !report.witnesses.contains(member),
+                report.last_log,
+            )
+        };
         let freshest_replica = if is_planted(PlantedBug::RecoveryFromShorterLog) {
             replicas.iter().min_by_key(freshness_rank)
         } else {
@@ -428,5 +434,30 @@ impl Recovery {
             // learns whether any group still lacks a quorum.
             bootstrap.expedite_round(now_ms);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn incomplete_replica_is_preferred_to_a_witness() {
+        let [salvaged, witness] = [1, 2].map(|id| Member { node: NodeId(id), store_id: id });
+        let report = |last_index| {
+            vec![ReplicaReport {
+                group: Partition(0),
+                last_log: (1, last_index),
+                voters: vec![salvaged, witness],
+                outgoing_voters: Vec::new(),
+                witnesses: vec![witness],
+                has_full_state: false,
+                health: None,
+            }]
+        };
+        let promises = [(salvaged, report(5)), (witness, report(6))].into();
+        let reset =
+            GroupReset::plan(Partition(0), &[], &promises).expect("the group is unavailable");
+        assert_eq!(reset.sole_voter, salvaged);
     }
 }
