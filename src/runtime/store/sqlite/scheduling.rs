@@ -210,7 +210,7 @@ impl<T> Receiver<T> {
 /// A running thread that returns a `T`.
 pub(super) struct Thread<T> {
     /// `None` in a simulation.
-    os_thread: Option<thread::ThreadId>,
+    os_thread: Option<thread::JoinHandle<()>>,
     result: Receiver<T>,
 }
 
@@ -230,16 +230,20 @@ impl<T: Send + 'static> Thread<T> {
             let _panic_guard = ExitOnPanic;
             block_on(run());
         })?;
-        Ok(Thread { os_thread: Some(handle.thread().id()), result })
+        Ok(Thread { os_thread: Some(handle), result })
     }
 
     /// Returns whether this is the calling thread, which cannot be joined.
     pub fn is_current(&self) -> bool {
-        self.os_thread == Some(thread::current().id())
+        self.os_thread.as_ref().is_some_and(|handle| handle.thread().id() == thread::current().id())
     }
 
     /// Blocks until the thread has ended. Returns `None` if it panicked or was killed.
     pub fn join(self) -> Option<T> {
+        // A panic drops the sender before it stops the process.
+        if let Some(handle) = self.os_thread {
+            handle.join().ok()?;
+        }
         block_on(self.result.receive())
     }
 }

@@ -15,7 +15,7 @@ use super::raft_logs::RaftLog;
 use super::workload::Purpose;
 use crate::{Crash, Disk, Process, random_options};
 
-/// What the store's threads tell the simulation.
+/// What the store's threads report to the simulation.
 enum Event {
     Reply(Purpose, Box<StoreResult>),
     /// The store asks the server to exit.
@@ -167,7 +167,7 @@ impl World {
                     Err(error) => self.check_error(&error),
                 }
             }
-            // The operator is told which file is at fault, and nothing is replaced.
+            // The error names the file, and nothing is replaced.
             Err(
                 OpenError::RaftStateLost { .. }
                 | OpenError::NotKinfoldDatabase { .. }

@@ -98,7 +98,7 @@ fn group_whose_replicas_are_all_salvaged_keeps_its_items_until_recovery() {
         cluster.start(node);
     }
     cluster.run_until(cluster.now_ms + 30_000);
-    // No replica can tell an absent item from a lost one.
+    // No replica can distinguish an absent item from a lost one.
     assert!(!is_success(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000)));
     cluster.crash(2);
     assert_eq!(force_reconfiguration(&mut cluster, 1, &[2]), Some(vec![Partition(0)]));

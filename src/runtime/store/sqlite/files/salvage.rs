@@ -323,7 +323,7 @@ fn is_intact(key: &ItemKey, row: ValueRef<'_>) -> bool {
         .any(|error| error.as_ref().is_none_or(row::RowDecodeError::is_newer_format))
 }
 
-/// Judges the partition of an index entry by the entry's position. Returns `None` at either end of a
+/// Checks the partition of an index entry by the entry's position. Returns `None` at either end of a
 /// partition, where a corrupt entry can be in order too.
 fn is_partition_correct(
     source: &Connection,
