@@ -51,10 +51,19 @@ pub(crate) struct DataLossLog {
 }
 
 impl DataLossLog {
+    /// Writes nothing before the next tick, so that a loss in the machine's first tick does not replace
+    /// the record that has yet to be loaded.
+    pub fn defer_saving(&mut self, now_ms: u64) {
+        self.not_before_ms = now_ms + 1;
+    }
+
     /// Decodes the record at startup. An unreadable record still shows that something was lost.
     pub fn load(&mut self, record: &[u8]) {
         let unknown_loss = DataLoss { is_extent_unknown: true, ..DataLoss::default() };
-        self.loss = format::decode(record, FORMAT_VERSION).unwrap_or(unknown_loss);
+        let mut loss = format::decode(record, FORMAT_VERSION).unwrap_or(unknown_loss);
+        // A node without peers finishes its rebuild in the first tick, and reports its tables.
+        loss.tables.append(&mut self.loss.tables);
+        self.loss = loss;
     }
 
     /// Returns the unacknowledged loss.

@@ -188,6 +188,7 @@ impl Machine {
         machine.hints.request_counts(io!(machine));
         let revision = machine.cluster.membership.revision();
         io!(machine).persist_membership(revision);
+        machine.node_state.data_loss.defer_saving(now.monotonic_ms);
         machine.tick();
         machine.dispatch_internal_events();
         let effects = std::mem::take(&mut machine.node_state.effects);
