@@ -36,6 +36,8 @@ struct RebuildTask {
     attempt_started_ms: Option<u64>,
     /// Whether the peer had a complete replica when the attempt started.
     is_source_complete: bool,
+    /// Whether the peer itself was recovering lost items then.
+    has_source_lost_items: bool,
     not_before_ms: u64,
 }
 
@@ -75,6 +77,8 @@ struct LayoutSync {
     needed_trees: BTreeSet<(Partition, ReplicationFactor)>,
     /// The trees whose rows this node has from a complete replica, possibly its own.
     supplied_trees: BTreeSet<(Partition, ReplicationFactor)>,
+    /// Those of the supplied trees whose source had not lost items itself.
+    intact_trees: BTreeSet<(Partition, ReplicationFactor)>,
     stage: RebuildStage,
 }
 
@@ -92,7 +96,7 @@ impl LayoutSync {
             has_lost_data && replicas.contains(&io.me)
                 || replicas.iter().all(|node| membership.is_removed(*node))
         };
-        let lost_trees = needed_trees.difference(&self.supplied_trees).filter(is_lost);
+        let lost_trees = needed_trees.difference(&self.intact_trees).filter(is_lost);
         let lost_factors: BTreeSet<ReplicationFactor> =
             lost_trees.map(|(_, factor)| *factor).collect();
         let tables = cluster.eventual_tables().filter(|(_, factor)| lost_factors.contains(factor));
@@ -136,6 +140,12 @@ fn is_complete_source(cluster: &ClusterView, source: SyncTarget) -> bool {
     !is_wiped && complete_counts.all(|count| count == 0 || rank < count)
 }
 
+/// Returns whether a peer started with a salvaged or outdated store, and is not rebuilt yet.
+fn has_lost_items(cluster: &ClusterView, peer: NodeId) -> bool {
+    let member = cluster.membership.member(peer);
+    member.is_some_and(|member| member.layout_synced == 0 && member.synced_fingerprint == 0)
+}
+
 impl Rebuild {
     /// Returns, for each source peer, the progress of fetching the partitions assigned to this
     /// node.
@@ -173,6 +183,9 @@ impl Rebuild {
         }
         if let Some(layout_sync) = self.layout_sync.as_mut().filter(|_| task.is_source_complete) {
             layout_sync.supplied_trees.insert(sync_target.tree());
+            if !task.has_source_lost_items && !has_lost_items(io.cluster, sync_target.peer) {
+                layout_sync.intact_trees.insert(sync_target.tree());
+            }
         }
         self.tasks.remove(&sync_target);
     }
@@ -254,6 +267,7 @@ impl Rebuild {
             goal: cluster.membership.sync_goal()?,
             replication_factors: cluster.replication_factors().clone(),
             needed_trees,
+            intact_trees: supplied_trees.clone(),
             supplied_trees,
             stage: RebuildStage::Fetching,
         })
@@ -274,6 +288,7 @@ impl Rebuild {
             {
                 task.attempt_started_ms = Some(now_ms);
                 task.is_source_complete = is_complete_source(cluster, sync_target);
+                task.has_source_lost_items = has_lost_items(cluster, peer);
                 due_trees_by_peer.entry(peer).or_default().push((partition, replication_factor));
             }
         }
