@@ -140,11 +140,16 @@ impl CommitPipeline {
     }
 
     /// Resubmits the failed commits once the retry delay has passed.
-    pub fn retry(&mut self, ctx: &mut GroupContext) {
+    pub fn retry(&mut self, core: &GroupCore, ctx: &mut GroupContext) {
         let is_due = |retry_ms: &mut u64| *retry_ms <= ctx.now_ms();
         if self.in_flight_count == 0 && self.retry_at_ms.take_if(is_due).is_some() {
             let batches = std::mem::take(&mut self.retry_queue);
-            let last_remedy = batches.iter().rev().find(|(_, batch)| batch.frees_space());
+            // Every remedy needs a leader, so an election counts as one if no quorum has space.
+            let is_needed = core.is_out_of_space(ctx);
+            let last_remedy = batches
+                .iter()
+                .rev()
+                .find(|(_, batch)| batch.frees_space() || is_needed && batch.is_part_of_election());
             let last_remedy = last_remedy.map(|(sequence, _)| *sequence);
             for (sequence, mut batch) in batches {
                 batch.commit.may_use_reserve =
@@ -302,6 +307,13 @@ impl PendingCommit {
         let update = self.commit.snapshot_update.as_ref();
         self.commit.entries_to_append.iter().any(is_remedy)
             || update.is_some_and(|update| update.missing_state == Some(MissingState::Everything))
+    }
+
+    /// Returns true if the commit stores a term, a vote, or the first entry of a new leader.
+    fn is_part_of_election(&self) -> bool {
+        let mut entries = self.commit.entries_to_append.iter();
+        self.commit.hard_state.is_some()
+            || entries.any(|entry| matches!(entry.command, Command::Noop))
     }
 
     /// Returns true if the entries in `append` directly follow the log entries in this commit.

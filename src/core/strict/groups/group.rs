@@ -415,7 +415,8 @@ impl RaftGroup {
     pub fn on_deadline(&mut self, ctx: &mut GroupContext, due_ms: u64) {
         self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
         self.with_snapshot(|snapshot, env| snapshot.abandon_failed_commits(env, ctx));
-        self.commits.retry(ctx);
+        self.commits.retry(&self.core, ctx);
+        self.core.raft.reopen_windows(|node| ctx.full_disks.is_peer_full(node, ctx.now_ms()));
         self.fail_stalled_writes(ctx);
         self.time_out_parked(ctx);
         self.intents.tick(&self.core, ctx);

@@ -220,6 +220,17 @@ impl Raft {
         self.append(Command::Noop);
     }
 
+    /// Keeps sending entries to the followers whose disks are full, up to the window's size in bytes.
+    /// They acknowledge nothing until they have received an entry that frees space.
+    pub fn reopen_windows(&mut self, is_full: impl Fn(NodeId) -> bool) {
+        if let Role::Leader(leader_state) = &mut self.role {
+            let followers = leader_state.followers.iter_mut();
+            followers
+                .filter(|follower| is_full(follower.member.node))
+                .for_each(FollowerProgress::reopen_window);
+        }
+    }
+
     /// Appends an entry to the leader's log.
     pub(super) fn append(&mut self, command: Command) -> Index {
         assert!(matches!(self.role, Role::Leader(_)), "only a leader creates entries");

@@ -86,6 +86,14 @@ impl FollowerProgress {
             && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
     }
 
+    /// Counts the unacknowledged messages as one, so that only their size limits further appends.
+    pub fn reopen_window(&mut self) {
+        if let Some(&(last_index, _)) = self.in_flight_appends.back() {
+            self.in_flight_appends = [(last_index, self.in_flight_bytes)].into();
+            self.is_probing = false;
+        }
+    }
+
     /// Returns the index and term of the entry before `next_index`, or `None` if that entry is not
     /// in memory.
     pub fn prev_log(&self, log: &log::RaftLog) -> Option<(Index, Term)> {
