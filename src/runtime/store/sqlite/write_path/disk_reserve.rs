@@ -125,10 +125,10 @@ impl DiskSpaceMonitor {
     }
 
     /// Returns the free disk space and the size of the reserve, or `None` if they are unknown.
-    fn free_and_reserve_bytes(&self) -> Option<(u64, u64)> {
+    fn free_and_reserve_bytes(&self, kind: StoreKind) -> Option<(u64, u64)> {
         let stats = system::disk_space(&self.dir).ok().filter(|stats| stats.size_bytes > 0)?;
         let disk_size_bytes = stats.size_bytes;
-        let min_reserve_bytes = match self.kind {
+        let min_reserve_bytes = match kind {
             StoreKind::Main => 0,
             StoreKind::Strict => MIN_STRICT_RESERVE_BYTES.min(disk_size_bytes / 4),
         };
@@ -156,7 +156,17 @@ impl DiskSpaceMonitor {
     /// Returns whether a transaction of this size and its checkpoint leave half of the reserve. If they
     /// filled the disk, the WAL could not be emptied, and not even a deletion would commit.
     pub fn can_fit(&self, bytes: u64) -> bool {
-        self.free_and_reserve_bytes().is_none_or(|(free_bytes, reserve_bytes)| {
+        self.can_fit_within(self.kind, bytes)
+    }
+
+    /// Does the same for a write that may use the reserve. On a small disk, eventual tables can take
+    /// part of the strict store's larger reserve, so this leaves only half of theirs.
+    pub fn can_fit_in_reserve(&self, bytes: u64) -> bool {
+        self.can_fit_within(StoreKind::Main, bytes)
+    }
+
+    fn can_fit_within(&self, kind: StoreKind, bytes: u64) -> bool {
+        self.free_and_reserve_bytes(kind).is_none_or(|(free_bytes, reserve_bytes)| {
             free_bytes >= reserve_bytes / 2 + self.pending_bytes(reserve_bytes) + 2 * bytes
         })
     }
@@ -164,7 +174,7 @@ impl DiskSpaceMonitor {
     /// Computes the write budget from the free disk space and the free pages in the database file.
     pub fn check_budget(&self, free_page_bytes: u64) -> WriteBudget {
         // If free space is unknown, allow writes and rely on SQLite's disk-full error.
-        let Some((free_bytes, reserve_bytes)) = self.free_and_reserve_bytes() else {
+        let Some((free_bytes, reserve_bytes)) = self.free_and_reserve_bytes(self.kind) else {
             return WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS);
         };
         write_budget(free_bytes, reserve_bytes, self.pending_bytes(reserve_bytes), free_page_bytes)

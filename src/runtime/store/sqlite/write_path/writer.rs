@@ -492,7 +492,12 @@ impl<'c> Writer<'c> {
             if adds_values(write_op) {
                 let is_allowed = has_disk_space || may_use_reserve(write_op);
                 value_bytes += stored_bytes(write_op);
-                if !is_allowed || !can_fit(shared, self.disk_budget_bytes, value_bytes) {
+                let fits = || {
+                    can_fit(shared, self.disk_budget_bytes, value_bytes)
+                        || may_use_reserve(write_op)
+                            && shared.disk_space.can_fit_in_reserve(value_bytes)
+                };
+                if !is_allowed || !fits() {
                     if is_allowed && !replies.is_empty() {
                         // It may fit in the next transaction, once the WAL is truncated.
                         break;
