@@ -22,10 +22,6 @@ const MAX_MEMBERS: usize = 4;
 const TTL_US: u64 = 5_000_000;
 /// Number of items that a remedy deletes. They exceed the smaller buffers of the leaf index.
 const DELETED_ITEMS: u64 = 20;
-/// Number of items that are written while a disk is full: about two for each partition.
-const MISSED_ITEMS: u64 = 8;
-/// The reserve of strict tables, which on a disk as small as the simulated one is the larger one.
-const STRICT_RESERVE_ONLY_BYTES: u64 = 8 << 20;
 const EVENTUAL_TABLES: [&str; 2] = ["first", "second"];
 pub const STRICT_TABLE: &str = "strict";
 
@@ -185,25 +181,15 @@ impl Run {
     }
 
     /// Leaves only the reserve of a node's disk, and sends writes that the node cannot store.
-    fn fill_disk(&mut self, node: usize) -> Outcome {
+    pub(super) fn fill_disk(&mut self, node: usize) -> Outcome {
         log(format_args!("the disk of n{node} fills up"));
-        // Let the node store the earlier writes.
-        self.sim.run(MIN_POLL_INTERVAL_MS);
         // A running store would check the free space only after megabytes of writes.
         self.hosts.get(node).shut_down();
         self.sim.crash(node);
-        let has_strict_table = self.tables.contains_key(STRICT_TABLE);
-        let free_bytes =
-            if has_strict_table { STRICT_RESERVE_ONLY_BYTES } else { RESERVE_ONLY_BYTES };
-        self.hosts.get(node).disk.set_free_bytes(Some(free_bytes));
+        self.hosts.get(node).disk.set_free_bytes(Some(RESERVE_ONLY_BYTES));
         self.start(node);
         self.wait_for(|run| run.sim.instability_reason())?;
-        self.write_items(&EVENTUAL_TABLES.map(String::from), MISSED_ITEMS, None);
-        // Documented limitations: a Raft member that waits for space receives only a few more appends,
-        // so it can miss the remedy's entry. It cannot vote either, so the others must be a quorum.
-        if has_strict_table && self.sim.members().len() > 2 {
-            self.write_items(&[STRICT_TABLE.into()], 1, None);
-        }
+        self.write_to_all_tables();
         Ok(())
     }
 

@@ -51,3 +51,24 @@ fn loss_is_not_forgotten_when_its_node_leaves() -> Outcome {
     run.operate(|run| run.decommission(1))?;
     run.wait_for_repairs()
 }
+
+#[test]
+fn node_leaves_although_a_quorum_needs_its_full_disk() -> Outcome {
+    let mut run = cluster(2)?;
+    run.fill_disk(1)?;
+    // The pending writes then outlast their leaders.
+    run.sim.crash(0);
+    run.start(0);
+    run.wait_for(|run| run.sim.instability_reason())?;
+    run.decommission(1)?;
+    run.wait_for_repairs()
+}
+
+/// In the first seed, both replicas of an item lose its key. In the second, a single node loses keys
+/// after an earlier loss.
+#[test]
+fn loss_of_unknown_keys_is_reported() {
+    for seed in [184, 1_045] {
+        crate::assert_passes(seed);
+    }
+}
