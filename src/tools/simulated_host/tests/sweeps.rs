@@ -196,6 +196,32 @@ fn flipped_bit_in_any_page_is_harmless_or_reported() {
     flip_structural_bits(0..usize::MAX);
 }
 
+#[test]
+fn index_entry_with_a_flipped_row_id_costs_no_item() {
+    let mut original = small_world(0);
+    original.crashes = &[Crash::Process];
+    short_workload(&mut original);
+    for (name, number) in [("data/strict/items-00.db", 1), ("data/items-00.db", 4)] {
+        // The key index is on the fourth page, and an entry's row id follows its key.
+        let (key, start) = (original.items[number].key.as_bytes(), 3 * PAGE_BYTES);
+        let page = &original.disk.read(Path::new(name))[start..][..PAGE_BYTES];
+        let offset = start
+            + key.len()
+            + page.windows(key.len()).position(|bytes| bytes == key).expect("the item is indexed");
+        for (bit, writes_item) in (0..3).flat_map(|bit| [(bit, false), (bit, true)]) {
+            let mut world = copy_of(&original);
+            world.damage(&world.disk.path().join(name), (offset, Corruption::FlipBit(bit)));
+            world.start();
+            // The second write applies the first in a strict table.
+            for _ in (0..2).filter(|_| writes_item) {
+                world.write(number, Some(40));
+                world.drain();
+            }
+            assert!(world.audit(), "the store does not open");
+        }
+    }
+}
+
 /// Flips a bit of each structural byte in these pages of both stores.
 fn flip_structural_bits(pages: Range<usize>) {
     let mut original = small_world(0);

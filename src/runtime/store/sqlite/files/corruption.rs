@@ -14,11 +14,11 @@ use std::sync::{Mutex, MutexGuard};
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::effect::StoreError;
-use rusqlite::ErrorCode;
+use rusqlite::{Connection, ErrorCode};
 
 use super::{file, repair};
 use crate::row::RowDecodeError;
-use crate::sqlite::SharedStoreState;
+use crate::sqlite::{SharedStoreState, file_for_partition};
 
 /// Maximum number of corrupt rows tracked for repair, and to suppress duplicate log lines. Further
 /// rows are logged on every access, and wait for the scrub.
@@ -129,6 +129,24 @@ impl SharedStoreState {
     /// Stops tracking a row that no longer exists or needs no repair.
     pub fn forget_unreadable_row(&self, partition: Partition, key: ItemKey) {
         self.corruption_tracker.reported_rows().remove(&(partition, key));
+    }
+
+    /// Returns whether an item's index entry points to no row, or to that of another item. If so,
+    /// also schedules an integrity check, which finds the item's own row again.
+    pub fn is_wrong_row(
+        &self,
+        connection: &Connection,
+        (partition, key): (Partition, &ItemKey),
+        id: i64,
+    ) -> rusqlite::Result<bool> {
+        let is_wrong = !connection
+            .prepare_cached("SELECT 1 FROM items WHERE id = ?1 AND partition = ?2 AND key = ?3")?
+            .exists((id, partition.0, key.as_bytes()))?;
+        if is_wrong {
+            let file = file_for_partition(partition, self.file_count());
+            self.schedule_integrity_check(file, "an index entry points to a missing or wrong row");
+        }
+        Ok(is_wrong)
     }
 
     /// Converts a SQLite error to a [`StoreError`]. If the error indicates corruption, also

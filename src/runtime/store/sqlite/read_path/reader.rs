@@ -510,7 +510,7 @@ impl SharedStoreState {
                 // the key index.
             }
             let mut statement = connection.prepare_cached(
-                "SELECT i.row FROM places p LEFT JOIN items i ON i.id = p.id
+                "SELECT i.row, p.id FROM places p LEFT JOIN items i ON i.id = p.id
                  WHERE p.partition = ?1 AND p.key = ?2",
             )?;
             let mut rows = statement.query((partition.0, key.as_bytes()))?;
@@ -519,7 +519,11 @@ impl SharedStoreState {
                 Some(sql_row) => Ok(Some(match sql_row.get_ref(0)?.as_blob_or_null()? {
                     Some(bytes) => {
                         self.large_rows.record_read(key, bytes.len());
-                        decode(key, bytes)
+                        let row = decode(key, bytes);
+                        if row.is_err() {
+                            self.is_wrong_row(connection, (partition, key), sql_row.get(1)?)?;
+                        }
+                        row
                     }
                     None => Err(row::RowDecodeError::MissingRow),
                 })),

@@ -264,7 +264,11 @@ impl<'c> PartitionScanner<'c> {
             Ok(Some(Err(corruption))) => {
                 self.shared.record_unreadable_row(self.partition, key, &corruption);
                 if !corruption.is_newer_format() {
-                    self.check_index_entry(location.row_id, key)?;
+                    self.shared.is_wrong_row(
+                        self.connection,
+                        (self.partition, key),
+                        location.row_id,
+                    )?;
                 }
             }
             Ok(None) if !location.is_indexed => return Ok(RowLookup::Deleted),
@@ -279,20 +283,6 @@ impl<'c> PartitionScanner<'c> {
             Err(error) => return Err(error),
         }
         Ok(RowLookup::Corrupt)
-    }
-
-    /// Checks whether a row with a bad checksum belongs to another item. If so, the key index is
-    /// corrupt, and an integrity check of the file is scheduled.
-    fn check_index_entry(&self, id: i64, key: &ItemKey) -> rusqlite::Result<()> {
-        let key_matches = self
-            .connection
-            .prepare_cached("SELECT partition = ?2 AND key = ?3 FROM items WHERE id = ?1")?
-            .query_row((id, self.partition.0, key.as_bytes()), |row| row.get::<_, bool>(0))
-            .optional()?;
-        if key_matches == Some(false) {
-            self.mark_suspect("an index entry points to another item's row");
-        }
-        Ok(())
     }
 
     /// Returns a row's Merkle leaf and size in bytes, or `None` if the row was deleted.

@@ -26,6 +26,7 @@ use super::raft_log::{self, RaftLogStore};
 use super::unlinked_rows::UnlinkedRows;
 use crate::sqlite::SharedStoreState;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
+use crate::sqlite::write_path::batch::upsert_row;
 use crate::sqlite::write_path::statements::WriterState;
 use crate::strict::{GroupRecord, entry_size_bytes, unknown_group_error};
 
@@ -446,6 +447,13 @@ impl StrictBatch {
                 }
                 row_id = None;
             }
+            if let Some(id) = row_id
+                && shared.is_suspect(0)
+                && shared.is_wrong_row(writer.statements.connection, (partition, &key), id)?
+            {
+                writer.abandon_row(partition, &key)?;
+                row_id = None;
+            }
             let id = row_id.unwrap_or(writer.next_row_id);
             if let Some(strict_state) = &mut writer.strict_state {
                 let connection = writer.statements.connection;
@@ -454,14 +462,7 @@ impl StrictBatch {
             encode_item(&key, &item, &mut writer.encode_buffer);
             let row = &writer.encode_buffer[..];
             shared.large_rows.record_write(&key, row.len());
-            let statements = &mut writer.statements;
-            if row_id.is_some() && statements.update_row.get()?.execute((id, row))? == 1 {
-                continue;
-            }
-            // Insert a new row, or recreate a lost row under the id that the index still has for
-            // it.
-            let insert = statements.insert_row.get()?;
-            insert.execute((id, partition.0, key.as_bytes(), row))?;
+            upsert_row(&mut writer.statements, (id, row_id.is_some()), (partition, &key), row)?;
             if row_id.is_none() {
                 writer.next_row_id += 1;
                 row_changes.inserted_rows.push(UnindexedEntry {

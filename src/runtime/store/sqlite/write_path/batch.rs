@@ -16,7 +16,7 @@ use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes::ChangeLogEntry;
 use kinfold_protocol::effect::{DueTimes, LeafChange, StoreError, StoreReply};
 use kinfold_protocol::replica::{Mutation, MutationOutcome, Row, apply};
-use rusqlite::Connection;
+use rusqlite::{Connection, ffi};
 
 use super::statements::{PreparedStatements, WriterState};
 use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
@@ -69,19 +69,23 @@ pub(super) struct UnreadableRow {
     pub(super) corruption: RowDecodeError,
 }
 
-/// Writes an encoded row under row id `id`. Tries an `UPDATE` if `is_update` is set, and otherwise
+/// Writes an encoded row under row id `id`. Updates it if `is_update` is set, and otherwise
 /// inserts the row.
-fn upsert_row(
+pub fn upsert_row(
     statements: &mut PreparedStatements<'_>,
     (id, is_update): (i64, bool),
     (partition, key): (Partition, &ItemKey),
     bytes: &[u8],
 ) -> rusqlite::Result<()> {
-    // If the update matches nothing, the row was lost to corruption, so reinsert it under its old
-    // id.
-    if !is_update || statements.update_row.get()?.execute((id, bytes))? != 1 {
-        let row = (id, partition.0, key.as_bytes(), bytes);
-        statements.insert_row.get()?.execute(row)?;
+    if !is_update {
+        statements.insert_row.get()?.execute((id, partition.0, key.as_bytes(), bytes))?;
+    } else if statements.update_row.get()?.execute((id, bytes, key.as_bytes()))? != 1 {
+        // This marks the file as corrupt, so the retry gives the item a new row.
+        let message = format!("row {id} is missing, or belongs to another item");
+        return Err(rusqlite::Error::SqliteFailure(
+            ffi::Error::new(ffi::SQLITE_CORRUPT),
+            Some(message),
+        ));
     }
     Ok(())
 }
@@ -484,11 +488,14 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 }
                 continue;
             };
-            if let (Some(id), OldRow::Corrupt) = (cached_row.id, cached_row.old_row)
-                && self.writer.is_on_corrupt_page(shared, partition, id)?
+            if let Some(id) = cached_row.id
+                && (cached_row.old_row == OldRow::Corrupt
+                    && self.writer.is_on_corrupt_page(shared, partition, id)?
+                    || shared.is_suspect(self.file_index)
+                        && shared.is_wrong_row(self.connection(), (partition, &key), id)?)
             {
                 self.writer.abandon_row(partition, &key)?;
-                record_change(id, OldRow::Corrupt, None)?;
+                record_change(id, cached_row.old_row, None)?;
                 (cached_row.id, cached_row.old_row) = (None, OldRow::Absent);
             }
             let WriterState { statements, encode_buffer, next_row_id, .. } = &mut *self.writer;

@@ -56,7 +56,7 @@ pub struct PreparedStatements<'c> {
     pub select_row_by_id: LazyStatement<'c>,
     /// Inserts an item row.
     pub insert_row: LazyStatement<'c>,
-    /// Overwrites an item row by row id.
+    /// Overwrites an item row by row id, unless a corrupt index has led to another item's row.
     pub update_row: LazyStatement<'c>,
     /// Inserts one key index entry, unless the key is already indexed.
     pub insert_index_entry: LazyStatement<'c>,
@@ -94,7 +94,7 @@ impl<'c> PreparedStatements<'c> {
             insert_row: lazy_statement(
                 "INSERT INTO items(id, partition, key, row) VALUES(?1, ?2, ?3, ?4)",
             ),
-            update_row: lazy_statement("UPDATE items SET row = ?2 WHERE id = ?1"),
+            update_row: lazy_statement("UPDATE items SET row = ?2 WHERE id = ?1 AND key = ?3"),
             insert_index_entries: lazy_statement(
                 "INSERT OR IGNORE INTO places(partition, key, id) VALUES
                  (?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),(?,?,?),
