@@ -522,8 +522,11 @@ impl SqliteStore {
                 None => tracing::error!("a writer thread failed; shutdown is unclean"),
             }
         }
-        let lock = self.shared.dir_lock.lock();
-        lock.expect("no code panics under this lock").take();
+        let lock = self.shared.dir_lock.lock().expect("no code panics under this lock").take();
+        // Closing is not enough while a child process that is being started shares the descriptor.
+        if let Some(Err(error)) = lock.map(|lock| lock.unlock()) {
+            tracing::debug!(%error, "cannot unlock the data directory before closing its lock file");
+        }
     }
 }
 
