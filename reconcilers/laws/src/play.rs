@@ -4,6 +4,8 @@
 //! Each step is checked as it runs. At the end, the merge laws are checked on the final states and
 //! some stale ones, and the replicas sync in two different orders to check convergence.
 
+use std::cell::Cell;
+
 use crate::case::{
     Action, History, MAX_REPLICAS, SiblingSet, default_item, dot, infer_content_type,
 };
@@ -24,6 +26,8 @@ struct HistoryRunner<'a> {
     /// The error of the first rejected operation, if any.
     rejection: Option<String>,
     applied: bool,
+    /// Whether the host failed to run a merge, for example because the check timed out.
+    has_skipped_merge: Cell<bool>,
 }
 
 /// Runs a history and checks the laws on the resulting states.
@@ -38,6 +42,7 @@ pub(crate) fn run_history(
         past_states: Vec::new(),
         rejection: None,
         applied: false,
+        has_skipped_merge: Cell::new(false),
     };
     let mut now_us = 1;
     for (index, step) in history.steps.iter().enumerate() {
@@ -82,6 +87,7 @@ pub(crate) fn run_history(
     let outcome = check_merge_laws(subject, &runner.final_siblings(history))?;
     runner.check_convergence()?;
     Ok(match (outcome, runner.rejection) {
+        _ if runner.has_skipped_merge.get() => CaseOutcome::Aborted,
         (CaseOutcome::SingleSibling | CaseOutcome::Resolved(_), _) if runner.applied => {
             CaseOutcome::Resolved(None)
         }
@@ -220,7 +226,11 @@ impl HistoryRunner<'_> {
         let value = match self.fold(&inputs) {
             Ok(Outcome::Merged(value)) => Some(value),
             Ok(Outcome::Deleted) => None,
-            Ok(Outcome::Unresolved) | Err(Failure::Unavailable(_)) => return Ok(Some(ours)),
+            Ok(Outcome::Unresolved) => return Ok(Some(ours)),
+            Err(Failure::Unavailable(_)) => {
+                self.has_skipped_merge.set(true);
+                return Ok(Some(ours));
+            }
             Err(failure) => {
                 let siblings: Vec<Sibling> = inputs.into_iter().cloned().collect();
                 let state = siblings[0].value.clone();
@@ -348,6 +358,10 @@ impl HistoryRunner<'_> {
                 let label = format!("replica {} after syncing {direction}", index + 1);
                 final_states.extend(state.map(|state| (label, state)));
             }
+        }
+        // Replicas that missed a merge can differ through no fault of the module.
+        if self.has_skipped_merge.get() {
+            return Ok(());
         }
         let Some(((label, first), others)) = final_states.split_first() else {
             return Ok(());

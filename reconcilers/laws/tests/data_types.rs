@@ -3,7 +3,9 @@
 
 mod native;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use kinfold_laws::{Event, Failure, Law, Outcome, Sibling, Verdict, View};
 use native::{NativeSubject, assert_violates, counterexamples_by_seed, report, values};
@@ -131,6 +133,43 @@ fn correct_data_types_pass() {
     let report = report(&log, 1, 100);
     assert!(matches!(report.verdict, Verdict::NoCounterexample { .. }));
     assert!(report.notes[0].starts_with("a state grows by about "), "{:?}", report.notes);
+}
+
+/// Returns a correct set, whose host times out after `max_calls` calls.
+fn set_with_timeout(max_calls: u64) -> NativeSubject {
+    let calls = Rc::new(Cell::new(0));
+    let start_call = move || match calls.replace(calls.get() + 1) >= max_calls {
+        true => Err(Failure::Unavailable("timed out".to_owned())),
+        false => Ok(()),
+    };
+    let start_fold = start_call.clone();
+    let start_apply = start_call.clone();
+    NativeSubject::fold("a set on a slow host", SET_OPERATIONS, move |siblings| {
+        start_fold()?;
+        join_all(siblings, join_sets)
+    })
+    .data_type(
+        move |before, operation, _| {
+            start_apply()?;
+            let mut sets: TwoPhaseSet = state(before)?;
+            apply_set_operation(&mut sets, operation)?;
+            Ok(to_json(sets))
+        },
+        move |state| start_call().and_then(|()| render_raw(state)),
+    )
+}
+
+#[test]
+fn timeout_at_any_call_is_not_a_violation() {
+    let run = |max_calls| report(&set_with_timeout(max_calls), 1, 1);
+    let complete = run(u64::MAX);
+    assert!(matches!(complete.verdict, Verdict::NoCounterexample { .. }));
+
+    for max_calls in 0..complete.calls {
+        if let Verdict::Violated(counterexample) = run(max_calls).verdict {
+            panic!("timeout at call {max_calls}: {counterexample}");
+        }
+    }
 }
 
 fn broken_data_types() -> Vec<(NativeSubject, &'static [Law])> {
