@@ -20,6 +20,10 @@ use tempfile::TempDir;
 /// Size limit for the template module, to catch accidental bloat. Built-in modules are 20 to 110
 /// kB.
 const MAX_MODULE_BYTES: u64 = 150_000;
+/// The seed of the local law checks.
+const SEED: &str = "1";
+/// The number of cases for `reconciler check`. A few suffice, because `push` runs the full check.
+const CHECK_CASES: &str = "100";
 
 /// Returns the cluster shared by all tests in this file.
 fn shared_cluster() -> ClusterHandle {
@@ -94,6 +98,7 @@ impl ModuleWorkspace {
             .args(arguments)
             .current_dir(&self.crate_dir)
             .env("KINFOLD_ENDPOINT", self.cluster.nodes[0].endpoint())
+            .env("KINFOLD_SEED", SEED)
             .env("CARGO_BUILD_JOBS", "1")
             .env("CARGO_TARGET_DIR", module_target_dir())
             .stdin(Stdio::null());
@@ -122,6 +127,12 @@ impl ModuleWorkspace {
             }
         }
         self.run_cli(arguments)
+    }
+
+    /// Runs `kinfold reconciler check`.
+    #[track_caller]
+    fn check(&self, file: &str) -> CommandOutput {
+        self.run_cli(&["reconciler", "check", file, "--seed", SEED, "--cases", CHECK_CASES])
     }
 
     /// Runs `kinfold reconciler push`, with retries.
@@ -205,7 +216,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         assert!(!is_embedded, "{path} is in the module");
     }
     workspace
-        .run_cli(&["reconciler", "check", "wish-list.wasm"])
+        .check("wish-list.wasm")
         .assert_exit_code(0)
         .assert_output_contains("no counterexample in");
     workspace.push("wish-list.wasm").assert_exit_code(0).assert_output_contains("wish-list");
@@ -241,7 +252,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         .assert_output_contains("KINFOLD_SEED=");
     assert!(workspace.build(), "an unlawful module still builds");
     workspace
-        .run_cli(&["reconciler", "check", "wish-list.wasm"])
+        .check("wish-list.wasm")
         .assert_code_only(1)
         .assert_output_contains("not order-free")
         .assert_error_contains("failed the law check");
@@ -275,10 +286,7 @@ fn push_template(name: &str, flag: &str) -> Option<ModuleWorkspace> {
     if !workspace.build() {
         return None;
     }
-    workspace
-        .run_cli(&["reconciler", "check", &module])
-        .assert_exit_code(0)
-        .assert_output_contains("data type");
+    workspace.check(&module).assert_exit_code(0).assert_output_contains("data type");
     workspace.push(&module).assert_exit_code(0);
     Some(workspace)
 }
@@ -344,7 +352,7 @@ fn validator_template_builds_and_uploads() {
         return;
     }
     workspace
-        .run_cli(&["reconciler", "check", "rules.wasm"])
+        .check("rules.wasm")
         .assert_exit_code(0)
         .assert_output_contains("validator, no counterexample");
     workspace.push("rules.wasm").assert_exit_code(0);
@@ -402,22 +410,28 @@ fn build_honors_crate_rustflags() {
         fs::create_dir_all(path.parent().expect("a directory")).expect("create directory");
         fs::write(path, text).expect("write file");
     };
+    // Without rustup's target, cargo compiles the standard library for each profile and set of
+    // flags, which takes minutes. So use the template's profile, and a flag that rustc rejects.
+    let template = include_str!("../src/cli/reconciler/template/manifest.toml");
+    let profiles = &template[template.find("[profile.release]").expect("a release profile")..];
     let manifest = "[package]\nname = \"flags\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n\
         [lib]\ncrate-type = [\"cdylib\"]\n\n[workspace]\n";
-    write("Cargo.toml", manifest);
-    write("src/lib.rs", "#[cfg(not(mine))]\ncompile_error!(\"the flag is gone\");\n");
-    let config = "[target.wasm32-unknown-unknown]\nrustflags = [\"--cfg\", \"mine\"]\n";
-    for (config, rustflags) in [(config, None), ("", Some("--cfg mine"))] {
+    write("Cargo.toml", &format!("{manifest}{profiles}"));
+    write("src/lib.rs", "");
+    let result = workspace.run_cli(&["reconciler", "build"]);
+    if result.stderr.contains("the Rust target wasm32") {
+        report_skipped("there is no WebAssembly target");
+        return;
+    }
+    // Without the flag, the crate compiles. The build only fails because nothing is exported.
+    result.assert_code_only(1).assert_error_contains("was built, but is not a valid module");
+
+    let config = "[target.wasm32-unknown-unknown]\nrustflags = [\"--mine\"]\n";
+    for (config, rustflags) in [(config, None), ("", Some("--mine"))] {
         write(".cargo/config.toml", config);
         let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build"]);
-        command.envs(rustflags.map(|flags| ("RUSTFLAGS", flags)));
-        let result = CommandOutput::from(command.output().expect("run command"));
-        if result.stderr.contains("the Rust target wasm32") {
-            report_skipped("there is no WebAssembly target");
-            return;
-        }
-        // The crate compiles, so the flag was passed. The build only fails because nothing is
-        // exported.
-        result.assert_code_only(1).assert_error_contains("was built, but is not a valid module");
+        output_of(command.envs(rustflags.map(|flags| ("RUSTFLAGS", flags))))
+            .assert_code_only(1)
+            .assert_output_contains("Unrecognized option: 'mine'");
     }
 }
