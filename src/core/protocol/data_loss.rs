@@ -96,7 +96,8 @@ impl Io<'_> {
         let tables: Vec<TableId> = tables.collect();
         if !tables.is_empty() {
             let names: Vec<String> = tables.iter().map(|table| self.table_name(*table)).collect();
-            let text = format!("a lost replica of {} had no other copy", names.join(", "));
+            let names = names.join(", ");
+            let text = format!("a lost replica of {names} may have had the only copy of a write");
             self.report_loss(text, |loss| loss.tables.extend(tables));
         }
     }

@@ -10,11 +10,12 @@
 //! - A node counts as fully synced only when those sessions have completed, between equal catalogs.
 //! - A synced node also has the uploaded modules that its peers could supply.
 //! - Reads wait for a primary that is down only if no complete replica has supplied the data.
-//! - A table is reported as [lost](crate::data_loss) if every replica of a partition was lost.
+//! - A table is reported as [lost](crate::data_loss) if every replica of a partition was lost. If
+//!   the table has `w = 1`, the loss of this node's replica suffices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::{MemberStatus, SyncGoal};
 use kinfold_cluster::ring::Ring;
@@ -84,22 +85,32 @@ struct LayoutSync {
 
 impl LayoutSync {
     /// Reports the tables of the trees that no complete replica has supplied, because this node has lost
-    /// its own or all others were removed. Call it once fetching has ended.
+    /// its own or all others were removed. Also reports the tables with `w = 1` of which this node has
+    /// lost a replica, because even a complete peer can lack their writes. Call it once fetching has
+    /// ended.
     fn report_lost_tables(&mut self, io: &mut Io<'_>) {
         let (cluster, needed_trees) = (io.cluster, std::mem::take(&mut self.needed_trees));
         let (membership, Some(ring)) = (&cluster.membership, cluster.read_ring()) else {
             return;
         };
         let has_lost_data = membership.local_member().layout_synced == 0;
-        let is_lost = |(partition, replication_factor): &&(Partition, ReplicationFactor)| {
-            let replicas = primaries(ring, *partition, *replication_factor);
-            has_lost_data && replicas.contains(&io.me)
-                || replicas.iter().all(|node| membership.is_removed(*node))
-        };
-        let lost_trees = needed_trees.difference(&self.intact_trees).filter(is_lost);
-        let lost_factors: BTreeSet<ReplicationFactor> =
-            lost_trees.map(|(_, factor)| *factor).collect();
-        let tables = cluster.eventual_tables().filter(|(_, factor)| lost_factors.contains(factor));
+        let (mut damaged_factors, mut lost_factors) = (BTreeSet::new(), BTreeSet::new());
+        for tree @ (partition, factor) in needed_trees {
+            let replicas = primaries(ring, partition, factor);
+            let is_own_replica_lost = has_lost_data && replicas.contains(&io.me);
+            let are_all_removed = replicas.iter().all(|node| membership.is_removed(*node));
+            if is_own_replica_lost {
+                damaged_factors.insert(factor);
+            }
+            if (is_own_replica_lost || are_all_removed) && !self.intact_trees.contains(&tree) {
+                lost_factors.insert(factor);
+            }
+        }
+
+        let tables = cluster.eventual_tables().filter(|(table, factor)| {
+            lost_factors.contains(factor)
+                || damaged_factors.contains(factor) && has_write_quorum_of_one(cluster, *table)
+        });
         io.report_lost_tables(tables.map(|(table, _)| table));
     }
 }
@@ -144,6 +155,12 @@ fn is_complete_source(cluster: &ClusterView, source: SyncTarget) -> bool {
 fn has_lost_items(cluster: &ClusterView, peer: NodeId) -> bool {
     let member = cluster.membership.member(peer);
     member.is_some_and(|member| member.layout_synced == 0 && member.synced_fingerprint == 0)
+}
+
+/// Returns whether a table's definition has `w = 1`. A request can override that.
+fn has_write_quorum_of_one(cluster: &ClusterView, table: TableId) -> bool {
+    let definition = cluster.table(table).map(|table| &table.definition);
+    definition.is_some_and(|definition| definition.w.resolve(definition.n) == Some(1))
 }
 
 impl Rebuild {

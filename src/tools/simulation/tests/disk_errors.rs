@@ -27,8 +27,12 @@ fn wait_until(sim: &mut Simulation, is_done: impl Fn(&Simulation) -> bool) {
 }
 
 fn set_n(sim: &mut Simulation, n: u32) {
+    set_n_and_w(sim, n, 1);
+}
+
+fn set_n_and_w(sim: &mut Simulation, n: u32, w: u32) {
     let table = sim.machine(0).expect("up").tables()[RAW_TABLE].clone();
-    let (r, w) = (QuorumSize::Count(1), QuorumSize::Count(1));
+    let (r, w) = (QuorumSize::Count(1), QuorumSize::Count(w));
     let definition = TableDefinition { n, r, w, ..table.definition.clone() };
     let change =
         CatalogChange::SetTable { name: RAW_TABLE.into(), definition, base: None, file_edit: None };
@@ -164,9 +168,12 @@ fn row_is_not_given_up_while_a_replica_is_down() {
 }
 
 #[test]
-fn lost_disk_is_reported_only_for_tables_without_another_replica() {
-    for (n, is_replaced) in [(1, true), (1, false), (2, true), (2, false)] {
+fn lost_disk_is_reported_only_for_tables_whose_writes_may_have_no_other_copy() {
+    for (n, w, is_replaced) in
+        [(1, 1, true), (1, 1, false), (2, 1, true), (2, 2, true), (2, 2, false)]
+    {
         let mut sim = cluster(4, n, FAST_REPAIR, None);
+        set_n_and_w(&mut sim, n, w);
         if is_replaced {
             sim.crash(2);
             sim.wipe_disk(2);
@@ -178,7 +185,7 @@ fn lost_disk_is_reported_only_for_tables_without_another_replica() {
         wait_until(&mut sim, Simulation::is_stable);
         let table = sim.machine(0).expect("up").tables()[RAW_TABLE].id;
         let losses = losses(&mut sim);
-        assert_eq!(losses.is_empty(), n > 1, "{losses:?}");
+        assert_eq!(losses.is_empty(), w > 1, "{losses:?}");
         assert!(losses.iter().all(|loss| loss.tables == [table].into()), "{losses:?}");
     }
 }

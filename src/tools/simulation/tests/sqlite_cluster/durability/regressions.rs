@@ -1,5 +1,6 @@
 //! Scripted versions of the failures that random seeds have found, which outlast changes to the seeds.
 
+use kinfold_protocol::storage_reports::StorageReportRequest;
 use kinfold_simulation::SimSettings;
 
 use super::operator::{STRICT_TABLE, strict_table};
@@ -50,6 +51,24 @@ fn loss_is_not_forgotten_when_its_node_leaves() -> Outcome {
     assert!(run.items.iter().any(|item| item.may_be_lost));
     run.operate(|run| run.decommission(1))?;
     run.wait_for_repairs()
+}
+
+#[test]
+fn loss_of_unreplicated_writes_is_reported_although_the_peer_is_intact() -> Outcome {
+    let mut run = cluster(2)?;
+    run.operate(|run| run.set_n(TABLE, 2))?;
+    run.sim.crash(1);
+    run.write_items(&[TABLE.into()], 4 * ITEMS, None);
+    (ITEMS as usize..run.items.len()).for_each(|index| run.damage_copy(0, index, true));
+    assert!(run.items.iter().any(|item| item.may_be_lost));
+    run.operate(Run::wait_for_repairs)?;
+
+    // The key index names most of the lost rows, but not the latest ones.
+    let request = StorageReportRequest { acknowledge: false };
+    let report = run.sim.update_machine(0, |machine, now| machine.storage_report(now, &request));
+    let table = run.items[ITEMS as usize].key.table();
+    assert_eq!(report.map(|report| report.loss.tables), Some([table].into()));
+    Ok(())
 }
 
 #[test]
