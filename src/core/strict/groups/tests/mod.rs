@@ -102,6 +102,26 @@ fn three_nodes_converge_and_quiesce() {
     assert_eq!(cluster.message_count, messages_before, "quiescent groups send nothing");
 }
 
+#[test]
+fn seed_replays_identically() {
+    let trace_of = |seed| {
+        let config = SimulationConfig { corrupts_rows: true, ..SimulationConfig::WITH_FAULTS };
+        let mut cluster = TestCluster::new(config, seed);
+        cluster.trace = Some(Vec::new());
+        cluster.start_workload();
+        cluster.run_until(3_000);
+        assert!(cluster.clients.completed_count > 0);
+        let mut trace = cluster.trace.expect("tracing is enabled");
+        trace.extend(cluster.nodes.iter().map(|node| format!("{:?}", node.store)));
+        trace.push(format!("{:?}", cluster.clients.histories));
+        trace
+    };
+    let (first, second) = (trace_of(1), trace_of(1));
+    assert_eq!(first.iter().zip(&second).find(|(first, second)| first != second), None);
+    assert_eq!(first.len(), second.len());
+    assert!(first != trace_of(2), "the trace depends on the seed");
+}
+
 fn history_is_linearizable_under_faults(seeds: Range<u64>) {
     let (mut completed_count, mut logged_fault_count) = (0, 0);
     for seed in seeds.clone() {
