@@ -171,7 +171,9 @@ impl RaftGroups {
     /// Handles a job that has hit locally corrupt data.
     fn on_unreadable(&mut self, job_id: u64, job: Job, reason: String) {
         let reply = match job {
-            Job::StaleRead(pending) => return self.on_unreadable_stale_read(&pending, reason),
+            Job::StaleRead(pending) => {
+                return self.on_unreadable_stale_read(job_id, &pending, reason);
+            }
             Job::ReadRowForPeer { group, key, to, is_partial } => {
                 let reply = Ok(StrictStoreReply::Unreadable(reason));
                 row_repair::on_row_read(&mut self.ctx, (group, is_partial), to, reply);
@@ -195,13 +197,13 @@ impl RaftGroups {
         self.groups.running.get(&group).is_some_and(|group| group.has_full_state())
     }
 
-    /// Handles a stale read of a corrupt row. The sender is asked to retry while a repair is
-    /// expected, and gets an error otherwise.
-    fn on_unreadable_stale_read(&mut self, pending: &PendingRequest, reason: String) {
+    /// Handles a stale read of a corrupt row. The sender is asked to retry if a repair is
+    /// expected or overlapped the read, and gets an error otherwise.
+    fn on_unreadable_stale_read(&mut self, job_id: u64, pending: &PendingRequest, reason: String) {
         let (partition, key) = (pending.request.partition, &pending.request.key);
         self.on_corruption(partition, Some(key));
         let group = self.groups.running.get(&partition);
-        let reply = if group.is_some_and(|group| group.expects_repair(&self.ctx, key)) {
+        let reply = if group.is_some_and(|group| group.should_retry_read(&self.ctx, job_id, key)) {
             MemberReply::NotLeader { leader: None, may_have_applied: false }
         } else {
             MemberReply::Response(Response::Rejected(Rejection::Storage(StorageFailure::Other(

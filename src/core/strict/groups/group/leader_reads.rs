@@ -62,7 +62,7 @@ impl RaftGroup {
         match (read, reply) {
             // Corruption and timeouts do not depend on leadership.
             (Client(pending, _), Ok(StrictStoreReply::Unreadable(reason))) => {
-                self.on_unreadable(ctx, pending, reason)
+                self.on_unreadable(ctx, job_id, pending, reason)
             }
             (Client(pending, WriteState), _) if pending.deadline_ms <= ctx.now_ms() => {
                 self.reject_late_write(ctx, &pending)

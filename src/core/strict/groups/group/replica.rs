@@ -168,19 +168,28 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if a repair of this row is pending and has not stalled.
-    pub fn expects_repair(&self, ctx: &GroupContext, key: &ItemKey) -> bool {
+    /// Returns true if the read `job_id` of a corrupt row is worth retrying, because the row has
+    /// since been repaired, or its repair is pending and has not stalled.
+    pub fn should_retry_read(&self, ctx: &GroupContext, job_id: u64, key: &ItemKey) -> bool {
         self.row_repair.expects_repair(ctx, Some(key))
+            || self.row_repair.was_repaired_during(job_id, Some(key))
     }
 
-    /// Handles a client request that hit a corrupt row.
+    /// Handles a client request whose read `job_id` hit a corrupt row.
     pub(super) fn on_unreadable(
         &mut self,
         ctx: &mut GroupContext,
+        job_id: u64,
         pending: PendingRequest,
         reason: String,
     ) {
-        self.on_corruption(ctx, row_repair::single_key(&pending));
+        let key = row_repair::single_key(&pending);
+        self.on_corruption(ctx, key);
+        if !self.row_repair.expects_repair(ctx, key)
+            && self.row_repair.was_repaired_during(job_id, key)
+        {
+            return self.dispatch_request(ctx, pending);
+        }
         self.row_repair.queue_or_reject(&mut self.core, ctx, pending, reason);
     }
 

@@ -68,6 +68,14 @@ enum RepairStep {
     Writing(u64, ItemKey),
 }
 
+/// When the repair of a row completed.
+#[derive(Debug)]
+struct CompletedRepair {
+    at_ms: u64,
+    /// The reads up to this job id began earlier, so they may have seen the corrupt row.
+    last_job_id: u64,
+}
+
 /// The corrupt rows of one replica, and the state of their repair.
 #[derive(Debug)]
 struct RowRepair {
@@ -85,7 +93,7 @@ struct RowRepair {
     /// Whether that batch reached the last row.
     is_scan_complete: bool,
     /// The recently repaired keys, with the time of each repair.
-    recently_repaired: BTreeMap<ItemKey, u64>,
+    recently_repaired: BTreeMap<ItemKey, CompletedRepair>,
     step: RepairStep,
     due_ms: u64,
     /// When the last row was repaired, or else when the repair began.
@@ -150,8 +158,7 @@ impl RowRepair {
     /// Forgets repairs older than `RECURRENCE_WINDOW_MS`, so that a row that becomes corrupt again
     /// can be repaired again.
     fn forget_old_repairs(&mut self, now_ms: u64) {
-        self.recently_repaired
-            .retain(|_, repaired_at_ms| now_ms < *repaired_at_ms + RECURRENCE_WINDOW_MS);
+        self.recently_repaired.retain(|_, repaired| now_ms < repaired.at_ms + RECURRENCE_WINDOW_MS);
     }
 
     /// Returns when the row repair should continue, or `None` if the repair is finished or waiting
@@ -274,6 +281,16 @@ impl RowRepairer {
             None => !repair.corrupt_keys.is_empty() || repair.scan_cursor.is_some(),
         };
         is_pending && ctx.now_ms() < repair.last_progress_ms + MAX_REPAIR_WAIT_MS
+    }
+
+    /// Returns true if the row was repaired after the read `job_id` began, so that the read's failure
+    /// is no evidence of a recurrence. If `key` is `None`, checks for any row.
+    pub fn was_repaired_during(&self, job_id: u64, key: Option<&ItemKey>) -> bool {
+        let overlaps = |repaired: &CompletedRepair| job_id <= repaired.last_job_id;
+        self.repair.as_ref().is_some_and(|repair| match key {
+            Some(key) => repair.recently_repaired.get(key).is_some_and(overlaps),
+            None => repair.recently_repaired.values().any(overlaps),
+        })
     }
 
     /// Handles a client request that hit a corrupt row. Queues the request if the row is being
@@ -484,7 +501,8 @@ impl RowRepairer {
         (repair.last_progress_ms, repair.fetch_attempts) = (ctx.now_ms(), 0);
         repair.remove_row(&key);
         let released_requests = repair.take_waiting_requests(Some(&key));
-        repair.recently_repaired.insert(key, repair.last_progress_ms);
+        let completed = CompletedRepair { at_ms: ctx.now_ms(), last_job_id: ctx.last_job_id() };
+        repair.recently_repaired.insert(key, completed);
         Some(released_requests)
     }
 

@@ -74,6 +74,35 @@ fn leader_repairs_corrupt_row_before_responding() {
 }
 
 #[test]
+fn read_that_overlaps_a_repair_fails_only_if_the_corruption_recurs() {
+    let scan = RequestKind::Scan(RangeScan::new(KeyRange::default(), 10, 10_000));
+    for request in [RequestKind::Get, RequestKind::GetStale, scan, put("second")] {
+        for recurs in [false, true] {
+            let mut cluster = three_node_cluster();
+            cluster.run_until(cluster.now_ms + 15_000);
+            cluster.corrupt_row(0, GROUP, &key(0));
+            cluster.nodes[0].store.next_read_reply_ms = Some(200);
+            let slow_request = send(&mut cluster, 0, &key(0), &request);
+
+            // Another read triggers the repair, which completes before the slow read returns.
+            call_node(&mut cluster, 0, &RequestKind::Get, 1_000);
+            cluster.run_until(cluster.now_ms + 100);
+            assert!(is_intact(&cluster, 0) && !cluster.responses.contains_key(&slow_request));
+            if recurs {
+                cluster.corrupt_row(0, GROUP, &key(0));
+            }
+
+            match (cluster.await_response(slow_request, 1_000), recurs) {
+                (Response::Rejected(Rejection::Storage(_)), true) => {}
+                (Response::Item(Some(item)), false) => assert_eq!(item.value, "first"),
+                (Response::ScanPage(page), false) => assert_eq!(page.items.len(), 1),
+                (other, _) => assert!(!recurs && is_success(&other), "{request:?}: {other:?}"),
+            }
+        }
+    }
+}
+
+#[test]
 fn row_is_repaired_while_other_items_are_written() {
     for write_interval_ms in [30, 10, 1] {
         let mut cluster = three_node_cluster();

@@ -51,6 +51,8 @@ pub struct SimulatedStore {
     pub reported_bytes: u64,
     /// The additional time that the read of a snapshot page takes.
     pub page_read_ms: u64,
+    /// If set, the next item read or scan executes immediately, and its reply takes this long.
+    pub next_read_reply_ms: Option<u64>,
     /// True if every range scan fails.
     pub fails_scans: bool,
     /// The number of further writes that complete before the store stalls, or `None` if it never

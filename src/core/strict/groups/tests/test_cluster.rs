@@ -462,13 +462,20 @@ impl TestCluster {
                 | StrictStoreRequest::Scan { .. }
                 | StrictStoreRequest::ReadChanges { .. }
         );
-        if let StrictStoreRequest::NextExpiries { .. } | StrictStoreRequest::EstimateSize { .. } =
-            request
-        {
+        let fixed_delay_ms = match request {
+            StrictStoreRequest::NextExpiries { .. } | StrictStoreRequest::EstimateSize { .. } => {
+                Some(1)
+            }
+            StrictStoreRequest::Read { .. } | StrictStoreRequest::Scan { .. } => {
+                self.nodes[node].store.next_read_reply_ms.take()
+            }
+            _ => None,
+        };
+        if let Some(delay_ms) = fixed_delay_ms {
             let result = Some(self.nodes[node].store.read(&request));
             let read_done_event =
                 NodeEvent::StoreReadDone { job, request: Box::new(request), result };
-            return self.schedule_event(1, node, read_done_event);
+            return self.schedule_event(delay_ms, node, read_done_event);
         }
         if is_read {
             let reads_immediately = self.rng.chance(500);
