@@ -98,6 +98,7 @@ impl RaftGroup {
             commit_index: stored_group.applied.0,
             last_proposed_index: 0,
             last_value_index: 0,
+            last_drop_index: stored_group.applied.0,
             is_leader: false,
             state: stored_group.state(),
             dedup_horizon: DedupHorizon::new(stored_group.dedup_horizon_us, ctx.loaded_ms),
@@ -312,6 +313,7 @@ impl RaftGroup {
                     self.core.overlay.set_version_offset(entry.index, *version_offset)
                 }
                 Command::DropTable(table_drop) => {
+                    self.core.last_drop_index = entry.index;
                     ctx.known_derivations.remove(&table_drop.table);
                     ctx.purge_scheduler.schedule_purge(self.core.id);
                 }
@@ -416,7 +418,7 @@ impl RaftGroup {
         self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
         self.with_snapshot(|snapshot, env| snapshot.abandon_failed_commits(env, ctx));
         self.commits.retry(&self.core, ctx);
-        self.core.raft.reopen_windows(|node| ctx.full_disks.is_peer_full(node, ctx.now_ms()));
+        self.core.unblock_full_followers(ctx);
         self.fail_stalled_writes(ctx);
         self.time_out_parked(ctx);
         self.intents.tick(&self.core, ctx);

@@ -35,6 +35,9 @@ pub(crate) struct GroupCore {
     pub last_proposed_index: Index,
     /// The index of the last proposed entry that a full disk would reject.
     pub last_value_index: Index,
+    /// No committed entry after this index drops a table or purges its items. After a restart or a
+    /// snapshot, this is only an upper bound.
+    pub last_drop_index: Index,
     /// True if this member is the leader. Stays true during a leadership transfer, when it cannot
     /// serve.
     pub is_leader: bool,
@@ -76,6 +79,24 @@ impl GroupCore {
     pub fn is_log_stalled(&self, ctx: &GroupContext) -> bool {
         (ctx.full_disks.is_group_failing(self.id) || self.last_value_index > self.commit_index)
             && self.is_out_of_space(ctx)
+    }
+
+    /// Keeps flow control from withholding a table's deletion from followers whose disks are full.
+    pub fn unblock_full_followers(&mut self, ctx: &GroupContext) {
+        let now_ms = ctx.now_ms();
+        let is_full = |node| ctx.full_disks.is_peer_full(node, now_ms);
+        self.raft.reopen_windows(is_full);
+
+        // Wait for the end of the purge, so that the snapshot does not contain the table's items.
+        let dropped_tables = &self.state.dropped_tables;
+        if !dropped_tables.is_empty() && dropped_tables.next_to_purge().is_none() {
+            self.raft.snapshot_blocked_followers(
+                now_ms,
+                self.last_drop_index,
+                is_full,
+                &mut self.actions,
+            );
+        }
     }
 
     /// Submits a store read. Until its reply has been handled, newer writes stay in memory so that

@@ -220,14 +220,55 @@ impl Raft {
         self.append(Command::Noop);
     }
 
-    /// Keeps sending entries to the followers whose disks are full, up to the window's size in bytes.
-    /// They acknowledge nothing until they have received an entry that frees space.
+    /// Keeps sending entries to the followers whose disks are full. They acknowledge nothing
+    /// until they have received an entry that frees space.
     pub fn reopen_windows(&mut self, is_full: impl Fn(NodeId) -> bool) {
         if let Role::Leader(leader_state) = &mut self.role {
             let followers = leader_state.followers.iter_mut();
             followers
                 .filter(|follower| is_full(follower.member.node))
-                .for_each(FollowerProgress::reopen_window);
+                .for_each(|follower| follower.reopen_window(self.log.commit_index()));
+        }
+    }
+
+    /// Requests a snapshot for each follower whose disk is full, and that cannot receive the
+    /// entry at `index`. A snapshot first frees the replica's space, whereas the backlog may not fit.
+    ///
+    /// Such a follower discards its replica, so this does nothing unless a quorum of live, complete
+    /// replicas has the entry.
+    pub fn snapshot_blocked_followers(
+        &mut self,
+        now_ms: u64,
+        index: Index,
+        is_full: impl Fn(NodeId) -> bool,
+        actions: &mut Vec<Action>,
+    ) {
+        let Role::Leader(leader_state) = &mut self.role else {
+            return;
+        };
+        let members = &self.log.members().1;
+        let full_state_index = |member: Member| match leader_state.progress_of(member) {
+            Some(follower) if !self.down_nodes.contains(&member.node) => follower.full_state_index,
+            None if member == self.me && self.has_full_state => self.log.persisted_index(),
+            _ => 0,
+        };
+        if !members.witnesses.is_empty() || quorum_value(members, full_state_index) < index {
+            return;
+        }
+
+        for follower in &mut leader_state.followers {
+            // A follower that cannot persist this term does not respond, so its log is never probed.
+            let is_silent = follower.match_index == 0
+                && index > leader_state.term_start_index
+                && now_ms >= follower.last_contact_ms + ELECTION_TIMEOUT_MS;
+            let is_blocked = is_silent || follower.next_index <= index && !follower.can_send();
+            let is_due = follower
+                .snapshot_request
+                .is_none_or(|(_, since_ms)| now_ms >= since_ms + SNAPSHOT_RETRY_MS);
+            if is_blocked && is_due && is_full(follower.member.node) {
+                follower.snapshot_request = Some((follower.next_index, now_ms));
+                actions.push(Action::NeedsSnapshot { member: follower.member });
+            }
         }
     }
 

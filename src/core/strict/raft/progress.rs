@@ -87,8 +87,13 @@ impl FollowerProgress {
     }
 
     /// Counts the unacknowledged messages as one, so that only their size limits further appends.
-    pub fn reopen_window(&mut self) {
+    /// Always admits one more message if none of their entries is committed: the quorum may need
+    /// this follower, and the leader holds those entries in memory anyway.
+    pub fn reopen_window(&mut self, commit_index: Index) {
         if let Some(&(last_index, _)) = self.in_flight_appends.back() {
+            if self.match_index >= commit_index {
+                self.in_flight_bytes = self.in_flight_bytes.min(MAX_IN_FLIGHT_BYTES - 1);
+            }
             self.in_flight_appends = [(last_index, self.in_flight_bytes)].into();
             self.is_probing = false;
         }

@@ -117,6 +117,7 @@ impl RaftGroup {
     ) {
         if self.with_snapshot(|snapshot, env| snapshot.on_page(env, ctx, sender, page)) {
             self.purge = GroupPurge::default();
+            self.core.last_drop_index = self.core.commit_index;
             self.derivations = PendingDerivations::default();
         }
     }

@@ -4,7 +4,7 @@ use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_causality::range::KeyRange;
 
-use super::outages::{call_with_key, is_success, item_value, three_node_cluster};
+use super::outages::{call_with_key, is_success, item_value, send, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
@@ -80,6 +80,56 @@ fn table_is_purged_from_full_disks_despite_a_pending_write() {
             assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3], "{full_nodes:?}");
         }
     });
+}
+
+/// Returns a cluster in which these nodes' disks fill up before 1.4 MB of writes to table 1, which
+/// exceeds the flow control window.
+fn cluster_with_backlog(full_nodes: &[usize]) -> TestCluster {
+    let mut cluster = three_node_cluster();
+    for table in [1, 2] {
+        assert!(is_success(&call_for_item(&mut cluster, 0, (table, 0), &put("old"))));
+    }
+    cluster.run_until(cluster.now_ms + 1_000);
+    full_nodes.iter().for_each(|node| cluster.nodes[*node].store.is_nearly_full = true);
+    // Keep the followers from reporting their disks until the leader has proposed all writes.
+    full_nodes.iter().for_each(|node| cluster.pause(*node, 250));
+    let write = put(&"x".repeat(55_000));
+    for number in 0..25 {
+        send(&mut cluster, 0, &key(1, number), &write);
+        // Space the writes, because a reordered append would reset the window.
+        cluster.run_until(cluster.now_ms + 8);
+    }
+    cluster.run_until(cluster.now_ms + 10_000);
+    cluster
+}
+
+#[test]
+fn table_is_purged_from_a_full_member_that_is_far_behind() {
+    for changes_term in [false, true] {
+        let mut cluster = cluster_with_backlog(&[2]);
+        if changes_term {
+            cluster.crash(0);
+            cluster.start(0);
+            assert!(is_success(&call_for_item(&mut cluster, 0, (2, 0), &put("new"))));
+            cluster.run_until(cluster.now_ms + 10_000);
+        }
+        assert_eq!(remaining_rows(&cluster, 1), [(25, 0), (25, 0), (1, 0)]);
+        assert!(is_success(&call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable)));
+        cluster.run_until(cluster.now_ms + 10_000);
+        assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
+        assert_eq!(remaining_rows(&cluster, 2), [(1, 0); 3]);
+        assert_eq!(cluster.check_placement(), Ok(()));
+    }
+}
+
+#[test]
+fn table_is_purged_from_a_full_majority_despite_large_pending_writes() {
+    let mut cluster = cluster_with_backlog(&[1, 2]);
+    assert_eq!(remaining_rows(&cluster, 1), [(1, 0); 3]);
+    call_for_item(&mut cluster, 0, (1, 0), &RequestKind::DropTable);
+    cluster.run_until(cluster.now_ms + 10_000);
+    assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
+    assert_eq!(remaining_rows(&cluster, 2), [(1, 0); 3]);
 }
 
 #[test]
