@@ -45,6 +45,10 @@ fn copy_missing_files(from: &Path, to: &Path) {
         if !is_code || destination.exists() || fs::create_dir_all(to).is_err() {
             continue;
         }
+        // The cache has tens of megabytes, and nodes never change a file in place.
+        if fs::hard_link(file.path(), &destination).is_ok() {
+            continue;
+        }
         // Copy to a temporary name and rename, so that concurrent readers never see a partial file.
         static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
         let (process, number) = (std::process::id(), NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed));
