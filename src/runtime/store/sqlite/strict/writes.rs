@@ -215,13 +215,6 @@ enum RowUpdate {
 }
 
 impl RowUpdate {
-    /// Marks the row as repaired if it is being replaced from a snapshot.
-    fn record_repair(&self, shared: &SharedStoreState, partition: Partition, key: &ItemKey) {
-        if let RowUpdate::FromSnapshot(_) = self {
-            shared.record_repaired_row(partition, key);
-        }
-    }
-
     /// Returns the item's new state, or `None` if its row is deleted.
     fn item(&self) -> Option<Item> {
         match self {
@@ -251,6 +244,8 @@ pub struct StrictBatch {
 /// The strict-table rows that a transaction inserts and deletes.
 #[derive(Default)]
 pub struct StrictRowChanges {
+    /// Keys of the rows copied from another member, which may replace corrupt ones.
+    pub copied_keys: Vec<(Partition, ItemKey)>,
     pub inserted_rows: Vec<UnindexedEntry>,
     /// Row id, partition and key of each row to delete.
     pub deleted_rows: Vec<(i64, Partition, ItemKey)>,
@@ -437,7 +432,9 @@ impl StrictBatch {
                 rows.extend(row_id.map(|id| (id, partition, key)));
                 continue;
             };
-            update.record_repair(shared, partition, &key);
+            if let RowUpdate::FromSnapshot(_) = update {
+                row_changes.copied_keys.push((partition, key.clone()));
+            }
             if let Some(id) = row_id
                 && writer.is_on_corrupt_page(shared, partition, id)?
             {

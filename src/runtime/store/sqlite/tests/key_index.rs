@@ -253,3 +253,25 @@ fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
     assert_eq!(values(&*store, 0, &lost_item_name).len(), 1);
     assert_eq!(store.scan(Partition(0)).map(|rows| rows.len()), Ok(ITEM_COUNT));
 }
+
+#[test]
+fn row_still_needs_repair_after_its_repair_was_rolled_back() {
+    let dir = new_temp_dir();
+    let store = populated_store(&dir);
+    let run_sql = |sql| external_connection(&dir, 0).execute_batch(sql).expect("valid SQL");
+    // The index expression fails for any row that is not truncated.
+    run_sql(
+        "UPDATE items SET row = CAST(substr(row, 1, 8) AS BLOB);
+         CREATE INDEX fail ON items(json(iif(length(row) = 8, '1', 'invalid')))",
+    );
+    let repair = || {
+        let set = crate::tests::suite::peer_delta(9, "x");
+        let repair = kinfold_protocol::replica::Mutation::Repair { set, max_actors: 20 };
+        execute(&*store, update(0, &item_name(77), repair, vec![]))
+    };
+    repair().expect_err("the index fails the transaction");
+    assert_eq!(store.shared.unreadable_keys(Partition(0)).len(), 1);
+    run_sql("DROP INDEX fail");
+    repair().expect("repair row");
+    assert_eq!(store.shared.unreadable_keys(Partition(0)), []);
+}

@@ -44,6 +44,8 @@ pub struct WriteBatch<'t, 'c> {
     size_bytes: usize,
     /// Keys of the rows deleted in this transaction.
     pub(super) deleted_keys: Vec<(Partition, ItemKey)>,
+    /// Keys of the corrupt rows replaced in this transaction.
+    repaired_keys: Vec<(Partition, ItemKey)>,
     /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
     had_index_miss: bool,
     /// Buffered effects of the Raft log entries applied in this transaction.
@@ -105,6 +107,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             row_cache: BTreeMap::new(),
             size_bytes: 0,
             deleted_keys: Vec::new(),
+            repaired_keys: Vec::new(),
             had_index_miss: false,
             strict_batch: StrictBatch::default(),
         }
@@ -308,14 +311,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             Ok(cached_row) => cached_row,
             Err(unreadable_row) => {
                 shared.record_unreadable_row(partition, key, &unreadable_row.corruption);
-                return self.repair_row(
-                    partition,
-                    key,
-                    mutation,
-                    hint_targets,
-                    shared,
-                    unreadable_row,
-                );
+                return self.repair_row(partition, key, mutation, hint_targets, unreadable_row);
             }
         };
         // Look up the evicted idempotency keys needed to deduplicate the mutation.
@@ -379,7 +375,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         key: &ItemKey,
         mutation: &Mutation,
         hint_targets: &[NodeId],
-        shared: &SharedStoreState,
         UnreadableRow { id, corruption }: UnreadableRow,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
         let result = match mutation {
@@ -409,7 +404,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 change_sequence: None,
             },
         );
-        shared.record_repaired_row(partition, key);
+        self.repaired_keys.push((partition, key.clone()));
         self.add_hints(partition, key, hint_targets)?;
         let leaf_change = LeafChange {
             partition,
@@ -525,6 +520,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
 
         let strict_changes = self.strict_batch.flush(self.writer, self.unindexed_rows, shared)?;
         inserted_rows.extend(strict_changes.inserted_rows);
+        self.repaired_keys.extend(strict_changes.copied_keys);
         for (id, partition, key) in strict_changes.deleted_rows {
             self.delete_row(id, partition, &key, shared)?;
         }
@@ -537,6 +533,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             inserted_rows,
             indexed_rows,
             deleted_keys: self.deleted_keys,
+            repaired_keys: self.repaired_keys,
             row_changes,
             had_index_miss: self.had_index_miss | strict_changes.had_index_miss,
             dedup_cutoffs: self.strict_batch.dedup_cutoffs,

@@ -137,6 +137,8 @@ pub struct CommitEffects {
     pub indexed_rows: Vec<UnindexedEntry>,
     /// Keys of the rows that the transaction deleted.
     pub deleted_keys: Vec<(Partition, ItemKey)>,
+    /// Keys of the rows that were replaced with another replica's copy.
+    pub repaired_keys: Vec<(Partition, ItemKey)>,
     /// The transaction's entries for the leaf index.
     pub row_changes: RowChanges,
     /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.

@@ -316,8 +316,12 @@ impl<'c> Writer<'c> {
         self.ctx.shared.lock_leaf_index(self.ctx.file_index).apply_row_changes(row_changes);
         let dedup_table = &self.ctx.shared.dedup_table;
         dedup_table.update_cutoffs(std::mem::take(&mut effects.dedup_cutoffs));
+        let repaired_keys = std::mem::take(&mut effects.repaired_keys);
         effects
             .publish(unindexed_rows, || self.ctx.inline_readers.advance_epoch(self.ctx.file_index));
+        for (partition, key) in repaired_keys {
+            self.ctx.shared.record_repaired_row(partition, &key);
+        }
         // Publish the current time bucket number for evicted idempotency keys last, so that a
         // reader that sees a new number also sees the commit that created the bucket.
         if let Some(generation) = evicted_key_generation {
