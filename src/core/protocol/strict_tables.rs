@@ -344,6 +344,11 @@ impl StrictTables {
                     io.counters.rows_unrecoverable += 1;
                     io.report_lost_item(key);
                 }
+                GroupEffect::UnknownItemsLost => {
+                    let tables = io.cluster.tables().values();
+                    let tables = tables.filter(|table| table.definition.is_strict());
+                    io.report_lost_tables(tables.map(|table| table.id));
+                }
                 GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
             }
         }

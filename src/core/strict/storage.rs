@@ -210,6 +210,11 @@ pub enum SnapshotCursor {
     },
     /// Requests only the group state, without rows.
     StateOnly,
+    /// Like `Items`, but omits corrupt rows instead of failing. Sent only to the local store.
+    #[serde(skip)]
+    IntactItems {
+        after: Option<ItemKey>,
+    },
 }
 
 /// One page of a snapshot: a batch of a group's items, deduplication records or change records.

@@ -169,6 +169,8 @@ pub(crate) enum Job {
         group: Partition,
         to: NodeId,
         rpc_id: u64,
+        /// Whether the local replica was incomplete when the read began.
+        is_partial: bool,
     },
     /// Scans a Raft group for corrupt rows. The `u64` is a request id, used to ignore stale
     /// replies.
@@ -181,6 +183,11 @@ pub(crate) enum Job {
         to: RequestSender,
         /// Whether the local replica was incomplete when the read began.
         is_partial: bool,
+    },
+    /// Like `ReadRowForPeer`, on a partial replica that is recent enough to supply the rows it has.
+    ReadPartialRow {
+        group: Partition,
+        to: RequestSender,
     },
     /// Creates a group in the store so that this node can join it.
     Join(Partition),

@@ -257,6 +257,9 @@ impl RaftGroup {
                 };
                 ctx.submit_to_store(request, Job::FetchEntries { group, from });
             }
+            Action::NeedsSnapshot { .. }
+                if self.snapshot.should_merge(&self.core)
+                    && !self.snapshot.is_merge_stalled(&self.core) => {}
             // Transfer leadership now: this leader's replica is incomplete, so it cannot send a
             // snapshot. Waiting for the term's first commit could block forever on the lagging
             // follower.
@@ -351,6 +354,9 @@ impl RaftGroup {
     fn on_became_leader(&mut self, ctx: &mut GroupContext) {
         ctx.needs_membership_check = true;
         if !self.has_full_state() {
+            if self.snapshot.should_merge(&self.core) {
+                return;
+            }
             // Transfer leadership: a leader that lacks some of the group's items cannot serve
             // requests.
             return self.core.raft.transfer_leadership(ctx.now_ms(), None, &mut self.core.actions);

@@ -63,7 +63,17 @@ pub(crate) enum SnapshotMessage {
     NeedsSnapshot { applied: (Index, Term), is_witness: bool },
     /// Sent by a snapshot receiver or an auditing leader to request a page that is at least as
     /// recent as index `applied`.
-    PageRequest { rpc_id: u64, from: SnapshotCursor, applied: Index },
+    PageRequest {
+        rpc_id: u64,
+        from: SnapshotCursor,
+        applied: Index,
+        /// Whether an incomplete replica should respond too, because the leader is merging.
+        #[serde(
+            skip_serializing_if = "format::before::<8, _>",
+            deserialize_with = "format::since::<8, _, _>"
+        )]
+        accepts_partial: bool,
+    },
     /// Sent in response to `PageRequest`, with the same id.
     PageResponse {
         rpc_id: u64,
@@ -74,6 +84,12 @@ pub(crate) enum SnapshotMessage {
             deserialize_with = "format::since::<7, _, _>"
         )]
         group_bytes: Option<u64>,
+        /// Whether the page may lack rows. Set only if the request accepts that.
+        #[serde(
+            skip_serializing_if = "format::needs::<8, _>",
+            deserialize_with = "format::since::<8, _, _>"
+        )]
+        is_partial: bool,
     },
     /// Sent by a replica with a corrupt row to request the item as of index `applied` or later.
     RowRequest { rpc_id: u64, key: ItemKey, applied: Index },

@@ -186,6 +186,8 @@ pub enum Effect {
     SnapshotPageReceived { item_count: usize, bytes: u64 },
     /// Report an item that the leader is deleting because every copy of it is corrupt.
     ItemLost { key: ItemKey },
+    /// Report that any strict table may have lost items, because no replica of a group was complete.
+    UnknownItemsLost,
     /// Log a problem for the operator.
     Fault { text: String },
 }

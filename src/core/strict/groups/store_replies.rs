@@ -19,7 +19,9 @@ impl Job {
     fn checks_for_loss(&self) -> bool {
         matches!(
             self,
-            Job::LeaderRead { read: LeaderRead::LostRow(_), .. } | Job::ReadRowForPeer { .. }
+            Job::LeaderRead { read: LeaderRead::LostRow(_), .. }
+                | Job::ReadRowForPeer { .. }
+                | Job::ReadPartialRow { .. }
         )
     }
 
@@ -111,10 +113,15 @@ impl RaftGroups {
             Job::ListKeysToDelete(group, step_id) => {
                 self.with_group(group, |group, ctx| group.on_keys_to_delete(ctx, step_id, reply));
             }
+            Job::ReadSnapshotPage { group, to, rpc_id, is_partial: true } => {
+                self.with_group(group, |group, ctx| {
+                    group.on_partial_page_read(ctx, (to, rpc_id), reply)
+                });
+            }
             // Drop the page if the replica was discarded during the read: the receiver would
             // mistake missing items for deleted ones.
             Job::ReadSnapshotPage { group, .. } if !self.has_full_state(group) => {}
-            Job::ReadSnapshotPage { group, to, rpc_id: id } => {
+            Job::ReadSnapshotPage { group, to, rpc_id: id, .. } => {
                 let group_count = self.groups.running.len() + self.groups.dormant.len();
                 let group_bytes = self.ctx.store_bytes.checked_div(group_count as u64);
                 on_snapshot_page_read(&mut self.ctx, (group, to, id), group_bytes, reply);
@@ -122,6 +129,10 @@ impl RaftGroups {
             Job::ReadRowForPeer { group, to, is_partial, .. } => {
                 let is_partial = is_partial || !self.has_full_state(group);
                 row_repair::on_row_read(&mut self.ctx, (group, is_partial), to, reply);
+            }
+            Job::ReadPartialRow { group, to } => {
+                let lacks_row = !matches!(reply, Ok(StrictStoreReply::Item { item: Some(_), .. }));
+                row_repair::on_row_read(&mut self.ctx, (group, lacks_row), to, reply);
             }
             Job::FindCorruptRows(partition, step_id) => {
                 self.with_group(partition, |group, ctx| {
@@ -180,6 +191,7 @@ impl RaftGroups {
                 return self.on_corruption(group, Some(&key));
             }
             Job::ReadSnapshotPage { group, .. } => return self.on_corruption(group, None),
+            Job::ReadPartialRow { .. } => Ok(StrictStoreReply::Unreadable(reason)),
             // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
             Job::FetchEntries { .. } => Ok(StrictStoreReply::Entries(Vec::new())),
             // The group starts the row repair, unless the rows are about to be deleted.
@@ -230,7 +242,8 @@ fn on_snapshot_page_read(
 ) {
     match reply {
         Ok(StrictStoreReply::SnapshotPage(page)) => {
-            let response = SnapshotMessage::PageResponse { rpc_id, page, group_bytes };
+            let response =
+                SnapshotMessage::PageResponse { rpc_id, page, group_bytes, is_partial: false };
             ctx.send_snapshot_message(to, group, response)
         }
         Ok(_) => {}

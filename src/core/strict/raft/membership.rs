@@ -201,6 +201,16 @@ impl Raft {
             .map(|follower| follower.member)
     }
 
+    /// Returns true if this member is the leader, and no other live voter has reported full state.
+    pub fn leads_only_incomplete_voters(&self) -> bool {
+        let Role::Leader(leader_state) = &self.role else {
+            return false;
+        };
+        let successor =
+            self.best_transfer_target().and_then(|member| leader_state.progress_of(member));
+        successor.is_none_or(|follower| follower.full_state_index == 0)
+    }
+
     /// Transfers leadership to the voter `to`, or by default to the most up-to-date one (thesis
     /// §3.10). Proposals are rejected during the transfer, which ends with
     /// [`Action::BecameFollower`]. After an election timeout the transfer is aborted, and

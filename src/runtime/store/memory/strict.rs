@@ -83,11 +83,14 @@ impl GroupStorage {
         };
         let mut page_bytes = 0;
         match cursor {
-            SnapshotCursor::Items { after } => {
+            SnapshotCursor::Items { after } | SnapshotCursor::IntactItems { after } => {
                 let start = after.clone().map_or(Bound::Unbounded, Bound::Excluded);
                 let mut items = self.items.range((start, Bound::Unbounded)).peekable();
                 while let Some((key, item)) = items.next_if(|_| page_bytes < max_bytes) {
                     if self.corrupt_keys.contains(key) {
+                        if matches!(cursor, SnapshotCursor::IntactItems { .. }) {
+                            continue;
+                        }
                         return Err(super::corruption_error(key));
                     }
                     page_bytes += key.as_bytes().len() + item.value.len();

@@ -174,6 +174,7 @@ impl PageComparison {
                     rpc_id,
                     from: from.clone(),
                     applied: self.log_index,
+                    accepts_partial: false,
                 };
                 ctx.send_snapshot_message(member.node, group, request);
                 self.requested_count += 1;

@@ -3,8 +3,9 @@
 use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
+use crate::entry::Index;
 use crate::groups::Effect;
-use crate::groups::context::{GroupContext, PendingRequest};
+use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
 use crate::groups::features::audit;
 use crate::groups::features::derived::PendingDerivations;
 use crate::groups::features::drop_table::GroupPurge;
@@ -13,7 +14,7 @@ use crate::groups::membership::row_repair;
 use crate::groups::membership::snapshot::{SnapshotEnv, SnapshotReceiver};
 use crate::groups::membership::status::StoreFault;
 use crate::groups::messages::SnapshotMessage;
-use crate::storage::{SnapshotPage, StorageResult};
+use crate::storage::{SnapshotPage, StorageResult, StrictStoreReply, StrictStoreRequest};
 
 impl RaftGroup {
     /// Returns true if this replica has all items and may serve reads.
@@ -74,10 +75,27 @@ impl RaftGroup {
                     snapshot.on_needs_snapshot(env, ctx, applied, is_witness)
                 });
             }
-            SnapshotMessage::PageRequest { rpc_id, from: cursor, applied } => {
+            SnapshotMessage::PageRequest {
+                rpc_id,
+                from: cursor,
+                applied,
+                accepts_partial: true,
+            } if self.snapshot.is_active() => {
+                self.with_snapshot(|snapshot, env| {
+                    snapshot.on_merge_request(env, ctx, (from, rpc_id), cursor, applied)
+                });
+            }
+            SnapshotMessage::PageRequest { rpc_id, from: cursor, applied, .. } => {
                 self.snapshot.on_page_request(&self.core, ctx, (from, rpc_id), cursor, applied);
             }
-            SnapshotMessage::PageResponse { rpc_id, page, group_bytes } => {
+            SnapshotMessage::PageResponse { rpc_id, page, is_partial, .. }
+                if is_partial || self.snapshot.is_merging() =>
+            {
+                self.with_snapshot(|snapshot, env| {
+                    snapshot.on_merge_page(env, ctx, (from, rpc_id), *page, is_partial)
+                });
+            }
+            SnapshotMessage::PageResponse { rpc_id, page, group_bytes, .. } => {
                 let comparison = self.audit_comparison.as_deref_mut();
                 if let Some(page) = audit::accept_page(comparison, &self.core, from, rpc_id, *page)
                 {
@@ -90,15 +108,7 @@ impl RaftGroup {
                 // cannot read while it waits for this response.
                 let leader = self.core.raft.leader().map(|leader| leader.node);
                 if self.core.nodes().chain(leader).any(|node| node == from) {
-                    let is_receiving = self.snapshot.is_active();
-                    row_repair::on_row_request(
-                        &self.core,
-                        ctx,
-                        (from, rpc_id),
-                        key,
-                        applied,
-                        is_receiving,
-                    );
+                    self.on_row_request(ctx, (from, rpc_id), key, applied);
                 }
             }
             SnapshotMessage::RowResponse { rpc_id, row, has_no_copy } => {
@@ -107,6 +117,48 @@ impl RaftGroup {
             }
         }
         self.execute_actions(ctx);
+    }
+
+    fn on_row_request(
+        &mut self,
+        ctx: &mut GroupContext,
+        (node, rpc_id): (NodeId, u64),
+        key: ItemKey,
+        applied: Index,
+    ) {
+        let (group, to) = (self.core.id, RequestSender { node, rpc_id });
+        if self.with_snapshot(|snapshot, env| snapshot.catch_up_partial_replica(env, applied)) {
+            let read = StrictStoreRequest::Read { group, key, request_id: None };
+            ctx.submit_to_store(read, Job::ReadPartialRow { group, to });
+            return;
+        }
+        // A partial replica that lags must not deny having a copy, which may be in its log.
+        let is_receiving =
+            self.snapshot.is_active() && self.snapshot.partial_catch_up_index().is_none();
+        row_repair::on_row_request(&self.core, ctx, (node, rpc_id), key, applied, is_receiving);
+    }
+
+    /// Sends a page of this incomplete replica to the merging leader, which retries after a failure.
+    pub fn on_partial_page_read(
+        &self,
+        ctx: &mut GroupContext,
+        (to, rpc_id): (NodeId, u64),
+        reply: StorageResult,
+    ) {
+        let mut page = match reply {
+            Ok(StrictStoreReply::SnapshotPage(page)) => page,
+            Ok(_) => return,
+            Err(error) => return ctx.report_store_error(&error),
+        };
+        match self.snapshot.partial_catch_up_index() {
+            Some(index) => page.catch_up_index = page.catch_up_index.max(index),
+            // The replica may have been discarded during the read, which makes its rows stale.
+            None if page.size_bytes() > 0 => return,
+            None => {}
+        }
+        let response =
+            SnapshotMessage::PageResponse { rpc_id, page, group_bytes: None, is_partial: true };
+        ctx.send_snapshot_message(to, self.core.id, response);
     }
 
     fn on_snapshot_page(

@@ -87,6 +87,8 @@ impl GroupReset {
                 report.has_full_state,
                 report.has_full_state || !report.witnesses.contains(member),
                 report.last_log,
+                // A partial leader has merged the rows of the other survivors.
+                !report.has_full_state && report.health.is_some_and(|health| health.is_leader),
             )
         };
         let freshest_replica = if is_planted(PlantedBug::RecoveryFromShorterLog) {

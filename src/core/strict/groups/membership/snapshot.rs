@@ -14,6 +14,10 @@
 //! A witness stays at the start of a transfer until it is promoted to a full replica or removed. If
 //! it needs compacted entries, it installs the group state without items and follows the log from
 //! there.
+//!
+//! If no member is complete, a partial leader keeps its role and [merges](merge) their rows.
+
+mod merge;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -118,6 +122,8 @@ struct SnapshotTransfer {
     needs_state_only: bool,
     /// True if the member is a witness with nothing left to transfer.
     is_idle_witness: bool,
+    /// The merge that replaces the transfer while no complete source is known.
+    merge: Option<merge::Merge>,
 }
 
 impl SnapshotTransfer {
@@ -145,6 +151,7 @@ impl SnapshotTransfer {
             role_wait_ms: 0,
             needs_state_only: false,
             is_idle_witness: false,
+            merge: None,
         })
     }
 
@@ -203,7 +210,9 @@ impl SnapshotTransfer {
         catch_up_index: Index,
     ) -> MissingState {
         match next {
-            Some(SnapshotCursor::Items { after }) => MissingState::Items { after, catch_up_index },
+            Some(SnapshotCursor::Items { after } | SnapshotCursor::IntactItems { after }) => {
+                MissingState::Items { after, catch_up_index }
+            }
             Some(SnapshotCursor::DedupRecords { .. })
                 if is_planted(PlantedBug::SnapshotOmitsDedupTable) =>
             {
@@ -328,14 +337,7 @@ impl SnapshotReceiver {
         let is_recent_enough = core.store_applied_position.0 >= applied
             || is_planted(PlantedBug::StaleSnapshotPageApplied);
         if self.transfer.is_none() && is_member && is_recent_enough {
-            let page = StrictStoreRequest::ReadSnapshotPage {
-                group: core.id,
-                from: cursor,
-                max_bytes: Limit::SnapshotPageBytes.or(SNAPSHOT_PAGE_BYTES),
-            };
-            let group = core.id;
-            let to = from;
-            ctx.submit_to_store(page, Job::ReadSnapshotPage { group, to, rpc_id });
+            read_page(core, ctx, (from, rpc_id), cursor, false);
         }
     }
 
@@ -539,6 +541,9 @@ impl SnapshotReceiver {
     }
 
     fn request_snapshot_page(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
+        if self.advance_merge(env, ctx) {
+            return;
+        }
         let failed_attempts = self.transfer.as_ref().map_or(0, |transfer| transfer.failed_attempts);
         let source = env.core.choose_source_replica(ctx, failed_attempts);
         let is_witness = self.is_witness(env.core) != Some(false);
@@ -569,8 +574,12 @@ impl SnapshotReceiver {
         });
         transfer.step = SnapshotStep::AwaitingPage(rpc_id);
         transfer.due_ms = ctx.now_ms() + transfer.page_timeout_ms;
-        let request =
-            SnapshotMessage::PageRequest { rpc_id, from, applied: transfer.submitted_index };
+        let request = SnapshotMessage::PageRequest {
+            rpc_id,
+            from,
+            applied: transfer.submitted_index,
+            accepts_partial: false,
+        };
         ctx.send_snapshot_message(source, env.core.id, request);
     }
 
@@ -767,6 +776,19 @@ impl SnapshotReceiver {
         }
         false
     }
+}
+
+/// Reads a page for the member `to`. `is_partial` is set if the local replica is incomplete.
+fn read_page(
+    core: &GroupCore,
+    ctx: &mut GroupContext,
+    (to, rpc_id): (NodeId, u64),
+    from: SnapshotCursor,
+    is_partial: bool,
+) {
+    let (group, max_bytes) = (core.id, Limit::SnapshotPageBytes.or(SNAPSHOT_PAGE_BYTES));
+    let request = StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes };
+    ctx.submit_to_store(request, Job::ReadSnapshotPage { group, to, rpc_id, is_partial });
 }
 
 /// Returns true if this member was removed, or never learned the membership and has lost

@@ -48,6 +48,7 @@ pub(crate) struct ReplicaHealth {
     pub commit_index: Index,
     /// The index of the last entry that the store has applied.
     pub applied_index: Index,
+    /// True if the replica serves as the leader, or leads a group without a complete replica.
     pub is_leader: bool,
     pub store_fault: Option<StoreFault>,
 }
@@ -109,7 +110,8 @@ impl ReplicaReport {
             health: Some(ReplicaHealth {
                 commit_index: group.core.commit_index,
                 applied_index: group.core.store_applied_position.0,
-                is_leader: group.core.is_leader,
+                is_leader: group.core.is_leader
+                    || !group.has_full_state() && group.core.raft.leads_only_incomplete_voters(),
                 store_fault,
             }),
         }

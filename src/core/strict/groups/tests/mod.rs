@@ -24,6 +24,7 @@ mod large_stores;
 mod leader_load;
 mod malformed;
 mod membership;
+mod merge;
 mod operations;
 mod outages;
 mod point_in_time;

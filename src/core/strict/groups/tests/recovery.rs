@@ -14,7 +14,6 @@ use super::witness::write_all_partitions;
 use crate::groups::Event;
 use crate::linearizability::RegisterResponse;
 use crate::request::{RequestKind, Response, Version, WriteOutcome};
-use crate::storage::MissingState;
 use crate::tests::requests::put;
 use crate::tests::{assert_bug_detected, seeded_tests};
 
@@ -85,25 +84,6 @@ fn sole_survivor_serves_after_forced_reconfiguration() {
         Some(Vec::new()),
         "no group needs another reset"
     );
-}
-
-#[test]
-fn group_whose_replicas_are_all_salvaged_keeps_its_items_until_recovery() {
-    let mut cluster = three_node_cluster();
-    cluster.run_until(cluster.now_ms + 1_000);
-    (0..3).for_each(|node| cluster.crash(node));
-    for node in 0..3 {
-        let replica = cluster.nodes[node].store.groups.get_mut(&Partition(0)).expect("a replica");
-        replica.missing_state = Some(MissingState::Items { after: None, catch_up_index: 0 });
-        cluster.start(node);
-    }
-    cluster.run_until(cluster.now_ms + 30_000);
-    // No replica can distinguish an absent item from a lost one.
-    assert!(!is_success(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000)));
-    cluster.crash(2);
-    assert_eq!(force_reconfiguration(&mut cluster, 1, &[2]), Some(vec![Partition(0)]));
-    let response = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
-    assert_eq!(item_value(response), Some(Bytes::from_static(b"first")));
 }
 
 #[test]

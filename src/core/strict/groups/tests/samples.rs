@@ -78,8 +78,18 @@ fn bootstrap_messages() -> Vec<bootstrap::BootstrapMessage> {
 fn snapshot_messages() -> Vec<SnapshotMessage> {
     vec![
         SnapshotMessage::NeedsSnapshot { applied: (10, 2), is_witness: true },
-        SnapshotMessage::PageRequest { rpc_id: 31, from: snapshot_cursor(), applied: 10 },
-        SnapshotMessage::PageResponse { rpc_id: 31, page: Box::new(page()), group_bytes: None },
+        SnapshotMessage::PageRequest {
+            rpc_id: 31,
+            from: snapshot_cursor(),
+            applied: 10,
+            accepts_partial: false,
+        },
+        SnapshotMessage::PageResponse {
+            rpc_id: 31,
+            page: Box::new(page()),
+            group_bytes: None,
+            is_partial: false,
+        },
         SnapshotMessage::RowRequest { rpc_id: 32, key: key(), applied: 10 },
         SnapshotMessage::RowResponse { rpc_id: 32, row: FetchedRow::Absent, has_no_copy: false },
     ]
@@ -189,5 +199,5 @@ pub(crate) fn message_with_leader_rate(rate: u32) -> Message {
 pub(crate) fn page_with_group_size(bytes: u64) -> SnapshotMessage {
     // Change records have a new field too.
     let page = Box::new(crate::storage::SnapshotPage { change_records: Vec::new(), ..page() });
-    SnapshotMessage::PageResponse { rpc_id: 31, page, group_bytes: Some(bytes) }
+    SnapshotMessage::PageResponse { rpc_id: 31, page, group_bytes: Some(bytes), is_partial: false }
 }

@@ -298,7 +298,7 @@ impl StoredReplica {
             catch_up_index: self.state.applied.0,
         };
         match from {
-            SnapshotCursor::Items { after } => {
+            SnapshotCursor::Items { after } | SnapshotCursor::IntactItems { after } => {
                 let is_after_cursor = |(key, _): &(&ItemKey, &Item)| Some(*key) > after.as_ref();
                 let next_item = self.items.iter().find(is_after_cursor);
                 page.next = Some(match next_item {
@@ -306,6 +306,9 @@ impl StoredReplica {
                     None => SnapshotCursor::DedupRecords { after: 0 },
                 });
                 page.items.extend(next_item.map(|(key, item)| (key.clone(), item.clone())));
+                if matches!(from, SnapshotCursor::IntactItems { .. }) {
+                    page.items.retain(|(key, _)| !self.corrupt_keys.contains(key));
+                }
             }
             SnapshotCursor::StateOnly => {}
             SnapshotCursor::DedupRecords { after } => {

@@ -197,6 +197,8 @@ pub struct TestCluster {
     pub allows_divergence: bool,
     /// The items that leaders have reported as lost.
     pub lost_items: Vec<ItemKey>,
+    /// How often leaders have reported a possible loss of unknown items.
+    pub unknown_loss_count: usize,
     /// Mutates messages in flight, if set.
     pub mutator: Option<Mutator>,
     pub trace: Option<Vec<String>>,
@@ -236,6 +238,7 @@ impl TestCluster {
             logged_faults: Vec::new(),
             allows_divergence: false,
             lost_items: Vec::new(),
+            unknown_loss_count: 0,
             mutator: None,
             trace: std::env::var_os("KINFOLD_TRACE").map(|_| Vec::new()),
         };
@@ -401,6 +404,7 @@ impl TestCluster {
                 }
                 Effect::Committed { .. } | Effect::SnapshotPageReceived { .. } => {}
                 Effect::ItemLost { key } => self.lost_items.push(key),
+                Effect::UnknownItemsLost => self.unknown_loss_count += 1,
                 Effect::Fault { text } => {
                     self.log_trace(|| format!("node {node} reports: {text}"));
                     assert!(self.allows_divergence || !text.contains("items differ"), "{text}");

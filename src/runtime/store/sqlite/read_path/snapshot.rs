@@ -1,7 +1,8 @@
 //! Reads a Raft group's items and deduplication table in pages, for snapshot transfer.
 //!
 //! Guarantees: a page is at least as recent as the group state it carries, and no more recent than
-//! the log index it reports. An unreadable item causes an error and is never treated as absent.
+//! the log index it reports. An unreadable item causes an error, unless the request asks for the
+//! intact items only.
 
 use std::ops::ControlFlow;
 
@@ -52,6 +53,9 @@ impl PartitionScanner<'_> {
         };
         let result = match from {
             SnapshotCursor::Items { .. } => self.add_items(from, max_bytes, &mut page)?,
+            SnapshotCursor::IntactItems { after } => {
+                self.add_intact_items(after.as_ref(), max_bytes, &mut page)?
+            }
             SnapshotCursor::StateOnly => Ok(()),
             SnapshotCursor::DedupRecords { after }
                 if change_records::is_change_record_cursor(*after) =>
@@ -108,6 +112,42 @@ impl PartitionScanner<'_> {
             after => SnapshotCursor::Items { after },
         });
         Ok(Ok(()))
+    }
+
+    fn add_intact_items(
+        &mut self,
+        after: Option<&ItemKey>,
+        max_bytes: usize,
+        page: &mut SnapshotPage,
+    ) -> rusqlite::Result<Result<(), StoreError>> {
+        let (mut scanned_count, mut scanned_bytes, mut last_key, mut result) = (0, 0, None, Ok(()));
+        let (range, limit) = (KeyRange::after(after), MAX_PAGE_ITEMS as usize);
+        let is_done = self.for_each_key(&range, false, limit, |scanner, location, key| {
+            if scanned_count >= limit || scanned_bytes > max_bytes {
+                return Ok(ControlFlow::Break(()));
+            }
+            scanned_count += 1;
+            scanner.read_row(location, &key, |row| {
+                scanned_bytes += key.as_bytes().len() + row.len();
+                match encoding::decode_item(&key, row) {
+                    Ok(item) => page.items.push((key.clone(), item)),
+                    // A row written by a newer release is intact, so it must not be omitted.
+                    Err(error) if error.is_newer_format() => {
+                        result = Err(StoreError::unreadable(&key, &error))
+                    }
+                    Err(error) => return Err(error),
+                }
+                Ok(())
+            })?;
+            last_key = Some(key);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        page.next = Some(if is_done {
+            SnapshotCursor::DedupRecords { after: 0 }
+        } else {
+            SnapshotCursor::Items { after: last_key }
+        });
+        Ok(result)
     }
 
     fn add_dedup_records(

@@ -434,6 +434,8 @@ pub fn corrupt_strict_item_is_an_error_not_absent(store: &impl TestStore) {
     store.corrupt_strict_row(Partition(0), &key("a"));
     let page = read_snapshot_page(store, 0, SnapshotCursor::Items { after: None }, 1_000);
     assert!(matches!(page, Err(StoreError::Corrupt(_))));
+    let page = read_snapshot_page(store, 0, SnapshotCursor::IntactItems { after: None }, 1_000);
+    assert!(page.expect("reads").items.iter().map(|(key, _)| key).eq([&key("b")]));
     let read_result = read_item(store, 0, "a", None);
     assert!(matches!(read_result, Err(StoreError::Corrupt(_))), "{read_result:?}");
     assert_eq!(read_value(store, 0, "b"), Some("two".into()));

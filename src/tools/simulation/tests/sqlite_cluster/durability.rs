@@ -13,6 +13,7 @@
 mod clients;
 mod damage;
 mod operator;
+mod partial_replicas;
 pub mod plan;
 mod regressions;
 
@@ -43,8 +44,6 @@ struct Run {
     stale_caches: BTreeSet<usize>,
     /// Whether a corruption may have destroyed keys, so that a loss is reported for whole tables.
     has_zeroed_pages: bool,
-    /// The nodes whose strict tables were damaged, and whether by a zeroed page.
-    strict_damage: BTreeSet<(usize, bool)>,
 }
 
 /// Runs one seed. Returns the hash of its messages, and the violation if there was one.
@@ -67,7 +66,6 @@ impl Run {
             preference_lists: Vec::new(),
             stale_caches: BTreeSet::new(),
             has_zeroed_pages: false,
-            strict_damage: BTreeSet::new(),
         };
         if is_tracing() {
             run.sim.enable_tracing();

@@ -185,7 +185,7 @@ impl Run {
     }
 
     /// Returns the losses that `kinfold cluster status` shows, or showed until they were acknowledged.
-    fn reported_losses(&mut self) -> Vec<DataLoss> {
+    pub(super) fn reported_losses(&mut self) -> Vec<DataLoss> {
         let request = StorageReportRequest { acknowledge: false };
         let members = self.sim.members().into_iter();
         let reports = members.filter_map(|node| {

@@ -43,16 +43,6 @@ impl Run {
             locate()
         });
         let Some((offset, path)) = location else { return };
-        if path.parent() != Some(host.disk.path()) {
-            // A documented limitation: a Raft member that has lost unknown items supplies no rows
-            // until it has fetched a snapshot, which needs an undamaged member.
-            let conflicts =
-                |&(other, was_zeroed): &(usize, bool)| other != node && (was_zeroed || zeroes_page);
-            if self.strict_damage.iter().any(conflicts) {
-                return;
-            }
-            self.strict_damage.insert((node, zeroes_page));
-        }
 
         let intact_before = self.intact_items(node);
         let bit = self.random.below(8) as u8;
