@@ -19,7 +19,7 @@
 //! 1. [`server`] accepts the connection. [`kinfold_api`] routes the PUT, assigns a request id, validates
 //!    the table, key, quorum and body, and decodes the causal context. The result is an
 //!    [`ItemRequest`](kinfold_protocol::message::ItemRequest).
-//! 2. [`kinfold_node::Node::execute_item`] passes the request to the [state machine](kinfold_protocol::machine) as
+//! 2. [`kinfold_node::Requests::execute_item`] passes the request to the [state machine](kinfold_protocol::machine) as
 //!    an [`Input`](kinfold_protocol::effect::Input). The state machine returns
 //!    [`Effect`](kinfold_protocol::effect::Effect)s, which the node executes: peer messages, store
 //!    requests, module calls and client responses. Their results become new inputs.

@@ -179,11 +179,11 @@ fn start_node(runtime: &Runtime, init_catalog: impl FnOnce(&mut Catalog)) -> Arc
     node.start(Arc::new(NullTransport), initial_effects, |_| {});
     runtime.block_on(async {
         for _ in 0..MAX_STARTUP_STEPS {
-            if node.readiness().is_ok() {
+            if node.readiness.check().is_ok() {
                 return;
             }
             clock.advance_ms(CLOCK_STEP_MS);
-            node.step(Input::Tick);
+            node.driver.step(Input::Tick);
             tokio::task::yield_now().await;
         }
         panic!("{MAX_STARTUP_STEPS} steps, and the node is not ready");

@@ -84,7 +84,8 @@ impl ItemCluster for Cluster {
     /// Executes a request on node 0 and returns at quorum. The third replica's response is
     /// processed during the next request, so every iteration still pays for three responses.
     fn execute(&mut self, request: ItemRequest) -> Response {
-        let result = async { timeout(RESPONSE_TIMEOUT, self.nodes[0].execute_item(request)).await };
+        let result =
+            async { timeout(RESPONSE_TIMEOUT, self.nodes[0].requests.execute_item(request)).await };
         let result = self.runtime.block_on(result);
         result.expect("request timed out; lost messages are not retried while the clock is frozen")
     }
@@ -127,14 +128,14 @@ impl Cluster {
         let cluster = Cluster { runtime, nodes, stores, _dir: dir };
         if let Some(built_ins) = &built_ins {
             for node in &cluster.nodes {
-                let proposal = node.propose_built_ins(built_ins.modules.clone());
+                let proposal = node.admin.propose_built_ins(built_ins.modules.clone());
                 cluster.runtime.block_on(proposal).expect("the modules are added");
             }
         }
         cluster.advance_until(&clock, |node| {
-            let view = node.cluster_view();
+            let view = node.cluster.view();
             let members_with_data = view.members.iter().filter(|member| member.partition_count > 0);
-            node.readiness().is_ok()
+            node.readiness.check().is_ok()
                 && members_with_data.count() == NODE_COUNT
                 && view.read_layout_version == view.layout_version
         });
@@ -150,7 +151,9 @@ impl Cluster {
 
     fn create_table(&self, clock: &ManualClock, name: &str, reconciler: Option<Arc<str>>) {
         let definition = TableDefinition { reconciler, ..TableDefinition::default() };
-        self.runtime.block_on(self.nodes[0].import_table(name, &definition)).expect("a table");
+        self.runtime
+            .block_on(self.nodes[0].admin.import_table(name, &definition))
+            .expect("a table");
         self.advance_until(clock, |node| node.tables().contains_key(name));
     }
 
@@ -178,7 +181,7 @@ impl Cluster {
                 .into_iter()
                 .map(|request| {
                     let node = node.clone();
-                    tokio::spawn(async move { node.execute_item(request).await })
+                    tokio::spawn(async move { node.requests.execute_item(request).await })
                 })
                 .collect::<Vec<_>>();
             for task in task {
@@ -222,7 +225,7 @@ fn start_node(
     let node = Node::new(name.clone(), machine, services);
     let receiver = Arc::downgrade(&node);
     let deliver: DeliverFn = Arc::new(move |inputs: &mut Vec<Input>| match receiver.upgrade() {
-        Some(node) => node.step_with_inbox(inputs),
+        Some(node) => node.driver.step_with_inbox(inputs),
         None => inputs.clear(),
     });
     let identity = http::TransportIdentity::new(&name, &addresses[number]);

@@ -516,15 +516,16 @@ impl AdmissionController {
         let mut skipped_peers: BTreeMap<Address, u32> = BTreeMap::new();
         loop {
             tokio::time::sleep(interval).await;
-            if node.is_strict_outdated() {
+            if node.members.is_strict_outdated() {
                 self.disk_was_full = false;
                 self.pending_decision = Some(AdmissionDecision::Start { is_stale: true });
                 return;
             }
-            let stored_identity = node.identity_record(startup_state.stored_identity.as_ref());
+            let stored_identity =
+                node.members.identity_record(startup_state.stored_identity.as_ref());
             let identity = self.identity(&startup_state.seeds);
             let is_pinned_to_cluster =
-                startup_state.is_pinned_to_cluster || node.has_strict_groups();
+                startup_state.is_pinned_to_cluster || node.cluster.has_strict_groups();
             let admission_check = AdmissionCheck {
                 identity: &identity,
                 ..self.admission_check(

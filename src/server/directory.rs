@@ -65,7 +65,7 @@ pub async fn watch_data_dir(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
         if let Ok(Some(path)) = result {
             // Report the loss only if the node is still running: a node that is stopping may have
             // moved the files itself.
-            let is_running = node.upgrade().is_some_and(|node| !node.is_shutting_down());
+            let is_running = node.upgrade().is_some_and(|node| !node.readiness.is_shutting_down());
             return is_running.then_some(path);
         }
     }

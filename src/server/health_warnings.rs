@@ -147,7 +147,7 @@ fn ignored_setting_warnings(config: &Config, partitions: u32, replicas: u32) -> 
 /// have no effect.
 async fn warn_about_ignored_settings(node: &Weak<Node>, config: &Config) {
     while let Some(node) = node.upgrade() {
-        if let Some((partitions, replicas)) = node.partition_and_replica_counts() {
+        if let Some((partitions, replicas)) = node.cluster.partition_and_replica_counts() {
             for message in ignored_setting_warnings(config, partitions, replicas) {
                 tracing::warn!(file = config.file, "{message}");
             }
@@ -165,7 +165,7 @@ pub async fn monitor_health(node: Weak<Node>, config: Config) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
-        let (new_warnings, resolved_messages) = monitor.check(&node.cluster_view());
+        let (new_warnings, resolved_messages) = monitor.check(&node.cluster.view());
         for message in new_warnings {
             tracing::warn!(node = %config.node.name, "{message}");
         }

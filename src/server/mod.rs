@@ -193,7 +193,7 @@ fn build_api(
         families
     }));
     tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
-    node.set_emulator(config.node.is_emulator);
+    node.indexes.set_emulator(config.node.is_emulator);
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer_gate.handler())
         .with_idle_timeout(config.serving.idle_timeout)
         .with_dynamodb(kinfold_dynamodb::handler(node))
@@ -231,10 +231,10 @@ async fn run_admitted_node(
     let delay = reloads.borrow().serving.stop_delay;
     if !delay.is_zero() {
         tracing::info!(node = %node.name(), ?delay, "stopping soon: /readyz now reports not ready");
-        node.announce_shutdown();
+        node.readiness.announce_shutdown();
         tokio::time::sleep(delay).await;
     }
-    node.transfer_leadership().await;
+    node.members.transfer_leadership().await;
     true
 }
 
@@ -247,7 +247,7 @@ impl NodeComponents {
         node.begin_shutdown();
         stop.send_replace(true);
         let wait_for_drain = async {
-            while node.in_flight_requests() > 0 {
+            while node.requests.in_flight_requests() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             // Wait for the connections to close: the last responses to clients and peers may still

@@ -70,7 +70,7 @@ fn start_in_memory_node(
         create_in_memory_node(identity, removed_membership, clock.clone(), metrics.clone());
     let weak_node = Arc::downgrade(&node);
     let deliver: DeliverFn = Arc::new(move |inputs: &mut Vec<Input>| match weak_node.upgrade() {
-        Some(node) => node.step_with_inbox(inputs),
+        Some(node) => node.driver.step_with_inbox(inputs),
         None => inputs.clear(),
     });
     let peer_identity = secrets.identity(&identity.name, &identity.address);
@@ -146,7 +146,7 @@ impl<'a> StartupPlaceholder<'a> {
     /// Reports `reason` on `/readyz` and starts rejecting peer connections.
     pub fn report_rejection(&self, reason: MembershipFault, created_by_v0_1: bool) {
         self.peer_gate.reject_connections();
-        self.node.deny_admission(reason);
+        self.node.members.deny_admission(reason);
         self.router.route_to(Arc::new(self.api(created_by_v0_1)));
     }
 

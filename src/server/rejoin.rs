@@ -44,10 +44,10 @@ const RETRY_DELAYS: Backoff = Backoff::from_millis(250, 5_000);
 pub async fn import_abandoned_stores(node: Arc<Node>, stores: Vec<AbandonedStore>) {
     for store in stores {
         for retry_delay in RETRY_DELAYS {
-            if node.is_shutting_down() {
+            if node.readiness.is_shutting_down() {
                 return;
             }
-            if node.readiness().is_ok() {
+            if node.readiness.check().is_ok() {
                 let Err(error) = import_store(&node, &store).await else {
                     break;
                 };
@@ -59,7 +59,7 @@ pub async fn import_abandoned_stores(node: Arc<Node>, stores: Vec<AbandonedStore
             tokio::time::sleep(retry_delay).await;
         }
     }
-    node.set_importing(false);
+    node.storage.set_importing(false);
 }
 
 async fn import_store(node: &Node, abandoned: &AbandonedStore) -> anyhow::Result<()> {
@@ -120,7 +120,7 @@ impl Import<'_> {
             Some(bytes) => serde_json::from_slice(&bytes)?,
             None => Checkpoint::default(),
         };
-        node.import_catalog(catalog).await?;
+        node.admin.import_catalog(catalog).await?;
 
         let mut partitions: Vec<u32> = checkpoint.unfinished.keys().copied().collect();
         partitions.extend(checkpoint.next_partition..layout.partitions());
@@ -135,7 +135,7 @@ impl Import<'_> {
         // A partition without a quorum must not hold up the others.
         let mut result = Ok(());
         for partition in partitions {
-            anyhow::ensure!(!node.is_shutting_down(), "the node is shutting down");
+            anyhow::ensure!(!node.readiness.is_shutting_down(), "the node is shutting down");
             result = result.and(import.import_partition(partition).await);
         }
         result.map(|()| !import.checkpoint.has_skipped_rows && !catalog.has_strict_tables())
@@ -195,12 +195,12 @@ impl Import<'_> {
             }
         }
         let row_count = requests.len();
-        for response in self.node.execute_items(requests).await {
+        for response in self.node.requests.execute_items(requests).await {
             if let Response::Rejected(rejection) = response {
                 return Err(rejection.into());
             }
         }
-        self.node.throttle_restore(row_count).await;
+        self.node.storage.throttle_restore(row_count).await;
         Ok(())
     }
 
@@ -218,7 +218,9 @@ impl Import<'_> {
         let suffix = format!("-from-{}", self.old_cluster);
         let new_name = format!("{:.*}{suffix}", MAX_NAME_BYTES - suffix.len(), old_table.name);
         let table = find(&old_table.name).or_else(|| find(&new_name));
-        if table.is_some() || !self.node.import_table(&new_name, &old_table.definition).await? {
+        if table.is_some()
+            || !self.node.admin.import_table(&new_name, &old_table.definition).await?
+        {
             return Ok(table.or_else(|| find(&new_name)));
         }
         tracing::warn!(
@@ -249,7 +251,7 @@ fn merge_request(node: &Node, table: &Table, old_key: &ItemKey, set: SiblingSet)
     let definition = &table.definition;
     ItemRequest {
         table: table.id,
-        partition: node.partition(&table.name, &partition_key),
+        partition: node.cluster.partition(&table.name, &partition_key),
         key: ItemKey::new(table.id, &partition_key, sort_key.as_deref()),
         operation: ItemOperation::Restore { set },
         r: 1,

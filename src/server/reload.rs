@@ -45,14 +45,17 @@ pub fn config_file(config: &Config) -> anyhow::Result<ConfigFile> {
 
 /// Starts the task that applies the config's tables and modules.
 pub async fn start_applier(node: &Arc<Node>, config: &Config) -> anyhow::Result<ConfigApplier> {
-    let on_writable: OnWritable = |node, table| {
+    let weak_node = Arc::downgrade(node);
+    let on_writable: OnWritable = Box::new(move |table| {
+        let node = weak_node.upgrade();
         Box::pin(async move {
+            let Some(node) = node else { return };
             if let Err(error) = successor::clear(&node, &table).await {
                 tracing::warn!(%error, "standbys may not follow the table yet; run `kinfold table set {table} --read-only false`");
             }
         })
-    };
-    let applier = ConfigApplier::start(node, config_file(config)?, on_writable).await;
+    });
+    let applier = node.apply_config_file(config_file(config)?, on_writable).await;
     applier.context("the config file's tables")
 }
 
@@ -66,8 +69,8 @@ pub async fn apply_reloads(
     while reloads.changed().await.is_ok() {
         let config = reloads.borrow_and_update().clone();
         let Some(node) = node.upgrade() else { return };
-        node.set_repair_settings(repair_settings(&config));
-        if let Err(error) = config_file(&config).and_then(|file| Ok(applier.reload(&node, file)?)) {
+        node.storage.set_repair_settings(repair_settings(&config));
+        if let Err(error) = config_file(&config).and_then(|file| Ok(applier.reload(file)?)) {
             let error = format!("{error:#}");
             tracing::error!(file = config.file, %error, "failed to apply the tables of the config file");
         }

@@ -261,7 +261,7 @@ impl NodeSecrets {
             }
             warned_of_expiry = expires_soon;
             match node.upgrade() {
-                Some(node) => node.set_security_status(self.security_status()),
+                Some(node) => node.members.set_security_status(self.security_status()),
                 None => return,
             }
             tokio::time::sleep(RELOAD_INTERVAL).await;

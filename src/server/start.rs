@@ -160,16 +160,16 @@ const REBUILD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits until the rebuild from peers has finished and the node has recorded what no peer had. Then
 /// clears the stores' flags of lost items.
 async fn record_rebuild_completion(node: Arc<Node>, store: Arc<SqliteStore>) {
-    while !node.is_rebuilt() {
+    while !node.cluster.is_rebuilt() {
         tokio::time::sleep(REBUILD_POLL_INTERVAL).await;
     }
-    if store.needs_rebuild() && node.has_bootstrapped() {
-        node.report_lost_catalog();
+    if store.needs_rebuild() && node.cluster.has_bootstrapped() {
+        node.storage.report_lost_catalog();
     }
     if store.has_strict_loss() {
-        node.report_lost_strict_items();
+        node.storage.report_lost_strict_items();
     }
-    while !node.is_data_loss_saved() {
+    while !node.storage.is_data_loss_saved() {
         tokio::time::sleep(REBUILD_POLL_INTERVAL).await;
     }
     let clear_flags = move || store.mark_rebuilt().and_then(|()| store.clear_strict_loss());
@@ -210,7 +210,8 @@ fn put_metadata_record(
 /// Logs a warning if this node bootstrapped a new, empty cluster although its config file defines
 /// tables, which may mean that the data directory or the seeds are wrong.
 fn warn_if_bootstrapped(config: &Config, node: &Node) {
-    if node.has_bootstrapped() && config.node.warn_on_bootstrap && !config.tables.is_empty() {
+    if node.cluster.has_bootstrapped() && config.node.warn_on_bootstrap && !config.tables.is_empty()
+    {
         let data_dir = std::path::absolute(&config.node.data_dir).unwrap_or_default();
         tracing::warn!(
             node = %config.node.name, data_dir = %data_dir.display(),
@@ -405,10 +406,10 @@ pub(super) async fn start(
         metrics: metrics.clone(),
     };
     let node = Node::new(config.node.name.clone(), machine, services);
-    node.set_security_status(admission.secrets().security_status());
+    node.members.set_security_status(admission.secrets().security_status());
     let transport =
         start_with_transport(config, admission, startup_state, &node, &address, initial_effects);
-    node.propose_built_ins(built_in_modules).await?;
+    node.admin.propose_built_ins(built_in_modules).await?;
     let config_applier = Arc::new(reload::start_applier(&node, config).await?);
     if store.needs_rebuild() || store.has_strict_loss() {
         tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));
@@ -417,7 +418,7 @@ pub(super) async fn start(
     tokio::spawn(exit_if_data_dir_lost(name, data_dir.clone(), weak_node));
     tokio::spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
-    node.set_importing(!stores_to_import.is_empty());
+    node.storage.set_importing(!stores_to_import.is_empty());
     tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));
     Ok(NodeComponents { node, store, transport, workers, metrics, config_applier })
 }
@@ -435,14 +436,14 @@ fn start_with_transport(
     let receiving_node = Arc::downgrade(node);
     let deliver_inputs: DeliverFn =
         Arc::new(move |inputs: &mut Vec<Input>| match receiving_node.upgrade() {
-            Some(node) => node.step_with_inbox(inputs),
+            Some(node) => node.driver.step_with_inbox(inputs),
             None => inputs.clear(),
         });
     let mut identity = admission.secrets().identity(&config.node.name, address);
     identity.abandoned_clusters.clone_from(&startup_state.bootstrap_options.abandoned_clusters);
     // Set a stored cluster id before the first handshake. If the id changes during a handshake, the
     // peer rejects this node as unauthenticated.
-    if let Some(cluster) = node.peer_report(&config.node.name).cluster {
+    if let Some(cluster) = node.members.peer_report(&config.node.name).cluster {
         identity.join_cluster(cluster);
     }
     let transport = Arc::new(HttpTransport::new(identity.clone(), deliver_inputs));

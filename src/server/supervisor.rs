@@ -26,7 +26,7 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
 /// reports that the node is waiting for peers.
 pub async fn notify_when_ready(node: Weak<Node>) {
     let wait_until_ready = async {
-        while node.upgrade().is_some_and(|node| node.readiness().is_err()) {
+        while node.upgrade().is_some_and(|node| node.readiness.check().is_err()) {
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     };

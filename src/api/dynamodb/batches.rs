@@ -116,7 +116,7 @@ pub async fn batch_get_item(
     let admitted = context
         .admit_each(locations.iter().map(|location| (&*location.table, usage::SINGLE_READ)))?;
     let locations = only_admitted(locations, &admitted);
-    let results = context.node.execute_strict_batch(
+    let results = context.node.requests.execute_strict_batch(
         locations.iter().map(|location| location.request(RequestKind::Get)).collect(),
     );
     let (mut results, mut admitted) = (locations.iter().zip(results.await), admitted.into_iter());
@@ -265,7 +265,7 @@ pub async fn batch_write_item(
     let writes = only_admitted(writes, &admitted);
     let strict_requests =
         writes.iter().map(|entry| entry.to_strict_request(context, invocation.as_ref()));
-    let results = context.node.execute_strict_batch(strict_requests.collect()).await;
+    let results = context.node.requests.execute_strict_batch(strict_requests.collect()).await;
     // A write with an unknown outcome must not be reported as unprocessed. Fail the call instead:
     // the SDK's retry is deduplicated and returns the outcome.
     for result in &results {

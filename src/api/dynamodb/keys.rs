@@ -63,7 +63,7 @@ impl ItemLocation {
                 &partition_key,
                 sort_key_value.map(encode_sort_key).as_deref(),
             ),
-            partition: node.partition(&table.name, &partition_key),
+            partition: node.cluster.partition(&table.name, &partition_key),
             partition_key,
             table: table.clone(),
         })

@@ -97,8 +97,8 @@ impl ScanTarget {
         let index = index.cloned().zip(derivations::index_definition(&table, name));
         let (index, stored_index) = index.ok_or_else(|| error::no_index(name))?;
         let keys = index.keys.clone();
-        node.index_read_barrier(table.id, &stored_index).await.map_err(error::internal)?;
-        let index = match node.strict().backfill_progress(&table, &stored_index).await {
+        node.indexes.read_barrier(table.id, &stored_index).await.map_err(error::internal)?;
+        let index = match node.indexes.backfill_progress(&table, &stored_index).await {
             Ok(None) => Some((index, stored_index)),
             Ok(Some(_)) => return Err(error::index_backfilling(name)),
             Err(rejection) => return Err(error::internal(rejection)),
@@ -140,7 +140,7 @@ impl ScanTarget {
     /// Returns a paginator over the items that match a key condition.
     pub fn query(&self, node: &Node, key_condition: &KeyCondition<'_>) -> Paginator<'_> {
         let (table, partition_key) = (&self.table, key_condition.table_partition_key());
-        let mut partition = node.partition(&table.name, &partition_key);
+        let mut partition = node.cluster.partition(&table.name, &partition_key);
         let range = match &self.index {
             None => KeyRange::for_partition_key(
                 table.id,
@@ -150,7 +150,8 @@ impl ScanTarget {
             Some((index, stored_index)) => {
                 let lookup = key_condition.index_lookup(index);
                 if !index.is_local {
-                    partition = stored_index.lookup_partition(&lookup, node.partition_count());
+                    partition =
+                        stored_index.lookup_partition(&lookup, node.cluster.partition_count());
                 }
                 stored_index.query_range(table.id, &lookup)
             }
@@ -162,7 +163,7 @@ impl ScanTarget {
     /// range of the hash ring, so its items stay the same when cluster membership changes.
     pub fn scan(&self, node: &Node, segment: Option<(u64, u64)>) -> Paginator<'_> {
         let (partition_count, (segment_index, total_segments)) =
-            (u64::from(node.partition_count().max(1)), segment.unwrap_or((0, 1)));
+            (u64::from(node.cluster.partition_count().max(1)), segment.unwrap_or((0, 1)));
         let last_partition = ((segment_index + 1) * partition_count).div_ceil(total_segments) - 1;
         Paginator {
             target: self,
@@ -210,11 +211,11 @@ impl Paginator<'_> {
             }
         };
         let position = target.ring_position(&row, &location.key);
-        let partition =
-            (position * u64::from(node.partition_count()) / u64::from(RING_POSITIONS)) as u32;
+        let partition = (position * u64::from(node.cluster.partition_count())
+            / u64::from(RING_POSITIONS)) as u32;
         // Only the emulator's pages always end at a key of their own segment: see `fill_page`.
         let is_in_segment = self.partitions.contains(&partition)
-            && (!node.is_emulator() || self.is_in_segment(&row, &location.key));
+            && (!node.indexes.is_emulator() || self.is_in_segment(&row, &location.key));
         match (self.range.contains(&row), is_in_segment) {
             (false, _) => return Err(error::start_key_out_of_range()),
             (true, false) => return Err(error::start_in_other_segment()),
@@ -294,7 +295,7 @@ impl Paginator<'_> {
             // Segments can share a partition. In a large table, a page must be able to end at
             // another segment's key to meet its time limit.
             let is_in_segment = self.is_in_segment(row, &key);
-            if is_in_segment || !node.is_emulator() {
+            if is_in_segment || !node.indexes.is_emulator() {
                 page.last_key = Some(target.pagination_key(&item));
             }
             if !is_in_segment {
@@ -325,11 +326,15 @@ impl Paginator<'_> {
         let entries: Vec<Option<IndexEntry>> =
             rows.iter().map(|(_, row)| IndexEntry::decode(&row.value)).collect();
         let gets = entries.iter().flatten().filter(|entry| entry.item.is_none()).map(|entry| {
-            let partition = node.partition(&self.target.table.name, &entry.key.parts().1);
+            let partition = node.cluster.partition(&self.target.table.name, &entry.key.parts().1);
             strict_request(partition, entry.key.clone(), RequestKind::Get)
         });
-        let mut fetched_items =
-            node.execute_strict_batch(gets.collect()).await.into_iter().map(item_from_response);
+        let mut fetched_items = node
+            .requests
+            .execute_strict_batch(gets.collect())
+            .await
+            .into_iter()
+            .map(item_from_response);
         let resolve = |((row, _), entry): (&(ItemKey, Item), Option<IndexEntry>)| {
             let Some(IndexEntry { key, item }) = entry else {
                 return Ok(None);

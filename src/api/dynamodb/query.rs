@@ -146,7 +146,7 @@ impl ScanParams {
             Some(condition) => {
                 let partition_key = condition.table_partition_key();
                 context.authorize_partition_key(Action::Read, table, &partition_key)?;
-                context.node.record_key_access(table.id, &partition_key, KeyAccess::Read);
+                context.node.hot_keys.record(table.id, &partition_key, KeyAccess::Read);
             }
             None => context.authorize_table(Action::Read, &table.name)?,
         }

@@ -98,7 +98,7 @@ impl RequestContext<'_> {
         let table = self.table(table, Action::Read)?;
         let location = ItemLocation::from_key(self.node, &table, key)?;
         self.authorize_partition_key(Action::Read, &table, &location.partition_key)?;
-        self.node.record_key_access(table.id, &location.partition_key, KeyAccess::Read);
+        self.node.hot_keys.record(table.id, &location.partition_key, KeyAccess::Read);
         Ok(location)
     }
 
@@ -110,7 +110,9 @@ impl RequestContext<'_> {
     }
 
     pub async fn read_item(&self, location: &ItemLocation) -> Result<Option<Item>> {
-        item_from_response(self.node.execute_strict(location.request(RequestKind::Get)).await)
+        item_from_response(
+            self.node.requests.execute_strict(location.request(RequestKind::Get)).await,
+        )
     }
 }
 

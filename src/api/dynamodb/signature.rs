@@ -141,7 +141,7 @@ fn verify_signature(
     let time = time.or_else(|| header(call, "date").map(to_amz_date)).unwrap_or_default();
     let signed_at_us =
         parse_amz_date(&time).ok_or_else(|| error::signature_missing_part("X-Amz-Date"))?;
-    let now_us = service.node.cluster_time_us();
+    let now_us = service.node.cluster.cluster_time_us();
     if signed_at_us.abs_diff(now_us) > MAX_CLOCK_SKEW_US {
         return Err(error::signature_expired(time, format_rfc3339(now_us)));
     }
@@ -190,7 +190,7 @@ fn derive_signing_key(
 ) -> Result<(KeyId, Hmac<Sha256>)> {
     let access_key = KeyId::from_aws_access_key_id(id)
         .and_then(|id| Some((id, call.caller.signing_secret(id)?)));
-    let (id, secret) = access_key.ok_or_else(|| match node.readiness() {
+    let (id, secret) = access_key.ok_or_else(|| match node.readiness.check() {
         Ok(()) => error::unknown_key(),
         Err(reason) => {
             error::internal(format_args!("this node does not know the keys yet: {reason}"))

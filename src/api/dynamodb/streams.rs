@@ -151,7 +151,7 @@ impl RequestContext<'_> {
         let (name, label) = parse_stream_arn(arn)?;
         self.authorize_table(Action::Read, name)?;
         let with_stream = |table: DynamoTable| {
-            let settings = visible_streams(&table.definition, self.node.cluster_time_us())
+            let settings = visible_streams(&table.definition, self.node.cluster.cluster_time_us())
                 .find(|stream| stream_label(stream) == label)?
                 .clone();
             Some(Stream { node: self.node, table, settings })
@@ -179,7 +179,7 @@ pub async fn list_streams(
         context.authorize_table(Action::Read, name)?;
         context.find_table(name).ok_or_else(|| error::table_not_found(name))?;
     }
-    let (tables, now_us) = (context.node.tables(), context.node.cluster_time_us());
+    let (tables, now_us) = (context.node.tables(), context.node.cluster.cluster_time_us());
     let tables = tables.values().filter(|table| {
         table_filter.as_deref().is_none_or(|name| name == &*table.name)
             && context.call.caller.can_see_table(&table.name)
@@ -267,7 +267,7 @@ pub async fn get_shard_iterator(
     let timestamp: Option<f64> = request.get("Timestamp")?;
     validator.finish()?;
     let (stream, now_us) =
-        (context.resolve_stream(&requested_arn)?, context.node.cluster_time_us());
+        (context.resolve_stream(&requested_arn)?, context.node.cluster.cluster_time_us());
     let is_numeric = number.iter().flat_map(|text| text.bytes()).all(|byte| byte.is_ascii_digit());
     if !is_numeric || number.is_some() != iterator_type.ends_with("SEQUENCE_NUMBER") {
         return Err(error::bad_sequence_number());
@@ -299,7 +299,7 @@ pub async fn get_records(context: &RequestContext<'_>, request: &Params<'_>) -> 
     validator.finish()?;
     let mut iterator = ShardIterator::decode(&text).ok_or_else(error::bad_iterator)?;
     let (stream, now_us) =
-        (context.resolve_stream(&iterator.stream)?, context.node.cluster_time_us());
+        (context.resolve_stream(&iterator.stream)?, context.node.cluster.cluster_time_us());
     let age_us = now_us.saturating_sub(iterator.made_us);
     if age_us > ITERATOR_TTL_US {
         return Err(error::iterator_expired());

@@ -101,7 +101,12 @@ impl IdempotencyToken {
         let TransactionPart { partition, key, .. } = self.put_if_absent(context);
         // Unlike a read, a condition check waits until an undecided transaction commits or aborts.
         let check = RequestKind::Check { condition: Condition::Absent };
-        match context.node.execute_strict(strict_request(partition, key.clone(), check)).await {
+        match context
+            .node
+            .requests
+            .execute_strict(strict_request(partition, key.clone(), check))
+            .await
+        {
             Response::Written { outcome, .. } if !outcome.is_rejection() => return Ok(false),
             Response::Written { .. } => {}
             Response::Rejected(Rejection::TransactionConflict) => {
@@ -110,7 +115,11 @@ impl IdempotencyToken {
             other => return Err(response_error(other)),
         }
         match item_from_response(
-            context.node.execute_strict(strict_request(partition, key, RequestKind::Get)).await,
+            context
+                .node
+                .requests
+                .execute_strict(strict_request(partition, key, RequestKind::Get))
+                .await,
         )? {
             Some(item) if item.value != self.request_hash[..] => Err(error::token_mismatch()),
             item => Ok(item.is_some()),
@@ -174,13 +183,16 @@ async fn transact(
     let (partition, key) = (parts[0].partition, parts[0].key.clone());
     let kind = RequestKind::Transact(Box::new(Transaction { parts }));
     let request = strict_request(partition, key, kind);
-    let mut response =
-        context.node.execute_strict(StrictItemRequest { attempt, ..request.clone() }).await;
+    let mut response = context
+        .node
+        .requests
+        .execute_strict(StrictItemRequest { attempt, ..request.clone() })
+        .await;
     let was_restarted =
         attempt.is_some() && response == Response::Rejected(Rejection::DedupRecordExpired);
     if was_restarted {
         // Start over with a new request id. The idempotency token still prevents a second commit.
-        response = context.node.execute_strict(request).await;
+        response = context.node.requests.execute_strict(request).await;
     }
     let (is_committed, responses) = match response {
         Response::Transaction { is_committed, responses } => (is_committed, responses),
@@ -216,13 +228,13 @@ pub async fn write_atomically(
         return Err(error::duplicate_transaction_item());
     }
     context.admit_all(writes.iter().map(PreparedWrite::cost))?;
-    let now_us = context.node.cluster_time_us();
+    let now_us = context.node.cluster.cluster_time_us();
     let parts =
         writes.iter().map(|write| transaction_part(&write.location, write.request_kind(now_us)));
     let parts = parts.chain(token.as_ref().map(|token| token.put_if_absent(context)));
     let attempt = context
         .invocation()
-        .filter(|_| context.node.all_members_support(SHARED_REQUEST_ID_FORMAT_VERSION))
+        .filter(|_| context.node.cluster.all_members_support(SHARED_REQUEST_ID_FORMAT_VERSION))
         .map(|invocation| invocation.attempt(&writes[0].location.key));
     let may_be_resubmitted = token.as_ref().is_some_and(|token| token.is_client_token);
     let call_error =

@@ -55,7 +55,8 @@ pub struct RequestIdGenerator {
 
 impl RequestIdGenerator {
     pub fn new(node: &Node) -> Self {
-        let prefix_hash = Sha256::digest(format!("{} {}", node.name(), node.cluster_time_us()));
+        let prefix_hash =
+            Sha256::digest(format!("{} {}", node.name(), node.cluster.cluster_time_us()));
         RequestIdGenerator {
             prefix: data_encoding::HEXUPPER.encode(&prefix_hash[..18]),
             count: AtomicU64::new(0),
@@ -190,7 +191,7 @@ async fn execute_request(
     };
     let params = Params::parse(&body)?;
     let operation = operation?;
-    if !service.is_started.load(Ordering::Relaxed) || node.is_shutting_down() {
+    if !service.is_started.load(Ordering::Relaxed) || node.readiness.is_shutting_down() {
         wait_until_ready(node).await?;
         service.is_started.store(true, Ordering::Relaxed);
     }
@@ -202,12 +203,12 @@ async fn execute_request(
 /// has not learned of yet would appear to be missing.
 async fn wait_until_ready(node: &Node) -> Result<()> {
     let ready = async {
-        while node.readiness().is_err() && !node.is_shutting_down() {
+        while node.readiness.check().is_err() && !node.readiness.is_shutting_down() {
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     };
     let _timed_out = tokio::time::timeout(READINESS_TIMEOUT, ready).await;
-    node.readiness().map_err(error::node_not_ready)
+    node.readiness.check().map_err(error::node_not_ready)
 }
 
 fn error_response(

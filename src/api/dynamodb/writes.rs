@@ -199,7 +199,7 @@ impl RequestContext<'_> {
         {
             return Err(error::item_too_large());
         }
-        self.node.record_key_access(table.id, &location.partition_key, access);
+        self.node.hot_keys.record(table.id, &location.partition_key, access);
         let collection_key = has_collections
             .then(|| key_attributes(&request.attributes, [&item_schema.keys.partition]));
         let action = match request.kind {
@@ -232,7 +232,7 @@ impl RequestContext<'_> {
     ) -> Result<Option<String>> {
         self.check_rate_limits(&write.location.table, write.usage)?;
         let request = write.to_strict_request(self, self.invocation().as_ref());
-        let response = self.node.execute_strict(request).await;
+        let response = self.node.requests.execute_strict(request).await;
         write.handle_response(self, response, capacity).await
     }
 }
@@ -260,7 +260,7 @@ impl PreparedWrite {
         if let Some(result) = table.definition.check_json_schema_if_cheap(&value) {
             return result.map_err(error::value_rejected);
         }
-        match context.node.check_schema(SchemaCheck { table: table.clone(), value }).await {
+        match context.node.schema_checks.check(SchemaCheck { table: table.clone(), value }).await {
             ModuleResponse::Done { .. } => Ok(()),
             ModuleResponse::Rejected(reason) => Err(error::value_rejected(reason)),
             _ => Err(Rejection::Overloaded.into()),
@@ -293,7 +293,7 @@ impl PreparedWrite {
         context: &RequestContext<'_>,
         invocation: Option<&SdkInvocation>,
     ) -> StrictItemRequest {
-        let now_us = context.node.cluster_time_us();
+        let now_us = context.node.cluster.cluster_time_us();
         let attempt =
             invocation.map(|invocation| invocation.write_attempt(&self.location.key, now_us));
         StrictItemRequest { attempt, ..self.location.request(self.request_kind(now_us)) }

@@ -212,9 +212,9 @@ impl AccessControl {
         }
         let catalog = node.catalog();
         let principal = if header_flags.has(HeaderFlags::AUTHORIZATION) {
-            match authenticate_header(headers, &catalog, || node.cluster_time_us()) {
+            match authenticate_header(headers, &catalog, || node.cluster.cluster_time_us()) {
                 (Principal::Unauthenticated(AuthFailure::UnknownKey), presented_key_id)
-                    if node.readiness().is_err() =>
+                    if node.readiness.check().is_err() =>
                 {
                     (Principal::Unauthenticated(AuthFailure::KeysNotSynced), presented_key_id)
                 }
@@ -237,7 +237,7 @@ impl AccessControl {
         if last_ms > 0 && now_ms < last_ms + FRESHNESS_CHECK_INTERVAL_MS {
             return true;
         }
-        let keys_are_synced = !node.is_catching_up();
+        let keys_are_synced = !node.cluster.is_catching_up();
         if keys_are_synced {
             let keys_synced_ms = &self.state.keys_synced_ms;
             keys_synced_ms.store(now_ms.max(1), Ordering::Relaxed);
@@ -273,7 +273,7 @@ impl AccessControl {
             return false;
         }
         state.staleness_checked_ms.store(now_ms.max(1), Ordering::Relaxed);
-        let isolated_for = node.time_since_peer_contact();
+        let isolated_for = node.cluster.time_since_peer_contact();
         let is_stale = isolated_for.is_some_and(|isolated_for| isolated_for >= stale_after);
         if state.is_stale.swap(is_stale, Ordering::Relaxed) != is_stale {
             if is_stale {
@@ -369,7 +369,8 @@ impl ReadAuthorization {
         let Some(id) = self.key else {
             return Ok(());
         };
-        if self.stale_after.is_some() && node.time_since_peer_contact() >= self.stale_after {
+        if self.stale_after.is_some() && node.cluster.time_since_peer_contact() >= self.stale_after
+        {
             return Err(stale_keys_error());
         }
         let scope = match &self.partition_key {
@@ -380,7 +381,7 @@ impl ReadAuthorization {
         match catalog.key(id) {
             None => Err(AuthFailure::UnknownKey.problem()),
             Some(key) if catalog.is_effectively_revoked(key) => Err(AuthFailure::Revoked.problem()),
-            Some(key) if key.has_expired(node.cluster_time_us()) => {
+            Some(key) if key.has_expired(node.cluster.cluster_time_us()) => {
                 Err(AuthFailure::Expired.problem())
             }
             Some(key) if key.allows(action, scope) => Ok(()),
@@ -415,7 +416,9 @@ impl Caller<'_> {
         let principal = match (&self.catalog, key) {
             (None, _) => Principal::AuthDisabled,
             _ if self.keys_not_synced => Principal::Unauthenticated(AuthFailure::KeysNotSynced),
-            (Some(catalog), Some(id)) => principal_for_key(catalog, id, || node.cluster_time_us()),
+            (Some(catalog), Some(id)) => {
+                principal_for_key(catalog, id, || node.cluster.cluster_time_us())
+            }
             (Some(_), None) => Principal::Unauthenticated(AuthFailure::MissingKey),
         };
         Caller { principal, presented_key_id: key, catalog: self.catalog.clone(), ..*self }

@@ -193,7 +193,7 @@ async fn handle(
     let name = path::decode_string(table)?.unwrap_or_default();
     let table = node.tables().get(&*name).cloned();
     let table = table.ok_or_else(|| no_such_table(node))?;
-    node.require_scan_support("backups")?;
+    node.cluster.require_scan_support("backups")?;
     match request.parts.method {
         Method::POST => read_selected(node, &table, request, permit).await,
         Method::PUT => restore_items(node, &table, request, permit).await,
@@ -228,9 +228,9 @@ async fn read_page(
     let quorum = parse_quorum(&query, table)?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
-    let (segment_number, segment_count) = parse_segment(&query, node.partition_count())?;
+    let (segment_number, segment_count) = parse_segment(&query, node.cluster.partition_count())?;
     let segment_boundary = |segment_number: u64| {
-        (segment_number * u64::from(node.partition_count()) / segment_count) as u32
+        (segment_number * u64::from(node.cluster.partition_count()) / segment_count) as u32
     };
     let (first_partition, last_partition) = (
         Partition(segment_boundary(segment_number - 1)),
@@ -273,10 +273,10 @@ async fn read_page(
         timeout_ms: quorum.timeout_ms,
     };
     if !hashes_only {
-        let largest_item_bytes = node.max_large_item_bytes(table.id);
+        let largest_item_bytes = node.storage.max_large_item_bytes(table.id);
         permit.reserve_large_item(largest_item_bytes, &mut scan_request.timeout_ms).await?;
     }
-    let page = node.scan_page(scan_request).await?;
+    let page = node.scans.scan_page(scan_request).await?;
     let count = page.items.len();
     let document = encode_page(page, hashes_only, &scope).await;
     rate_limits.charge(node, usage::for_page(count, document.len()));
@@ -357,7 +357,7 @@ async fn checksums(
             r: quorum.r,
             timeout_ms: quorum.timeout_ms,
         };
-        if let Ok(checksums) = node.partition_checksums(checksum_request).await {
+        if let Ok(checksums) = node.requests.partition_checksums(checksum_request).await {
             let checksums = PartitionHashes::new(table.id, partition, checksums);
             backup_stream::write(BackupRecord::BucketHashes(checksums), &mut document);
         }
@@ -423,7 +423,7 @@ async fn restore_items(
         if table.definition.is_strict() {
             strict::restore(node, table, &chunk, quorum.timeout_ms).await?;
             if in_background {
-                node.throttle_restore(chunk.len()).await;
+                node.storage.throttle_restore(chunk.len()).await;
             }
             continue;
         }
@@ -433,14 +433,14 @@ async fn restore_items(
         };
         let requests: Vec<ItemRequest> = chunk.iter().map(to_request).collect::<Result<_, _>>()?;
         let count = requests.len();
-        for response in node.execute_items(requests).await {
+        for response in node.requests.execute_items(requests).await {
             match response {
                 NodeResponse::Written { .. } => {}
                 NodeResponse::Rejected(rejection) => return Err(rejection.into()),
                 other => return Err(unexpected_response(&other)),
             }
         }
-        node.throttle_restore(count).await;
+        node.storage.throttle_restore(count).await;
     }
     Ok(no_content())
 }
@@ -507,7 +507,7 @@ fn item_request(
     }
     Ok(ItemRequest {
         table: table.id,
-        partition: node.partition(&table.name, &partition_key),
+        partition: node.cluster.partition(&table.name, &partition_key),
         key: ItemKey::new(table.id, &partition_key, sort_key.as_deref()),
         operation,
         r: quorum.r,

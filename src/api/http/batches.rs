@@ -234,7 +234,7 @@ async fn handle(
 ) -> crate::ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
-    node.require_scan_support("lists and batches")?;
+    node.cluster.require_scan_support("lists and batches")?;
     let body = read_body(request, permit).await?;
     let stopwatch = Stopwatch::start();
     let body = json_body::as_text(&body)?;
@@ -298,7 +298,7 @@ async fn handle(
 pub(super) fn record_key_accesses(node: &Node, entries: &[ValidatedEntry]) {
     for entry in entries {
         let access = if entry.kind.is_read_only() { KeyAccess::Read } else { KeyAccess::Write };
-        node.record_key_access(entry.table.id, &entry.key.partition_key(), access);
+        node.hot_keys.record(entry.table.id, &entry.key.partition_key(), access);
     }
 }
 
@@ -320,8 +320,10 @@ async fn execute_chunk(
             }
         }
     }
-    let (eventual, strict) =
-        tokio::join!(node.execute_items(eventual), node.execute_strict_batch(strict));
+    let (eventual, strict) = tokio::join!(
+        node.requests.execute_items(eventual),
+        node.requests.execute_strict_batch(strict)
+    );
     let (mut eventual, mut strict) = (eventual.into_iter(), strict.into_iter());
     let result = to_execute.iter().map(|entry| match &entry.node_request {
         NodeRequest::Eventual(_) => eventual.next().map(|result| {
@@ -373,7 +375,7 @@ pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
     match entry.kind {
         EntryKind::Put if entry.table.module.is_none() => 0,
         EntryKind::Check => 0,
-        _ => node.large_item_bytes(&entry.key),
+        _ => node.storage.large_item_bytes(&entry.key),
     }
 }
 

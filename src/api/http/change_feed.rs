@@ -212,7 +212,7 @@ impl ChangeFeedReader {
     ) -> Result<Self, Problem> {
         let query = Query::parse(parts.uri.query(), &["cursor", "every", "limit", "wait"])?;
         let history = resolve_history(&table, query.flag("every")?)?;
-        node.require_scan_support("changes")?;
+        node.cluster.require_scan_support("changes")?;
         let limit = parse_limit(&query)?;
         if is_streaming && limit == Some(0) {
             return Err(Problem::bad_request(
@@ -233,9 +233,9 @@ impl ChangeFeedReader {
         reader.feed_request.start = match query.get("cursor") {
             None | Some("") => ChangeFeedStart::Now,
             Some("start") => ChangeFeedStart::Start,
-            Some(cursor) => {
-                ChangeFeedStart::After(reader.decode_cursor(node.partition_count(), cursor)?)
-            }
+            Some(cursor) => ChangeFeedStart::After(
+                reader.decode_cursor(node.cluster.partition_count(), cursor)?,
+            ),
         };
         Ok(reader)
     }
@@ -244,7 +244,8 @@ impl ChangeFeedReader {
     async fn next_page(&self, node: &Node) -> Result<ChangePage, Rejection> {
         let feed_request = self.feed_request.clone();
         let Some(history) = self.history else {
-            let ChangeFeedPage { items, cursor, .. } = node.read_changes(feed_request).await?;
+            let ChangeFeedPage { items, cursor, .. } =
+                node.feeds.read_changes(feed_request).await?;
             let without_history =
                 |new_item| HistoryEvent { new_item, old_item: None, transaction_id: None };
             let changes = items.into_iter().map(without_history).collect();
@@ -255,14 +256,16 @@ impl ChangeFeedReader {
             // In a cursor of kinfold 0.3, position 0 stands for whichever record is the oldest, so
             // only the cursor's age can reveal a gap.
             let lacks_position = cursor.sources.iter().any(|source| source.position.log_id == 0);
-            let groups: Vec<Partition> = (0..node.partition_count()).map(Partition).collect();
-            if lacks_position && expires_at_us <= node.cluster_time_us()
+            let groups: Vec<Partition> =
+                (0..node.cluster.partition_count()).map(Partition).collect();
+            if lacks_position && expires_at_us <= node.cluster.cluster_time_us()
                 || node.strict().may_have_untracked_gap(&self.table, &groups, expires_at_us).await?
             {
                 return Err(Rejection::CursorExpired);
             }
         }
-        let (changes, cursor) = node.history(&self.table, history.key_prefix, feed_request).await?;
+        let (changes, cursor) =
+            node.feeds.history(&self.table, history.key_prefix, feed_request).await?;
         Ok(ChangePage { changes, cursor })
     }
 

@@ -223,16 +223,18 @@ impl Endpoint {
 async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     let node = &api.node;
     Query::parse(request.parts.uri.query(), &[])?;
-    let storage = node.storage_reports(StorageReportRequest { acknowledge: false }, REPORT_TIMEOUT);
+    let storage = node
+        .diagnostics
+        .storage_reports(StorageReportRequest { acknowledge: false }, REPORT_TIMEOUT);
     let (strict, config_drift, (storage, _)) =
-        tokio::join!(node.strict_status(), config_drift(node), storage);
-    let view = node.cluster_view();
+        tokio::join!(node.diagnostics.strict_status(), config_drift(node), storage);
+    let view = node.cluster.view();
     let members: Vec<Value> = view.members.iter().map(member_to_json).collect();
     let transfers: Vec<Value> = view.transfers.iter().map(transfer_to_json).collect();
     let mut document = json!({
             "node": view.node.as_ref(),
             "cluster": view.cluster,
-            "partitions": node.partition_count(),
+            "partitions": node.cluster.partition_count(),
             "layout_version": view.layout_version,
             "layout_read": view.read_layout_version,
             "members": members,
@@ -253,11 +255,11 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     if !config_drift.is_empty() {
         document["config_drift"] = json!(config_drift);
     }
-    let missing_seeds = node.missing_seeds();
+    let missing_seeds = node.cluster.missing_seeds();
     if !missing_seeds.is_empty() {
         document["provisional"] = json!({"missing_seeds": missing_seeds});
     }
-    if node.is_importing() {
+    if node.storage.is_importing() {
         document["importing"] = json!(true);
     }
     if let Some(strict) = strict {
@@ -268,7 +270,7 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
 
 /// Lists the reachable members whose config file differs from the cluster.
 async fn config_drift(node: &Node) -> Vec<Value> {
-    let (reports, _) = node.config_reports(REPORT_TIMEOUT).await;
+    let (reports, _) = node.diagnostics.config_reports(REPORT_TIMEOUT).await;
     let drifting = reports.iter().filter(|(_, report)| report.difference_count > 0);
     let entries = drifting.map(|(node, report)| {
         let differences: Vec<Value> = report.differences.iter().map(Difference::to_json).collect();
@@ -352,7 +354,7 @@ async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     // Compute the warnings before this node's status changes to leaving.
     let warnings = warnings::decommission_warnings(node);
-    node.leave().await?;
+    node.members.leave().await?;
     let change = format!("members: {} leaves", node.name());
     audit::record_change(request, node.name(), &change);
     let mut document = json!({"node": node.name(), "status": "leaving"});
@@ -406,7 +408,7 @@ impl Endpoint {
 fn drain(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let is_draining = request.parts.method == Method::POST;
-    node.set_drained(is_draining);
+    node.readiness.set_drained(is_draining);
     let status = if is_draining { "drained" } else { "serving" };
     let change = format!("members: {} is {status}", node.name());
     audit::record_change(request, node.name(), &change);
@@ -457,7 +459,7 @@ async fn remove_member(node: &Node, member: &str, request: &ApiRequest<'_>) -> A
     Query::parse(request.parts.uri.query(), &[])?;
     let not_found = || Problem::from(AdminError::Remove(RemoveError::UnknownNode));
     let member = path::decode_string(member)?.ok_or_else(not_found)?;
-    let name = node.remove_member(&member).await?;
+    let name = node.members.remove(&member).await?;
     audit::record_change(request, node.name(), &format!("members: {name} is removed"));
     let document = json!({"node": name, "status": "removed"});
     Ok(crate::json_response(StatusCode::ACCEPTED, &document))
@@ -529,7 +531,7 @@ impl Endpoint {
 /// avoid a forwarding hop.
 fn get_ring(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
-    let view = node.partition_map_view().ok_or_else(no_layout_error)?;
+    let view = node.cluster.partition_map_view().ok_or_else(no_layout_error)?;
     let node_to_json =
         |(name, address): &(Arc<str>, Arc<str>)| json!({"node": **name, "address": **address});
     let nodes: Vec<Value> = view.nodes.iter().map(node_to_json).collect();
@@ -612,7 +614,7 @@ fn get_placement(
         .filter(|name| node.tables().contains_key(name.as_str()))
         .ok_or_else(|| no_such_table(node))?;
     let key = path::partition_key(partition_key)?;
-    let view = node.ring_view(&table, &key).ok_or_else(no_layout_error)?;
+    let view = node.cluster.ring_view(&table, &key).ok_or_else(no_layout_error)?;
     let preference_list: Vec<Value> = view
         .preference_list
         .iter()

@@ -68,7 +68,7 @@ async fn handle(
         .and_then(|name| node.tables().get(name.as_str()).cloned())
         .ok_or_else(|| no_such_table(node))?;
     let plan = parse_plan(node, table, request).await?;
-    let run_handle = node.dry_run(plan).await?;
+    let run_handle = node.dry_runs.start(plan).await?;
     let mut response = if media_type == NDJSON {
         let (line_sender, rx) = mpsc::channel(MAX_BUFFERED_LINES);
         tokio::spawn(stream_progress(node.clone(), run_handle, line_sender));

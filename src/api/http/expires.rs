@@ -81,8 +81,8 @@ pub fn from_request<'a>(
 
 /// Parses an expiry. Fails unless every node in the cluster supports TTL.
 pub fn parse_if_supported<'a>(node: &Node, text: &'a str) -> Result<(&'a str, u64), Problem> {
-    node.require_scan_support("items that expire")?;
-    Ok((text, parse(text, node.cluster_time_us())?))
+    node.cluster.require_scan_support("items that expire")?;
+    Ok((text, parse(text, node.cluster.cluster_time_us())?))
 }
 
 #[cfg(test)]

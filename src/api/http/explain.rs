@@ -34,7 +34,7 @@ pub struct NodeNames(BTreeMap<NodeId, Arc<str>>);
 impl NodeNames {
     /// Collects the names of all current and former members.
     pub fn from_cluster(node: &Node) -> Self {
-        let members = node.cluster_view().members.into_iter();
+        let members = node.cluster.view().members.into_iter();
         NodeNames(members.map(|member| (NodeId::from_name(&member.node), member.node)).collect())
     }
 

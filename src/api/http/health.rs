@@ -80,7 +80,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             "no peer contact since startup or for longer than access.stale_after",
         ));
     }
-    node.load_balancer_readiness().map_err(|reason| {
+    node.readiness.check_for_load_balancer().map_err(|reason| {
         // Show why the node is not ready only to callers with the `observe` permission: the reason
         // may reveal internal addresses.
         if request.caller.is_allowed(Action::Observe, Scope::Cluster) {
@@ -133,7 +133,7 @@ impl Endpoint {
 /// prefers `text/plain`.
 fn metrics(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     reject_query_params(request)?;
-    let text = node.metrics_text();
+    let text = node.exporter.render();
     let offered_types = [OPENMETRICS_MEDIA_TYPE, PROMETHEUS_MEDIA_TYPE];
     Ok(match accept::best_match(&request.parts.headers, &offered_types) {
         Some(PROMETHEUS_MEDIA_TYPE) => {

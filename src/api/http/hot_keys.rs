@@ -104,7 +104,7 @@ async fn handle(node: &Node, table: &str, request: &ApiRequest<'_>) -> ApiResult
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout = Duration::from_millis(query.timeout_ms(DEFAULT_TIMEOUT_MS)?);
     let table = items::resolve_table(node, table)?;
-    let hot_keys = node.hot_keys(table.id, timeout).await;
+    let hot_keys = node.diagnostics.hot_keys(table.id, timeout).await;
     let may_read = |key: &&HotKey| {
         request.caller.is_allowed(Action::Read, Scope::Items(&table.name, &key.partition_key))
     };
@@ -122,17 +122,17 @@ async fn handle(node: &Node, table: &str, request: &ApiRequest<'_>) -> ApiResult
 fn key_to_json(node: &Node, table: &Table, names: &NodeNames, key: &HotKey) -> Value {
     let is_strict = table.definition.is_strict();
     let replica_count = if is_strict {
-        node.strict_replica_counts().0 as usize
+        node.cluster.strict_replica_counts().0 as usize
     } else {
         table.definition.n as usize
     };
-    let placement = node.ring_view(&table.name, &key.partition_key);
+    let placement = node.cluster.ring_view(&table.name, &key.partition_key);
     let replicas = placement.into_iter().flat_map(|placement| placement.preference_list);
     let primaries: Vec<_> = replicas.take(replica_count).map(|replica| replica.node).collect();
     let mut document = json!({
         "reads_per_second": key.reads_per_second,
         "writes_per_second": key.writes_per_second,
-        "partition": node.partition(&table.name, &key.partition_key).0,
+        "partition": node.cluster.partition(&table.name, &key.partition_key).0,
         "primaries": primaries,
     });
     let (text, base64) =

@@ -112,14 +112,14 @@ async fn handle(
         let query = scans::parse_query(request.parts, &LOOKUP_PARAMS)?;
         let lookup = parse_lookup(&index, path_params.get(3).copied(), &query)?;
         if index.is_local {
-            node.record_key_access(table.id, &lookup.partition_key, KeyAccess::Read);
+            node.hot_keys.record(table.id, &lookup.partition_key, KeyAccess::Read);
         }
         let scan_range = index_scan_range(node, &table, index.clone(), &lookup, &query)?;
         Ok((Scan::from_range(table.clone(), scan_range, &query, is_streaming)?, index))
     };
     let (scan, index) = parse_request().map_err(|problem| or_not_ready(node, problem))?;
-    if let Some(built_partitions) = node.strict().backfill_progress(&table, &index).await? {
-        let partition_count = node.partition_count();
+    if let Some(built_partitions) = node.indexes.backfill_progress(&table, &index).await? {
+        let partition_count = node.cluster.partition_count();
         let detail = format_args!(
             "{} has indexed {built_partitions} of {partition_count} partitions so far; retry \
              shortly",
@@ -246,9 +246,9 @@ fn index_scan_range(
     query: &Query,
 ) -> Result<ScanRange, Problem> {
     let partition = if index.is_local {
-        node.partition(&table.name, &lookup.partition_key)
+        node.cluster.partition(&table.name, &lookup.partition_key)
     } else {
-        index.lookup_partition(lookup, node.partition_count().max(1))
+        index.lookup_partition(lookup, node.cluster.partition_count().max(1))
     };
     let range = index.query_range(table.id, lookup);
     let bounds = [range.start(), range.end().unwrap_or_default()];

@@ -80,7 +80,7 @@ pub async fn handle(
     }
     let target = parse_target(table, keys, &request.parts.method)?;
     let access = if is_read { KeyAccess::Read } else { KeyAccess::Write };
-    node.record_key_access(target.table.id, &target.partition_key, access);
+    node.hot_keys.record(target.table.id, &target.partition_key, access);
     let result = execute(node, metrics, &target, request, permit).await;
     result.map_err(|problem| if target.may_read(request) { problem } else { problem.redacted() })
 }
@@ -196,8 +196,8 @@ impl ItemTarget<'_> {
         idempotency: Option<IdempotencyRecord>,
         expires_at_us: Option<u64>,
     ) -> impl Future<Output = NodeResponse> + use<> {
-        let partition = node.partition(&self.table.name, &self.partition_key);
-        node.execute_item(ItemRequest {
+        let partition = node.cluster.partition(&self.table.name, &self.partition_key);
+        node.requests.execute_item(ItemRequest {
             table: self.table.id,
             partition,
             key: self.key.clone(),
@@ -218,7 +218,7 @@ impl ItemTarget<'_> {
         permit: &mut RequestPermit<'_>,
         quorum: &mut QuorumOptions,
     ) -> Result<(), Problem> {
-        match node.large_item_bytes(&self.key) {
+        match node.storage.large_item_bytes(&self.key) {
             0 => Ok(()),
             // Box this rare path, so that it does not enlarge the future of every request.
             size_bytes => {

@@ -82,7 +82,7 @@ async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout = Duration::from_millis(query.timeout_ms(DEFAULT_TIMEOUT_MS)?);
     require_catalog(node)?;
-    let (jobs, missing_nodes) = node.jobs(timeout).await;
+    let (jobs, missing_nodes) = node.diagnostics.jobs(timeout).await;
     let jobs = jobs.iter().map(|(node, job)| {
         let mut document = json!(job);
         document["node"] = json!(node);

@@ -304,7 +304,7 @@ impl Api {
     /// Returns true if this node is draining, so that clients should send their requests to other
     /// nodes.
     pub fn is_draining(&self) -> bool {
-        self.node.is_diverting_clients()
+        self.node.readiness.is_diverting_clients()
     }
 
     /// Creates the API for `node`. `peer_handler` serves `GET /internal/v1/peer`.

@@ -93,7 +93,7 @@ fn health_to_json(
     health_by_module: &BTreeMap<Digest, ModuleHealth>,
     digest: Digest,
 ) -> Value {
-    let stats = node.module_stats(digest);
+    let stats = node.modules.stats(digest);
     let status = health_by_module.get(&digest).cloned().unwrap_or_default();
     let mut document = json!({
         "folds": stats.calls,
@@ -234,7 +234,7 @@ fn migrations_to_json(
             json!({
                 "table": table.as_ref(),
                 "state": state,
-                "partitions": node.partition_count(),
+                "partitions": node.cluster.partition_count(),
                 "partitions_done": progress.map(|progress| progress.partitions_done),
                 "items": progress.map(|progress| progress.items),
                 "failed": progress.map(|progress| progress.failed_items),
@@ -302,7 +302,7 @@ async fn get(node: &Arc<Node>, name: Option<String>, request: &ApiRequest<'_>) -
             crate::json_response(StatusCode::OK, &document)
         }
         Some(_) => {
-            let bytes = node.module_bytes(digest).ok_or_else(|| {
+            let bytes = node.modules.bytes(digest).ok_or_else(|| {
                 Problem::new(
                     ErrorCode::NotReady,
                     "this node is still fetching the module; retry, or use another node",
@@ -375,6 +375,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
         keep_current_version: query.get("current").is_some() && !query.flag("current")?,
     };
     let upload = node
+        .admin
         .add_reconciler(&name, bytes, options, timeout_ms)
         .await
         .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
@@ -436,7 +437,7 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     let change = CatalogChange::RollBack { name: name.as_str().into(), digest };
     let mut coverage = Coverage::default();
     if query.get("confirm") != Some(name.as_str()) {
-        let dry_run_result = node.preflight_catalog_change(&change, &name).await;
+        let dry_run_result = node.preflight.check(&change, &name).await;
         coverage = dry_run_result
             .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     }

@@ -196,7 +196,7 @@ pub async fn handle_scan(
     let is_streaming = wants_stream(parts)?;
     let partition_key = partition_key.map(path::partition_key).transpose()?;
     if let Some(partition_key) = &partition_key {
-        node.record_key_access(table.id, partition_key, KeyAccess::Read);
+        node.hot_keys.record(table.id, partition_key, KeyAccess::Read);
     }
     let authorization = caller.read_authorization(&table.name, partition_key.as_deref());
     let scan = Scan::new(node, table, partition_key, parts, is_streaming);
@@ -243,7 +243,7 @@ impl ScanRange {
             start: param("start").map(<[u8]>::to_vec),
             end: param("end").map(<[u8]>::to_vec),
         };
-        let partition = node.partition(&table.name, key);
+        let partition = node.cluster.partition(&table.name, key);
         let range = KeyRange::for_partition_key(table.id, key, &sort_keys);
         let mut cursor_scope = vec![key.to_vec(), sort_keys.prefix];
         cursor_scope.extend([sort_keys.start, sort_keys.end].map(Option::unwrap_or_default));
@@ -259,9 +259,9 @@ impl ScanRange {
 
     /// Builds the range for an entire table, or for one segment of a parallel scan.
     fn for_segment(node: &Node, table: &Table, query: &Query) -> Result<Self, Problem> {
-        let (segment_number, segment_count) = parse_segment(query, node.partition_count())?;
+        let (segment_number, segment_count) = parse_segment(query, node.cluster.partition_count())?;
         let segment_boundary = |segment_number: u64| {
-            segment_number * u64::from(node.partition_count()) / segment_count
+            segment_number * u64::from(node.cluster.partition_count()) / segment_count
         };
         let (first_partition, end) =
             (segment_boundary(segment_number - 1) as u32, segment_boundary(segment_number) as u32);
@@ -356,7 +356,7 @@ impl Scan {
         (caller, authorization): (&Caller<'_>, ReadAuthorization),
         is_streaming: bool,
     ) -> Result<Response<ResponseBody>, Problem> {
-        node.require_scan_support("lists and batches")?;
+        node.cluster.require_scan_support("lists and batches")?;
         self.rate_limits = if self.page_request.low_priority {
             RateLimitScope::for_background_work(caller, &self.table)
         } else {
@@ -398,15 +398,15 @@ impl Scan {
         mut timeout_ms: u64,
     ) -> Result<(ScanPage, MemoryReservation), Problem> {
         let mut page_request = self.page_request.clone();
-        let largest_item_bytes = node.max_large_item_bytes(page_request.table);
+        let largest_item_bytes = node.storage.max_large_item_bytes(page_request.table);
         let reservation =
             limiter.large_item_budget.reserve(largest_item_bytes, &mut timeout_ms).await?;
         page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
         let page = match &self.index {
             Some(index) => {
-                Box::pin(node.strict().query_index(&self.table, index, page_request)).await
+                Box::pin(node.indexes.query_index(&self.table, index, page_request)).await
             }
-            None => node.scan_page(page_request).await,
+            None => node.scans.scan_page(page_request).await,
         };
         Ok((page?, reservation))
     }

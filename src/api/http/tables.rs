@@ -23,7 +23,7 @@ use kinfold_cluster::catalog::table_spec;
 use kinfold_cluster::catalog::{
     CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
 };
-use kinfold_node::{AdminError, Node, cluster_events, table_checks};
+use kinfold_node::{AdminError, Node, cluster_events};
 use kinfold_replication::successor;
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
@@ -53,7 +53,7 @@ fn table_to_json(name: &str, definition: &TableDefinition) -> Map<String, Value>
 fn describe_table(node: &Node, name: &str, definition: &TableDefinition) -> Map<String, Value> {
     let mut table = table_to_json(name, definition);
     if definition.is_deletion_protected()
-        && node.all_members_support(DELETION_PROTECTION_FORMAT_VERSION)
+        && node.cluster.all_members_support(DELETION_PROTECTION_FORMAT_VERSION)
     {
         table.insert(DELETION_PROTECTION_SETTING.into(), true.into());
     }
@@ -283,7 +283,7 @@ async fn create_or_update(
     body.remove("folds_with");
 
     if request.parts.method == Method::PUT {
-        node.wait_for_missed_table(&name, timeout_ms).await?;
+        node.admin.wait_for_missed_table(&name, timeout_ms).await?;
     }
     let _guard = lock_table_changes(node, timeout_ms).await?;
     let read_only = body.get("read_only").and_then(Value::as_bool);
@@ -315,7 +315,9 @@ async fn create_or_update(
         file_edit: None,
     };
     let is_confirmed = query.get("confirm") == Some(name.as_str());
-    let (mut warnings, coverage) = table_checks::check_change(node, &change, is_confirmed)
+    let (mut warnings, coverage) = node
+        .admin
+        .check_table_change(&change, is_confirmed)
         .await
         .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     warnings.extend(omission_warning);
@@ -431,7 +433,7 @@ fn preserve_standby(table: Option<&Table>, body: &mut Map<String, Value>) -> Res
 /// current replica count, and rejects any other value. Strict tables have no per-table replication
 /// factor.
 fn strip_redundant_n(node: &Node, body: &mut Map<String, Value>) -> Result<(), Problem> {
-    let (replica_count, _) = node.strict_replica_counts();
+    let (replica_count, _) = node.cluster.strict_replica_counts();
     match body.remove("n") {
         None | Some(Value::Null) => Ok(()),
         Some(n) if n == json!(replica_count) => Ok(()),
@@ -449,7 +451,7 @@ pub async fn lock_table_changes(
     timeout_ms: u64,
 ) -> Result<OwnedMutexGuard<()>, Problem> {
     let max_wait = Duration::from_millis(timeout_ms);
-    let lock_future = tokio::time::timeout(max_wait, node.table_edit_lock().lock_owned());
+    let lock_future = tokio::time::timeout(max_wait, node.admin.table_edit_lock().lock_owned());
     lock_future.await.map_err(|_| {
         Problem::new(
             ErrorCode::Overloaded,
@@ -467,7 +469,7 @@ pub async fn publish(
     timeout_ms: u64,
 ) -> Result<ChangeOutcome, Problem> {
     let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
-    let publish_result = node.publish_catalog_change(change, timeout_ms).await;
+    let publish_result = node.admin.publish_catalog_change(change, timeout_ms).await;
     log_change(node, request, &description, &publish_result);
     Ok(publish_result?)
 }

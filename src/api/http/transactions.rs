@@ -146,7 +146,8 @@ async fn handle(
     let large_item_sizes = entries.iter().map(|entry| batches::large_item_size(node, entry));
     permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
     let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
-    let result = node.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;
+    let result =
+        node.requests.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;
     entries.iter().try_for_each(|entry| entry.check_still_writable(node))?;
     to_http_response(node, &entries, &cost, result)
 }

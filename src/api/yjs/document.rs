@@ -118,7 +118,7 @@ impl Document {
     async fn run_module(&self, request: ModuleRequest) -> Result<Bytes, Problem> {
         let mut waited = Duration::ZERO;
         for delay in MODULE_RETRY_DELAYS {
-            match self.node.call_module(request.clone()).await {
+            match self.node.modules.call(request.clone()).await {
                 ModuleResponse::Done { view: Some(view), .. } => return Ok(view.body),
                 ModuleResponse::Done { value: Some(result), .. } => return Ok(result),
                 ModuleResponse::BadOperation { reason, .. } => {
@@ -145,9 +145,9 @@ impl Document {
     ) -> Result<Response, Problem> {
         let table = self.table()?;
         let quorum = QuorumOptions::from_params(|_| None, timeout_ms, &table.definition)?;
-        let response = self.node.execute_item(ItemRequest {
+        let response = self.node.requests.execute_item(ItemRequest {
             table: table.id,
-            partition: self.node.partition(&table.name, &self.room),
+            partition: self.node.cluster.partition(&table.name, &self.room),
             key: self.key.clone(),
             operation,
             r: quorum.r,
@@ -188,7 +188,7 @@ impl Document {
             1 => operations.remove(0),
             _ => self.call(SyncCall::Combine { operations }).await?,
         };
-        self.node.record_key_access(table.id, &self.room, KeyAccess::Write);
+        self.node.hot_keys.record(table.id, &self.room, KeyAccess::Write);
         let merge_ms = ((stored_bytes + operation.len()) / MIN_WRITE_BYTES_PER_MS) as u64;
         let incarnation = Some(incarnation);
         let write =
@@ -228,7 +228,8 @@ impl Document {
                 ));
             }
         };
-        let ttl_us = expires_at_us.map(|at_us| at_us.saturating_sub(self.node.cluster_time_us()));
+        let ttl_us =
+            expires_at_us.map(|at_us| at_us.saturating_sub(self.node.cluster.cluster_time_us()));
         Ok(Snapshot {
             content,
             context,

@@ -111,7 +111,7 @@ pub async fn open_room(
         authorization: caller.read_authorization(&table.name, Some(&room)),
         expires_at_us: claims.map(|claims| claims.expires_at_us),
     };
-    grant.check(node, node.cluster_time_us())?;
+    grant.check(node, node.cluster.cluster_time_us())?;
     RateLimitScope::new(caller, &table).admit(node, usage::SINGLE_READ)?;
     let document = Document::new(node, &table, &room);
     document.check_module().await?;
@@ -121,7 +121,7 @@ pub async fn open_room(
         None => {}
     }
     let (response, upgrade) = accept_upgrade(request.parts)?;
-    node.readiness().map_err(|reason| Problem::new(ErrorCode::NotReady, reason))?;
+    node.readiness.check().map_err(|reason| Problem::new(ErrorCode::NotReady, reason))?;
     let membership = api.rooms.join(document, grant)?;
     tokio::spawn(socket::serve(upgrade, membership, table.definition.max_value_bytes));
     Ok(response)

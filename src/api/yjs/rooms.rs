@@ -86,7 +86,7 @@ impl Rooms {
         });
         let weak_rooms = Arc::downgrade(&rooms);
         tokio::spawn(Rooms::run_ticks(weak_rooms.clone()));
-        node.set_relay_handler(Box::new(move |key, event| {
+        node.live_clients.set_relay_handler(Box::new(move |key, event| {
             if let Some(rooms) = weak_rooms.upgrade() {
                 rooms.on_event(key, event);
             }
@@ -102,7 +102,7 @@ impl Rooms {
     pub fn send(&self, key: &ItemKey, message: PeerMessage, is_recipient: &dyn Fn(NodeId) -> bool) {
         let payload =
             postcard::to_stdvec(&message).expect("messages have a fixed structure").into();
-        self.node.relay(&RelayMessage { key: key.clone(), payload }, is_recipient);
+        self.node.live_clients.relay(&RelayMessage { key: key.clone(), payload }, is_recipient);
         if is_recipient(self.node_id) {
             self.on_message(key, self.node_id, message);
         }
@@ -128,7 +128,7 @@ impl Rooms {
         let response = subscriptions.on_message(key, from, &message, Instant::now());
         // Every new subscription has a response.
         if response.is_some() {
-            self.node.set_subscribed(key, subscriptions.contains(key));
+            self.node.live_clients.set_subscribed(key, subscriptions.contains(key));
         }
         drop(subscriptions);
         if let Some(response) = response {
@@ -159,13 +159,14 @@ impl Rooms {
     fn expire_subscriptions(&self) {
         let mut subscriptions = lock(&self.subscriptions);
         for key in subscriptions.expire(Instant::now()) {
-            self.node.set_subscribed(&key, false);
+            self.node.live_clients.set_subscribed(&key, false);
         }
     }
 
     fn tick(&self, rooms: &[Arc<RoomDriver>]) {
-        let (node, now_us) = (&self.node, self.node.cluster_time_us());
-        let must_poll = node.require_format(NOTIFICATION_FORMAT_VERSION, "notifications").is_err();
+        let (node, now_us) = (&self.node, self.node.cluster.cluster_time_us());
+        let must_poll =
+            node.cluster.require_format(NOTIFICATION_FORMAT_VERSION, "notifications").is_err();
         for room in rooms {
             let table = room.document.table();
             room.check_clients(|client| {
@@ -173,7 +174,7 @@ impl Rooms {
                 Ok(client.grant.check(node, now_us)?)
             });
             room.update(|room, now| {
-                room.tick(|peer| node.is_up(peer), now);
+                room.tick(|peer| node.cluster.is_up(peer), now);
                 if must_poll {
                     room.on_item_changed();
                 }

@@ -101,7 +101,7 @@ pub async fn issue(api: &YjsApi, table: &str, request: &mut ApiRequest<'_>) -> A
     }
     document::check_table(&table)?;
     let expires = expires.as_deref().unwrap_or(DEFAULT_LIFETIME);
-    let expires_at_us = expires::parse(expires, api.node.cluster_time_us())?;
+    let expires_at_us = expires::parse(expires, api.node.cluster.cluster_time_us())?;
     if expires_at_us == NEVER_EXPIRES_US {
         return Err(Problem::bad_request(
             "a token must expire; set expires to a duration, like 1h",

@@ -6,8 +6,8 @@ use kinfold_causality::id::Partition;
 use kinfold_cluster::catalog::{Catalog, CatalogChange, Table, TableDefinition};
 use kinfold_node::shards::Shard;
 use kinfold_node::strict_client::{PageOptions, Pager, StrictClient, read_batch_size};
-use kinfold_node::table_names::NameRegistry;
-use kinfold_node::{AdminError, Node, Tables};
+use kinfold_node::table_names::TableNames;
+use kinfold_node::{AdminError, Indexes, Node, Tables};
 
 use crate::JobProgress;
 
@@ -45,7 +45,7 @@ impl Cluster {
 
     /// Returns all shards.
     pub fn shards(&self) -> Vec<Shard> {
-        self.node.shards()
+        self.node.cluster.shards()
     }
 
     /// Returns the name of this node.
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Returns the cluster time, in microseconds since the Unix epoch.
     pub fn now_us(&self) -> u64 {
-        self.node.cluster_time_us()
+        self.node.cluster.cluster_time_us()
     }
 
     /// Returns the client of the Raft groups.
@@ -83,35 +83,40 @@ impl Cluster {
     }
 
     /// Returns the reservations of table names.
-    pub fn names(&self) -> NameRegistry<'_> {
-        NameRegistry::new(&self.node)
+    pub fn names(&self) -> &TableNames {
+        &self.node.table_names
+    }
+
+    /// Returns the secondary indexes.
+    pub fn indexes(&self) -> &Indexes {
+        &self.node.indexes
     }
 
     /// Returns the number of partitions, each of which has a Raft group.
     pub fn partition_count(&self) -> u32 {
-        self.node.partition_count()
+        self.node.cluster.partition_count()
     }
 
     /// Returns whether the release of every member supports a format version.
     pub fn supports(&self, format_version: u32) -> bool {
-        self.node.all_members_support(format_version)
+        self.node.cluster.all_members_support(format_version)
     }
 
     /// Returns the number of members that have left or were removed.
     pub fn removed_member_count(&self) -> usize {
-        self.node.removed_member_count()
+        self.node.cluster.removed_member_count()
     }
 
     /// Returns the fingerprints of the cluster secrets that any member still has.
     pub fn secret_fingerprints(&self) -> Vec<u32> {
-        let members = self.node.cluster_view().members.into_iter();
+        let members = self.node.cluster.view().members.into_iter();
         let members = members.filter(|member| member.status != "removed");
         members.flat_map(|member| member.security_status.secret_fingerprints).collect()
     }
 
     /// Applies a catalog change on a majority of the nodes.
     pub async fn publish(&self, change: CatalogChange) -> Result<(), AdminError> {
-        self.node.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await.map(drop)
+        self.node.admin.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await.map(drop)
     }
 
     /// Replaces a table's definition, unless the table is gone or `edit` returns `None`.
@@ -120,7 +125,7 @@ impl Cluster {
         name: &str,
         edit: impl FnOnce(&TableDefinition) -> Option<TableDefinition>,
     ) -> Result<(), AdminError> {
-        let _lock = self.node.table_edit_lock().lock_owned().await;
+        let _lock = self.node.admin.table_edit_lock().lock_owned().await;
         let Some(table) = self.tables().get(name).cloned() else { return Ok(()) };
         let Some(definition) = edit(&table.definition) else { return Ok(()) };
         let base = Some(Box::new(table.definition.clone()));

@@ -39,7 +39,7 @@ impl Runner {
     pub fn new(node: &Arc<Node>) -> Self {
         let board = StatusBoard::default();
         let source = board.clone();
-        node.set_job_source(Box::new(move || source.snapshot()));
+        node.diagnostics.set_job_source(Box::new(move || source.snapshot()));
         Runner { node: node.clone(), board, tasks: JoinSet::new() }
     }
 
@@ -60,8 +60,8 @@ async fn follow_targets<J: Job>(job: Arc<J>, node: Arc<Node>, board: StatusBoard
     // Dropping a `JoinSet` cancels its task.
     let mut running: BTreeMap<String, (J::Target, JoinSet<()>)> = BTreeMap::new();
     let mut listing_failure: Option<(Reporter, Backoff)> = None;
-    while !node.is_shutting_down() {
-        let may_run = node.may_run_jobs(J::POLICY.is_leader_only);
+    while !node.readiness.is_shutting_down() {
+        let may_run = node.readiness.may_run_jobs(J::POLICY.is_leader_only);
         match catch_panic(async { if may_run { job.targets() } else { BTreeMap::new() } }).await {
             Ok(targets) => {
                 listing_failure = None;

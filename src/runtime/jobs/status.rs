@@ -135,7 +135,7 @@ impl Reporter {
         self.failures += 1;
         tracing::debug!(task, subject, %error, "background task failed; will retry");
         if self.failures >= REPORT_THRESHOLD {
-            self.node.metrics().record_background_failure(task);
+            self.node.metrics.record_background_failure(task);
             if Instant::now() >= self.next_warning {
                 self.next_warning = Instant::now() + WARNING_INTERVAL;
                 tracing::warn!(task, subject, attempts = self.failures, %error, "background task keeps failing; will retry");

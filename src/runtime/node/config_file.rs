@@ -2,7 +2,7 @@
 //!
 //! [`kinfold_cluster::config_file`] decides what a file changes. This module stores the last applied
 //! file, waits until the node's catalog is current, and publishes each change as the API does, after
-//! the same [checks](crate::table_checks).
+//! the same [checks](crate::CatalogAdmin::check_table_change).
 //!
 //! Guarantees: a node that has not joined a cluster changes nothing. The edits of one table are
 //! applied together or not at all. They are retried until they are applied or rejected, and a
@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::status::ConfigStatus;
 use self::worker::Worker;
-use crate::{AdminError, Node};
+use crate::{AdminError, CatalogAdmin, ClusterState, Diagnostics, Modules, Readiness, Storage};
 
 /// The tables and modules of a config file.
 #[derive(Clone, Debug, Default)]
@@ -49,30 +49,35 @@ pub struct ConfigModule {
 
 /// Called with a table's name after an edit has turned off its `read_only`, which concerns
 /// replication between clusters.
-pub type OnWritable = fn(Arc<Node>, Arc<str>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type OnWritable =
+    Box<dyn Fn(Arc<str>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+
+/// The components of a node through which its config file is applied.
+pub(crate) struct ConfigTarget {
+    pub cluster: Arc<ClusterState>,
+    pub readiness: Arc<Readiness>,
+    pub admin: Arc<CatalogAdmin>,
+    pub modules: Arc<Modules>,
+    pub diagnostics: Arc<Diagnostics>,
+    pub storage: Arc<Storage>,
+    pub on_writable: OnWritable,
+}
 
 /// The task that applies a node's config file. It stops when this is dropped.
 pub struct ConfigApplier {
+    cluster: Arc<ClusterState>,
     files: watch::Sender<Arc<ConfigFile>>,
 }
 
 impl ConfigApplier {
-    /// Starts to apply `file`. Must be called before the node accepts connections from peers.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a table can never be valid, or the last applied file cannot be read or stored.
-    pub async fn start(
-        node: &Arc<Node>,
-        file: ConfigFile,
-        on_writable: OnWritable,
-    ) -> Result<Self, AdminError> {
-        file.check(&node.catalog())?;
+    pub(crate) async fn start(node: ConfigTarget, file: ConfigFile) -> Result<Self, AdminError> {
+        let cluster = node.cluster.clone();
+        file.check(&cluster.catalog())?;
         let file = Arc::new(file);
-        let worker = Worker::open(node, file.clone(), on_writable).await?;
+        let worker = Worker::open(&node, file.clone()).await?;
         let (files, reloads) = watch::channel(file);
-        tokio::spawn(worker.run(Arc::downgrade(node), reloads));
-        Ok(ConfigApplier { files })
+        tokio::spawn(worker.run(node, reloads));
+        Ok(ConfigApplier { cluster, files })
     }
 
     /// Starts to apply a new version of the file.
@@ -80,8 +85,8 @@ impl ConfigApplier {
     /// # Errors
     ///
     /// Fails, and keeps the previous version, if a table can never be valid.
-    pub fn reload(&self, node: &Node, file: ConfigFile) -> Result<(), AdminError> {
-        file.check(&node.catalog())?;
+    pub fn reload(&self, file: ConfigFile) -> Result<(), AdminError> {
+        file.check(&self.cluster.catalog())?;
         self.files.send_replace(Arc::new(file));
         Ok(())
     }

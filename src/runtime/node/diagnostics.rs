@@ -2,9 +2,11 @@
 //!
 //! Guarantees: every member either contributes a response or is named in the result.
 
+pub(crate) mod module_logs;
+pub(crate) mod strict_status;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kinfold_causality::id::NodeId;
@@ -12,12 +14,13 @@ use kinfold_cluster::config_file::ConfigReport;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::config_reports::ConfigReportRequest;
 use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
-use kinfold_protocol::effect::{Address, RequestId};
+use kinfold_protocol::effect::Address;
 use kinfold_protocol::jobs::{JobStatus, JobsRequest, MAX_REPORTED_JOBS};
 use kinfold_protocol::message::{Message, MessageId};
-use tokio::sync::oneshot;
+use kinfold_protocol::storage_reports::{StorageReport, StorageReportRequest};
+use kinfold_store::Store;
 
-use crate::{Node, lock};
+use crate::{ClusterState, Driver, HotKeyCounter, ModuleRegistry, Readiness, Requests};
 
 /// Number of peers queried at a time, which bounds the memory for their responses.
 const MAX_CONCURRENT_PEERS: usize = 16;
@@ -34,7 +37,40 @@ pub struct MissingNodes {
 /// Returns the status of the jobs that run on a node.
 pub type JobSource = Box<dyn Fn() -> Vec<JobStatus> + Send + Sync>;
 
-impl Node {
+/// Reports this node's diagnostics, and collects those of its peers.
+pub struct Diagnostics {
+    driver: Arc<Driver>,
+    cluster: Arc<ClusterState>,
+    readiness: Arc<Readiness>,
+    requests: Arc<Requests>,
+    hot_keys: Arc<HotKeyCounter>,
+    registry: Arc<dyn ModuleRegistry>,
+    store: Arc<dyn Store>,
+    job_source: OnceLock<JobSource>,
+}
+
+impl Diagnostics {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        cluster: &Arc<ClusterState>,
+        readiness: &Arc<Readiness>,
+        requests: &Arc<Requests>,
+        hot_keys: &Arc<HotKeyCounter>,
+        registry: &Arc<dyn ModuleRegistry>,
+        store: &Arc<dyn Store>,
+    ) -> Arc<Self> {
+        Arc::new(Diagnostics {
+            driver: driver.clone(),
+            cluster: cluster.clone(),
+            readiness: readiness.clone(),
+            requests: requests.clone(),
+            hot_keys: hot_keys.clone(),
+            registry: registry.clone(),
+            store: store.clone(),
+            job_source: OnceLock::default(),
+        })
+    }
+
     /// Connects the node's job runner. Panics if the node already has one.
     pub fn set_job_source(&self, source: JobSource) {
         assert!(self.job_source.set(source).is_ok(), "a node has one job runner");
@@ -42,7 +78,7 @@ impl Node {
 
     /// Returns the status of the jobs that run on this node, including a rebuild of its replicas.
     pub fn local_jobs(&self) -> Vec<JobStatus> {
-        let rebuild = self.machine.lock().rebuild_status();
+        let rebuild = self.cluster.machine().rebuild_status();
         let jobs = self.job_source.get().into_iter().flat_map(|source| source());
         rebuild.into_iter().chain(jobs).take(MAX_REPORTED_JOBS).collect()
     }
@@ -81,10 +117,12 @@ impl Node {
         (reports, missing)
     }
 
-    pub(super) fn local_config_report(&self) -> ConfigReport {
-        let is_initializing = self.is_creating_tables();
-        let mut report =
-            ConfigReport { is_initializing, ..self.config_status.report(&self.catalog()) };
+    pub(crate) fn local_config_report(&self) -> ConfigReport {
+        let is_initializing = self.readiness.is_creating_tables();
+        let mut report = ConfigReport {
+            is_initializing,
+            ..self.readiness.config_status.report(&self.cluster.catalog())
+        };
         if is_initializing {
             // The tables are about to arrive or to be created, which is not drift.
             (report.differences, report.difference_count) = (Vec::new(), 0);
@@ -94,15 +132,15 @@ impl Node {
 
     /// Runs `query` on every member, including this node, and calls `on_response` with each
     /// member's name and response. Each peer has `timeout` to respond.
-    pub(super) async fn collect_diagnostics(
+    pub(crate) async fn collect_diagnostics(
         &self,
         query: DiagnosticsRequest,
         timeout: Duration,
         mut on_response: impl FnMut(&Arc<str>, DiagnosticsResponse),
     ) -> MissingNodes {
         let (mut missing, mut peers) = (MissingNodes::default(), Vec::new());
-        for member in self.machine.lock().membership().members() {
-            if member.status == MemberStatus::Removed || member.name == self.name {
+        for member in self.cluster.machine().membership().members() {
+            if member.status == MemberStatus::Removed || member.name == self.cluster.name {
                 continue;
             }
             if member.wire_version < query.format_version() {
@@ -111,12 +149,12 @@ impl Node {
                 peers.push((member.node, member.name.clone()));
             }
         }
-        on_response(&self.name, self.local_diagnostics(&query));
+        on_response(&self.cluster.name, self.local_diagnostics(&query));
         for peers in peers.chunks(MAX_CONCURRENT_PEERS) {
             let mut fetches = Vec::new();
             for (peer, name) in peers {
                 // A spawned task cleans up its request even if the client disconnects.
-                let fetch = self.to_arc().fetch_diagnostics(*peer, query.clone(), timeout);
+                let fetch = self.requests.clone().fetch_diagnostics(*peer, query.clone(), timeout);
                 fetches.push((name, tokio::spawn(fetch)));
             }
             for (name, fetch) in fetches {
@@ -131,31 +169,8 @@ impl Node {
         missing
     }
 
-    /// Returns a peer's response, or `None` if the peer is down or does not respond in time.
-    async fn fetch_diagnostics(
-        self: Arc<Self>,
-        peer: NodeId,
-        query: DiagnosticsRequest,
-        timeout: Duration,
-    ) -> Option<DiagnosticsResponse> {
-        if !self.machine.lock().is_up(peer) {
-            return None;
-        }
-        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let (sender, receiver) = oneshot::channel();
-        lock(&self.pending_diagnostics).insert(request, sender);
-        let id = self
-            .update_machine(|machine, now| machine.request_diagnostics(now, request, peer, query));
-        let Ok(Ok(response)) = tokio::time::timeout(timeout, receiver).await else {
-            self.machine.lock().cancel_diagnostics_request(id);
-            lock(&self.pending_diagnostics).remove(&request);
-            return None;
-        };
-        response
-    }
-
     /// Responds to a peer's request `id`.
-    pub(super) fn serve_diagnostics(
+    pub(crate) fn serve_diagnostics(
         &self,
         to: NodeId,
         address: &Address,
@@ -163,7 +178,7 @@ impl Node {
         query: &DiagnosticsRequest,
     ) {
         let response = self.local_diagnostics(query).into();
-        self.transport().send(to, address, Message::PeerResponse { id, response });
+        self.driver.transport().send(to, address, Message::PeerResponse { id, response });
     }
 
     fn local_diagnostics(&self, query: &DiagnosticsRequest) -> DiagnosticsResponse {
@@ -179,8 +194,31 @@ impl Node {
                 DiagnosticsResponse::ModuleLogs(self.local_module_logs(&query.digests))
             }
             DiagnosticsRequest::HotKeys(query) => {
-                DiagnosticsResponse::HotKeys(self.local_hot_keys(query.table))
+                DiagnosticsResponse::HotKeys(self.hot_keys.report(query.table))
             }
         }
+    }
+
+    /// Returns each member's report on its storage, by node name. Each peer has `timeout` to respond.
+    pub async fn storage_reports(
+        &self,
+        request: StorageReportRequest,
+        timeout: Duration,
+    ) -> (BTreeMap<Arc<str>, StorageReport>, MissingNodes) {
+        let mut reports = BTreeMap::new();
+        let query = DiagnosticsRequest::StorageReport(request);
+        let missing = self.collect_diagnostics(query, timeout, |node, response| {
+            if let DiagnosticsResponse::StorageReport(report) = response {
+                reports.insert(node.clone(), report);
+            }
+        });
+        let missing = missing.await;
+        (reports, missing)
+    }
+
+    pub(crate) fn local_storage_report(&self, request: &StorageReportRequest) -> StorageReport {
+        let report =
+            self.driver.update_machine(|machine, now| machine.storage_report(now, request));
+        StorageReport { corrupt_files: self.store.stats().corrupt_files, ..report }
     }
 }

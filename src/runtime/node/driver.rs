@@ -5,20 +5,24 @@
 //! effects while it holds the lock, so no other thread can overtake it. On the request path, those
 //! effects only append to a queue. The others, such as inline reads, run in parallel afterwards.
 
+pub(crate) mod inbox;
+
 use std::cell::Cell;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, OnceLock, Weak};
 
 use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::Catalog;
 use kinfold_protocol::effect::{
-    Effect, Input, JobId, ModuleCost, StoreError, StoreRequest, StoreResult,
+    Effect, Input, JobId, ModuleCost, StoreError, StoreReply, StoreRequest, StoreResult,
 };
-use kinfold_protocol::machine::Machine;
-use kinfold_protocol::message::Message;
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_transport::Transport;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::oneshot;
 
-use crate::live_clients::ItemEvent;
-use crate::machine_lock::MachineGuard;
-use crate::{Node, cluster_events, host, lock, send_response};
+use crate::driver::inbox::Inbox;
+use crate::machine_lock::{MachineGuard, MachineLock};
+use crate::{AdminError, NodeServices, Readiness};
 
 /// Maximum capacity, in elements, of a per-thread effect or input buffer that is kept for reuse.
 /// Larger buffers are freed.
@@ -36,7 +40,69 @@ thread_local! {
     static STEP_BUFFERS: Cell<StepBuffers> = Cell::default();
 }
 
-impl Node {
+/// Receives the effects that need no I/O service: responses, and notifications for components.
+pub(crate) trait EffectHandler: Send + Sync {
+    /// Handles an effect under the state machine's lock, which it must not acquire again.
+    fn on_ordered(&self, machine: &Machine, effect: Effect);
+    /// Handles an effect outside the state machine's lock.
+    fn on_unordered(&self, effect: Effect);
+    /// Observes an ordered store request before it is submitted.
+    fn on_store_request(&self, request: &StoreRequest);
+}
+
+/// The only owner of write access to the state machine.
+pub struct Driver {
+    /// Weak self-reference, for callbacks that run on store and module threads.
+    weak_self: Weak<Driver>,
+    machine: Arc<MachineLock>,
+    pub(crate) inbox: Arc<Inbox>,
+    services: NodeServices,
+    /// Set at the start, because the transport delivers its messages to the driver.
+    transport: OnceLock<Arc<dyn Transport>>,
+    /// Weak, because the components that handle effects use the driver.
+    handler: Weak<dyn EffectHandler>,
+    readiness: Arc<Readiness>,
+    /// Whether the Tokio runtime is single-threaded. If so, client requests are queued and
+    /// processed in batches, which saves about 10% CPU through cache locality. On a multi-threaded
+    /// runtime, one thread's batch would block the other threads.
+    is_single_threaded: bool,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        machine: Arc<MachineLock>,
+        services: NodeServices,
+        readiness: &Arc<Readiness>,
+        handler: Weak<dyn EffectHandler>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|weak_self| Driver {
+            weak_self: weak_self.clone(),
+            machine,
+            inbox: Arc::default(),
+            services,
+            transport: OnceLock::new(),
+            handler,
+            readiness: readiness.clone(),
+            is_single_threaded: Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread,
+        })
+    }
+
+    /// Attaches the transport, and executes the state machine's initial effects.
+    pub(crate) fn start(&self, transport: Arc<dyn Transport>, initial_effects: Vec<Effect>) {
+        transport.set_min_format_version(self.lock().catalog().min_format_version());
+        assert!(self.transport.set(transport).is_ok(), "a node is started once");
+        self.update_machine(|_, _| ((), initial_effects));
+    }
+
+    /// Locks the state machine, for a change that has no effects.
+    pub(crate) fn lock(&self) -> MachineGuard<'_> {
+        self.machine.lock()
+    }
+
+    fn to_arc(&self) -> Arc<Driver> {
+        self.weak_self.upgrade().expect("the caller holds a reference to the driver")
+    }
+
     /// Steps the state machine with one input and executes its effects, including those triggered
     /// by inline store reads.
     pub fn step(&self, input: Input) {
@@ -60,7 +126,7 @@ impl Node {
     }
 
     /// Calls a method of the state machine that returns effects, and executes them.
-    pub(super) fn update_machine<T>(
+    pub(crate) fn update_machine<T>(
         &self,
         update: impl FnOnce(&mut Machine, Now) -> (T, Vec<Effect>),
     ) -> T {
@@ -90,13 +156,15 @@ impl Node {
     /// triggered by inline store reads.
     fn run_until_idle<'n>(&'n self, mut machine: MachineGuard<'n>, buffers: &mut StepBuffers) {
         let StepBuffers { effects, inline_replies } = buffers;
+        // A node that was dropped has no further effects.
+        let Some(handler) = self.handler.upgrade() else { return effects.clear() };
         loop {
             for effect in effects.extract_if(.., |effect| effect.is_ordered()) {
-                self.execute_ordered(&machine, effect);
+                self.execute_ordered(&machine, effect, &*handler);
             }
             drop(machine);
             for effect in effects.drain(..) {
-                self.execute_unordered(effect, inline_replies);
+                self.execute_unordered(effect, inline_replies, &*handler);
             }
             if inline_replies.is_empty() {
                 return;
@@ -113,12 +181,12 @@ impl Node {
     /// Queues an input for batch processing by the inbox task. This avoids blocking the calling
     /// store thread on the state machine's lock, and avoids a thread wake-up for each resulting
     /// message.
-    pub(super) fn enqueue_input(&self, input: Input) {
+    pub(crate) fn enqueue_input(&self, input: Input) {
         self.inbox.push(input);
     }
 
     /// Executes an effect under the state machine's lock, which it must not acquire again.
-    fn execute_ordered(&self, machine: &Machine, effect: Effect) {
+    fn execute_ordered(&self, machine: &Machine, effect: Effect, handler: &dyn EffectHandler) {
         match effect {
             Effect::Send { to, address, message } => {
                 self.transport().send(to, &address, message);
@@ -127,11 +195,13 @@ impl Node {
                 self.transport().send_to_address(&address, message);
             }
             Effect::Store { job, request } => {
-                self.feed_subscribers.on_store_request(&request);
+                handler.on_store_request(&request);
                 self.submit_to_store(job, request);
             }
-            Effect::CatalogChanged => self.refresh_catalog(machine),
-            Effect::MembersChanged => self.log_members(machine),
+            Effect::CatalogChanged => {
+                self.transport().set_min_format_version(machine.catalog().min_format_version());
+                handler.on_ordered(machine, effect);
+            }
             Effect::RenewIncarnation { incarnation } => {
                 tracing::warn!(
                     "data directory is older than its peers expect (restored, replaced or disk was full); resyncing, no action needed"
@@ -141,107 +211,41 @@ impl Node {
                 }
             }
             Effect::EvictModule { digest } => self.services.modules.unload(digest),
-            Effect::StrictEntriesCommitted { group, entries } => {
-                self.history_tails.on_committed(group, &entries);
-                self.item_watchers.on_committed(&entries);
-                self.feed_subscribers.on_committed(group, &entries);
-            }
-            effect => unreachable!("{effect:?} is not ordered"),
+            effect => handler.on_ordered(machine, effect),
         }
     }
 
     /// Executes an effect outside the state machine's lock. Adds the reply of an inline store read
     /// to `inline_replies`.
-    fn execute_unordered(&self, effect: Effect, inline_replies: &mut Vec<Input>) {
+    fn execute_unordered(
+        &self,
+        effect: Effect,
+        inline_replies: &mut Vec<Input>,
+        handler: &dyn EffectHandler,
+    ) {
         match effect {
             Effect::Store { job, request } => match self.services.store.try_read_inline(&request) {
                 Some(reply) => inline_replies.push(self.store_result(job, reply)),
                 None => self.submit_to_store(job, request),
             },
             Effect::RunModule { job, request } => {
-                let node = self.to_arc();
+                let driver = self.to_arc();
                 let start_us = self.services.clock.now().wall_us;
                 let on_complete = move |reply, fuel| {
-                    let time_us = node.services.clock.now().wall_us.saturating_sub(start_us);
-                    node.services.metrics.record_module_latency(time_us as f64 / 1e6);
+                    let time_us = driver.services.clock.now().wall_us.saturating_sub(start_us);
+                    driver.services.metrics.record_module_latency(time_us as f64 / 1e6);
                     let cost = ModuleCost { fuel, time_us };
-                    node.enqueue_input(Input::ModuleResult { job, reply, cost });
+                    driver.enqueue_input(Input::ModuleResult { job, reply, cost });
                 };
                 self.services.module_runner.submit(request, Box::new(on_complete));
             }
-            Effect::CheckSchema { job, check } => {
-                let node = self.to_arc();
-                self.runtime.spawn(async move {
-                    let reply = node.check_schema(check).await;
-                    let cost = ModuleCost::default();
-                    node.enqueue_input(Input::ModuleResult { job, reply, cost });
-                });
-            }
-            Effect::Respond { request, response } => {
-                if let Some(client) = lock(&self.pending_item_requests).remove(&request) {
-                    // Ignore a failed send, which only means that the client has disconnected.
-                    let _ignored = client.send(response);
-                }
-            }
-            Effect::ScanPage { request, page } => send_response(&self.pending_scans, request, page),
-            Effect::Changes { request, changes } => {
-                send_response(&self.pending_feed_reads, request, changes)
-            }
-            Effect::BucketHashes { request, hashes } => {
-                send_response(&self.pending_checksums, request, hashes)
-            }
-            Effect::Strict { request, response } => self.send_strict_response(request, *response),
-            Effect::ServeModule { to, address, digest } => {
-                let node = self.to_arc();
-                host::spawn_blocking(&self.runtime, move || {
-                    let bytes = node.services.modules.bytes(digest).unwrap_or_else(|error| {
-                        tracing::warn!(%digest, %error, "failed to read a module");
-                        None
-                    });
-                    let message = Message::FetchModuleResponse { digest, bytes };
-                    node.transport().send(to, &address, message);
-                });
-            }
-            Effect::SaveModule { digest, bytes } => {
-                let node = self.to_arc();
-                host::spawn_blocking(&self.runtime, move || {
-                    match node.services.modules.install(digest, &bytes) {
-                        Ok(()) => {
-                            tracing::info!(%digest, "installed a module from a peer");
-                            node.announce_loaded_modules(vec![digest]);
-                        }
-                        Err(error) => {
-                            tracing::warn!(%digest, %error, "failed to install a module");
-                            node.step(Input::ModuleSaveFailed { digest });
-                        }
-                    }
-                });
-            }
-            Effect::ServeDiagnostics { to, address, id, query } => {
-                self.serve_diagnostics(to, &address, id, &query)
-            }
-            Effect::Diagnostics { request, response } => {
-                send_response(&self.pending_diagnostics, request, response)
-            }
-            Effect::RemoteUsage { usage } => {
-                let now_ms = self.services.clock.now().monotonic_ms;
-                lock(&self.rate_limits).apply_usage_report(&usage, now_ms);
-            }
-            Effect::Relayed { from, message } => {
-                self.on_item_event(&message.key, ItemEvent::Relayed(from, message.payload));
-            }
-            Effect::ItemChanged { key } => self.on_item_event(&key, ItemEvent::Changed),
-            Effect::CatalogChangeResult { request, outcome } => {
-                send_response(&self.pending_catalog_changes, request, outcome)
-            }
-            Effect::ReportFault { text } => tracing::error!(node = %self.name, "{text}"),
-            effect => unreachable!("{effect:?} is ordered"),
+            effect => handler.on_unordered(effect),
         }
     }
 
     fn submit_to_store(&self, job: JobId, request: StoreRequest) {
-        let node = self.to_arc();
-        let on_complete = move |reply| node.enqueue_input(node.store_result(job, reply));
+        let driver = self.to_arc();
+        let on_complete = move |reply| driver.enqueue_input(driver.store_result(job, reply));
         self.services.store.submit(request, Box::new(on_complete));
     }
 
@@ -251,27 +255,61 @@ impl Node {
         // the store is closed, which does not affect acknowledged writes.
         if let Err(error) = &reply
             && !matches!(error, StoreError::Overloaded | StoreError::Full)
-            && !self.is_shutting_down.load(Ordering::Relaxed)
+            && !self.readiness.is_shutting_down()
         {
             tracing::error!(%error, "store request failed");
         }
         Input::StoreResult { job, reply }
     }
 
-    fn log_members(&self, machine: &Machine) {
-        let members = cluster_events::describe_members(machine);
-        let mut logged_members = lock(&self.logged_members);
-        cluster_events::log_member_changes(&logged_members, &members);
-        *logged_members = members;
+    /// Modifies the local catalog and waits until the change is durable on this node. Peers learn
+    /// of it by gossip.
+    pub(crate) async fn update_local_catalog<T>(
+        &self,
+        change: impl FnOnce(&mut Catalog) -> T,
+    ) -> Result<T, AdminError> {
+        self.update_cluster_state(|machine, now| machine.change_catalog(now, change)).await
     }
 
-    /// Updates the copies of the catalog that requests read without the state machine's lock.
-    pub(super) fn refresh_catalog(&self, machine: &Machine) {
-        let catalog = Arc::new(machine.catalog().clone());
-        self.transport().set_min_format_version(catalog.min_format_version());
-        cluster_events::log_catalog_changes(&self.catalog(), &catalog);
-        self.load_local_modules(&catalog);
-        *self.tables.write().unwrap_or_else(PoisonError::into_inner) = machine.tables().clone();
-        *self.catalog.write().unwrap_or_else(PoisonError::into_inner) = catalog;
+    /// Applies `update` to the state machine's gossiped state, executes the effects, and waits
+    /// until the state is durable on this node.
+    pub(crate) async fn update_cluster_state<T>(
+        &self,
+        update: impl FnOnce(&mut Machine, Now) -> (T, Vec<Effect>),
+    ) -> Result<T, AdminError> {
+        let result = self.update_machine(update);
+        // Submit the record under the lock, so that it cannot replace a later one.
+        let write = {
+            let machine = self.machine.lock();
+            let bytes = machine.encode_membership_record().into();
+            self.call_store(StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes })
+        };
+        write.await?;
+        Ok(result)
+    }
+
+    /// Passes a client request to the state machine: batched on a single-threaded runtime, directly
+    /// otherwise.
+    pub(crate) fn submit_input(&self, input: Input) {
+        if self.is_single_threaded { self.enqueue_input(input) } else { self.step(input) }
+    }
+
+    /// Submits a store request immediately, bypassing the state machine. Returns the future reply.
+    pub(crate) fn call_store(
+        &self,
+        request: StoreRequest,
+    ) -> impl Future<Output = Result<StoreReply, StoreError>> + use<> {
+        let (reply_sender, reply) = oneshot::channel();
+        // Ignore a failed send: the store still executes the request after the caller has dropped
+        // this future.
+        let callback = Box::new(move |result| drop(reply_sender.send(result)));
+        self.services.store.submit(request, callback);
+        async {
+            reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
+        }
+    }
+
+    pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
+        self.transport.get().expect("a node is started before it is stepped")
     }
 }

@@ -17,7 +17,6 @@ mod preflight;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,13 +28,16 @@ use kinfold_cluster::catalog::{Digest, ModuleInfo, ModuleKind, Table};
 use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::comparison::{DryRunResults, ModuleComparator};
 use self::operations::OperationComparator;
+pub use self::preflight::Preflight;
 pub use self::preflight::coverage::Coverage;
 pub use self::preflight::validation::InvalidItem;
-use crate::{AdminError, ModuleRegistry, Node, host};
+use crate::admin::error::map_join_error;
+use crate::{AdminError, ClusterState, ModuleRegistry, Readiness, Scans, host};
 
 /// Default number of items tested by a dry run.
 pub const DEFAULT_ITEM_LIMIT: u64 = 1_000;
@@ -159,31 +161,56 @@ fn busy_error() -> AdminError {
     )
 }
 
-impl Node {
+/// Starts dry runs.
+pub struct DryRuns {
+    cluster: Arc<ClusterState>,
+    readiness: Arc<Readiness>,
+    scans: Arc<Scans>,
+    registry: Arc<dyn ModuleRegistry>,
+    /// Limits the node to one dry run at a time.
+    dry_run_permits: Arc<tokio::sync::Semaphore>,
+    runtime: Handle,
+}
+
+impl DryRuns {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterState>,
+        readiness: &Arc<Readiness>,
+        scans: &Arc<Scans>,
+        registry: &Arc<dyn ModuleRegistry>,
+    ) -> Arc<Self> {
+        Arc::new(DryRuns {
+            cluster: cluster.clone(),
+            readiness: readiness.clone(),
+            scans: scans.clone(),
+            registry: registry.clone(),
+            dry_run_permits: Arc::new(tokio::sync::Semaphore::new(1)),
+            runtime: Handle::current(),
+        })
+    }
+
     /// Starts a dry run. Fails immediately if the module is invalid or another dry run is in
     /// progress.
-    pub async fn dry_run(&self, plan: DryRunPlan) -> Result<DryRunHandle, AdminError> {
-        self.readiness()
-            .map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason.to_string())))?;
+    pub async fn start(self: &Arc<Self>, plan: DryRunPlan) -> Result<DryRunHandle, AdminError> {
+        self.readiness.ensure_ready()?;
         let permit = self.dry_run_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| busy_error())?;
-        let modules = self.services.modules.clone();
+        let modules = self.registry.clone();
         let DryRunPlan { table, candidate, item_limit, max_examples } = plan;
         debug_assert!((1..=MAX_ITEM_LIMIT).contains(&item_limit));
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
         let task_table = table.clone();
-        let seed = is_upload.then(|| self.services.clock.now().wall_us);
+        let seed = is_upload.then(|| self.cluster.clock.now().wall_us);
         let prepare_task = host::spawn_blocking(&self.runtime, move || {
             let mut prepared_run = prepare_dry_run(&*modules, task_table, candidate, seed, permit)?;
             prepared_run.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared_run)
         });
-        let prepared_run = crate::admin::map_join_error(prepare_task.await)??;
+        let prepared_run = map_join_error(prepare_task.await)??;
         let (progress, progress_receiver) = watch::channel(DryRunProgress::default());
         let (report, report_receiver) = oneshot::channel();
-        let node = self.to_arc();
         let scanner = DryRunScanner {
-            node: node.clone(),
+            runs: self.clone(),
             table,
             item_limit,
             is_upload,
@@ -204,13 +231,6 @@ impl Node {
             }
         });
         Ok(DryRunHandle { progress: progress_receiver, report: report_receiver })
-    }
-
-    /// Returns the number of partitions, or 0 if no layout is known yet.
-    pub fn partition_count(&self) -> u32 {
-        let machine = self.machine.lock();
-        let ring = machine.read_ring();
-        ring.map_or(0, |ring| ring.layout().partitions())
     }
 }
 
@@ -365,7 +385,7 @@ fn testable_sibling_sets(items: Vec<PageItem>, is_data_type: bool) -> Vec<(ItemK
 
 /// Scans the table's partitions for a dry run and feeds the merge thread.
 struct DryRunScanner {
-    node: Arc<Node>,
+    runs: Arc<DryRuns>,
     table: Arc<Table>,
     item_limit: u64,
     is_upload: bool,
@@ -375,19 +395,19 @@ struct DryRunScanner {
 
 impl DryRunScanner {
     async fn run(mut self, prepared_run: PreparedDryRun) -> Result<DryRunReport, AdminError> {
-        let start_ms = self.node.services.clock.now().monotonic_ms;
+        let start_ms = self.runs.cluster.now_ms();
         let deadline_ms = start_ms + MAX_DURATION.as_millis() as u64;
         let is_data_type =
             prepared_run.candidate.kind.takes_operations() || self.table.is_data_type();
         // Buffer one batch while another is being merged.
         let (batch_sender, batches) = mpsc::channel(1);
-        let (clock, progress) = (self.node.services.clock.clone(), self.progress.clone());
+        let (clock, progress) = (self.runs.cluster.clock.clone(), self.progress.clone());
         // This needs a real thread, because it waits for the scan. Simulated nodes have no sandbox,
         // so they never get here.
-        let merge_task = self.node.runtime.spawn_blocking(move || {
+        let merge_task = self.runs.runtime.spawn_blocking(move || {
             merge_batches(prepared_run, &*clock, &progress, batches, deadline_ms)
         });
-        let partition_count = self.node.partition_count();
+        let partition_count = self.runs.cluster.partition_count();
         let mut report = DryRunReport {
             table: self.table.clone(),
             candidate: None,
@@ -419,13 +439,13 @@ impl DryRunScanner {
             }
         }
         drop(batch_sender);
-        let (results, candidate) = crate::admin::map_join_error(merge_task.await)?;
+        let (results, candidate) = map_join_error(merge_task.await)?;
         if results.items_tested() < items_selected {
             report.stop_reason = Some(StopReason::Timeout);
         }
         report.candidate = Some(candidate);
         report.results = results;
-        let now_ms = self.node.services.clock.now().monotonic_ms;
+        let now_ms = self.runs.cluster.now_ms();
         report.elapsed_ms = now_ms.saturating_sub(start_ms);
         Ok(report)
     }
@@ -449,7 +469,7 @@ impl DryRunScanner {
         batch_sender: &mpsc::Sender<RowBatch>,
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
-        let clock = self.node.services.clock.clone();
+        let clock = self.runs.cluster.clock.clone();
         let mut cursor = ScanPosition { partition, after: None };
         let mut last_replica = None;
         loop {
@@ -512,19 +532,19 @@ impl DryRunScanner {
         partition: Partition,
     ) -> Result<Option<ScanPage>, AdminError> {
         loop {
-            if self.node.is_shutting_down.load(Ordering::Relaxed) {
+            if self.runs.readiness.is_shutting_down() {
                 let rejection = Rejection::NotReady("the node is shutting down".to_owned());
                 return Err(AdminError::Rejected(rejection));
             }
             let last_partition = Some(partition);
-            let request = self.node.raw_scan_request(
+            let request = self.runs.scans.raw_scan_request(
                 self.table.id,
                 cursor.clone(),
                 last_partition,
                 SCAN_PAGE_SIZE,
             );
             let request = ScanPageRequest { include_deleted: true, ..request };
-            match self.node.scan_page(request).await {
+            match self.runs.scans.scan_page(request).await {
                 Ok(page) => return Ok(Some(page)),
                 Err(Rejection::NoSuchTable) => return Err(AdminError::NoSuchTable),
                 Err(error) => {

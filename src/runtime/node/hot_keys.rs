@@ -13,7 +13,7 @@ mod sketch;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use kinfold_protocol::hot_keys::{HotKeysReport, HotKeysRequest};
 
 use self::sketch::Sketch;
-use crate::{MissingNodes, Node, lock};
+use crate::{ClusterState, Diagnostics, MissingNodes, lock};
 
 /// The time that one sketch covers. Long enough to average out bursts, and short enough that an
 /// operator sees the effect of a fix within half a minute.
@@ -166,16 +166,47 @@ impl MergedReports {
     }
 }
 
-impl Node {
+/// Counts the requests that this node receives for each partition key.
+pub struct HotKeyCounter {
+    cluster: Arc<ClusterState>,
+    hot_key_tracker: Mutex<HotKeyTracker>,
+}
+
+impl HotKeyCounter {
+    pub(crate) fn new(cluster: &Arc<ClusterState>) -> Arc<Self> {
+        Arc::new(HotKeyCounter { cluster: cluster.clone(), hot_key_tracker: Mutex::default() })
+    }
+
     /// Counts a client's request for a partition key. Call this after authorization and before rate
     /// limiting, so that a key that causes throttling is visible.
-    pub fn record_key_access(&self, table: TableId, partition_key: &[u8], access: KeyAccess) {
+    pub fn record(&self, table: TableId, partition_key: &[u8], access: KeyAccess) {
         // A query may name a key that no item can have. Peers reject a report with such a key.
         if (1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key.len()) {
             lock(&self.hot_key_tracker).record(table, partition_key, access);
         }
     }
 
+    /// Returns this node's counts for a table, with the leaders that this node knows.
+    pub(crate) fn report(&self, table: TableId) -> HotKeysReport {
+        let now_ms = self.cluster.now_ms();
+        let mut report = lock(&self.hot_key_tracker).report(table, now_ms);
+        if let Some(table) = self.cluster.strict_table(table) {
+            for key in &mut report.keys {
+                key.leader = self
+                    .cluster
+                    .strict_leader(self.cluster.partition(&table.name, &key.partition_key));
+            }
+        }
+        report
+    }
+
+    /// Starts a new interval if the current one has ended.
+    pub(crate) fn advance(&self, now_ms: u64) {
+        lock(&self.hot_key_tracker).advance(now_ms);
+    }
+}
+
+impl Diagnostics {
     /// Returns a table's hot keys across all members. Each peer has `timeout` to respond.
     pub async fn hot_keys(&self, table: TableId, timeout: Duration) -> ClusterHotKeys {
         let mut merged = MergedReports::default();
@@ -187,18 +218,6 @@ impl Node {
         let query = DiagnosticsRequest::HotKeys(HotKeysRequest { table });
         let missing_nodes = self.collect_diagnostics(query, timeout, add_report).await;
         ClusterHotKeys { keys: merged.into_hot_keys(), missing_nodes }
-    }
-
-    /// Returns this node's counts for a table, with the leaders that this node knows.
-    pub(super) fn local_hot_keys(&self, table: TableId) -> HotKeysReport {
-        let now_ms = self.services.clock.now().monotonic_ms;
-        let mut report = lock(&self.hot_key_tracker).report(table, now_ms);
-        if let Some(table) = self.strict_table(table) {
-            for key in &mut report.keys {
-                key.leader = self.strict_leader(self.partition(&table.name, &key.partition_key));
-            }
-        }
-        report
     }
 }
 

@@ -6,7 +6,8 @@
 mod read_barrier;
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::StateHash;
@@ -18,33 +19,51 @@ use kinfold_strict::derived::KeyPrefix;
 use kinfold_strict::derived::index::{IndexEntry, SecondaryIndex};
 use kinfold_strict::request::{Item, RequestKind, size_bytes};
 
-use crate::lock;
-use crate::strict_client::{GroupPage, PageOptions, Pager, StrictClient, read_batch_size};
-use crate::strict_scans::{MAX_PAGE_BYTES, to_page_item};
+use crate::scans::strict::{MAX_PAGE_BYTES, to_page_item};
+use crate::strict_client::{GroupPage, PageOptions, Pager, read_batch_size};
+use crate::{ClusterState, Requests, lock};
 
 /// Cache of the secondary indexes whose backfill is known to be complete.
 #[derive(Default)]
 pub(crate) struct CompleteIndexes(Mutex<BTreeSet<KeyPrefix>>);
 
-impl StrictClient<'_> {
+/// Queries secondary indexes.
+pub struct Indexes {
+    cluster: Arc<ClusterState>,
+    requests: Arc<Requests>,
+    complete_indexes: CompleteIndexes,
+    /// Whether the node is `kinfold dynamodb`.
+    is_emulator: AtomicBool,
+}
+
+impl Indexes {
+    pub(crate) fn new(cluster: &Arc<ClusterState>, requests: &Arc<Requests>) -> Arc<Self> {
+        Arc::new(Indexes {
+            cluster: cluster.clone(),
+            requests: requests.clone(),
+            complete_indexes: CompleteIndexes::default(),
+            is_emulator: AtomicBool::default(),
+        })
+    }
+
     /// Returns the number of partitions in which the index is backfilled, or `None` if it is
     /// complete in all of them.
     pub async fn backfill_progress(
-        self,
+        &self,
         table: &Table,
         index: &SecondaryIndex,
     ) -> Result<Option<u32>, Rejection> {
-        if index.created_with_table || lock(&self.0.complete_indexes.0).contains(&index.key_prefix)
-        {
+        if index.created_with_table || lock(&self.complete_indexes.0).contains(&index.key_prefix) {
             return Ok(None);
         }
-        let groups = self.sync_index_definitions(table, self.groups(), None).await?;
+        let strict = self.requests.strict();
+        let groups = strict.sync_index_definitions(table, strict.groups(), None).await?;
         let built = groups.iter().filter(|built| built.contains(&index.key_prefix));
         let built = built.count();
         if built < groups.len() || built == 0 {
             return Ok(Some(built as u32));
         }
-        let mut complete_indexes = lock(&self.0.complete_indexes.0);
+        let mut complete_indexes = lock(&self.complete_indexes.0);
         if complete_indexes.len() >= MAX_TABLES * MAX_INDEXES {
             // Clear the cache to bound its size: the cache is full, typically because it still
             // lists dropped indexes.
@@ -57,12 +76,13 @@ impl StrictClient<'_> {
     /// Scans a range of a secondary index in one partition, and returns a page of the matching
     /// items.
     pub async fn query_index(
-        self,
+        &self,
         table: &Table,
         index: &SecondaryIndex,
         request: ScanPageRequest,
     ) -> Result<ScanPage, Rejection> {
-        self.0.index_read_barrier(table.id, index).await?;
+        self.read_barrier(table.id, index).await?;
+        let strict = self.requests.strict();
         let (partition, timeout_ms) = (request.position.partition, request.timeout_ms);
         let with_timeout = |strict_request| StrictItemRequest { timeout_ms, ..strict_request };
         let options = PageOptions {
@@ -75,7 +95,7 @@ impl StrictClient<'_> {
         let mut pager = Pager::new(table.id, request.range.clone(), [partition])
             .after(request.position.after.clone());
         let GroupPage { items: rows, mut resume_after, .. } =
-            pager.next(self, options).await?.remove(0);
+            pager.next(strict, options).await?.remove(0);
         let decode_entry = |(entry_key, entry): (ItemKey, Item)| {
             Some((entry_key, IndexEntry::decode(&entry.value)?))
         };
@@ -86,9 +106,9 @@ impl StrictClient<'_> {
             let needs_fetch = |entry: &IndexEntry| entry.item.is_none() && !request.hash_only;
             let entries_to_fetch = entries.iter().filter(|(_, entry)| needs_fetch(entry));
             let get_requests = entries_to_fetch.map(|(_, entry)| {
-                with_timeout(self.item_request(table, &entry.key, RequestKind::Get))
+                with_timeout(strict.item_request(table, &entry.key, RequestKind::Get))
             });
-            let mut fetched_items = self.get_all(get_requests.collect()).await?.into_iter();
+            let mut fetched_items = strict.get_all(get_requests.collect()).await?.into_iter();
             for (entry_key, entry) in entries {
                 let item = if needs_fetch(entry) {
                     fetched_items.next().flatten()

@@ -10,6 +10,7 @@
 //! Guarantees: recording never fails or blocks for long. Label cardinality is bounded: paths and
 //! keys are never labels.
 
+pub(crate) mod exporter;
 mod jobs;
 pub mod legacy_format;
 mod machine;

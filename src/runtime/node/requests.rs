@@ -1,35 +1,83 @@
-//! Entry points for client requests: single items, batches, scans and change feeds.
+//! Tracks the requests that wait for a response from the state machine.
 //!
 //! Guarantees: every request gets exactly one response. A write interrupted by shutdown is reported
 //! as possibly stored.
 
-use std::sync::atomic::Ordering;
+mod strict;
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kinfold_causality::id::NodeId;
 use kinfold_causality::pending::PendingMap;
+use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome};
 use kinfold_protocol::changes::{ChangeFeedPage, ChangeFeedRequest};
+use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use kinfold_protocol::effect::{
-    BucketHashRequest, BucketHashes, Input, RequestId, ScanPage, ScanPageRequest,
+    BucketHashRequest, BucketHashes, Effect, Input, RequestId, ScanPage, ScanPageRequest,
 };
-use kinfold_protocol::format;
+use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::{ItemRequest, Rejection, Response};
+use kinfold_strict::request::Response as StrictResponse;
 use tokio::sync::oneshot;
 
-use crate::{Node, ResponseChannels, lock, shutting_down_response};
+use crate::{ClusterState, Driver, Readiness, lock};
 
-/// The wire format version that introduced scans and batches.
-const SCAN_FORMAT_VERSION: u32 = 4;
+/// Response channels of in-flight requests, by request id.
+type ResponseChannels<T> = Mutex<BTreeMap<RequestId, oneshot::Sender<T>>>;
 
-impl Node {
+/// Submits requests to the state machine, and passes each response to its caller.
+pub struct Requests {
+    driver: Arc<Driver>,
+    pub(crate) cluster: Arc<ClusterState>,
+    readiness: Arc<Readiness>,
+    next_request_id: AtomicU64,
+    /// Response channels of in-flight item requests on eventually consistent tables.
+    pending_item_requests: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
+    /// Response channels of in-flight requests on strict tables.
+    pending_strict_requests: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
+    /// Response channels of catalog changes that are waiting for a quorum.
+    pending_catalog_changes: ResponseChannels<Result<ChangeOutcome, PublishError>>,
+    /// Response channels of in-flight scan requests.
+    pending_scans: ResponseChannels<Result<ScanPage, Rejection>>,
+    pending_feed_reads: ResponseChannels<Result<ChangeFeedPage, Rejection>>,
+    pending_diagnostics: ResponseChannels<Option<DiagnosticsResponse>>,
+    pending_checksums: ResponseChannels<Result<BucketHashes, Rejection>>,
+}
+
+impl Requests {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        cluster: &Arc<ClusterState>,
+        readiness: &Arc<Readiness>,
+    ) -> Arc<Self> {
+        Arc::new(Requests {
+            driver: driver.clone(),
+            cluster: cluster.clone(),
+            readiness: readiness.clone(),
+            next_request_id: AtomicU64::new(1),
+            pending_item_requests: Mutex::default(),
+            pending_strict_requests: Mutex::default(),
+            pending_catalog_changes: Mutex::default(),
+            pending_scans: Mutex::default(),
+            pending_feed_reads: Mutex::default(),
+            pending_diagnostics: Mutex::default(),
+            pending_checksums: Mutex::default(),
+        })
+    }
+
     /// Starts an item request immediately. The returned future holds only the response channel,
     /// which keeps callers' futures small.
     pub fn execute_item(
         &self,
         item_request: ItemRequest,
     ) -> impl Future<Output = Response> + use<> {
-        let pending_response = (!self.is_shutting_down.load(Ordering::Relaxed)).then(|| {
+        let pending_response = (!self.readiness.is_shutting_down()).then(|| {
             let (input, pending_response) =
                 self.register_request(item_request, &mut lock(&self.pending_item_requests));
-            self.submit_input(input);
+            self.driver.submit_input(input);
             pending_response
         });
         async move {
@@ -40,16 +88,10 @@ impl Node {
         }
     }
 
-    /// Passes a client request to the state machine: batched on a single-threaded runtime, directly
-    /// otherwise.
-    pub(super) fn submit_input(&self, input: Input) {
-        if self.is_single_threaded { self.enqueue_input(input) } else { self.step(input) }
-    }
-
     /// Executes item requests as a batch that shares network messages and commits. Returns the
     /// responses in request order.
     pub async fn execute_items(&self, item_requests: Vec<ItemRequest>) -> Vec<Response> {
-        if self.is_shutting_down.load(Ordering::Relaxed) {
+        if self.readiness.is_shutting_down() {
             return item_requests.iter().map(|_| shutting_down_response()).collect();
         }
         let (inputs, pending_responses): (Vec<Input>, Vec<_>) = {
@@ -57,7 +99,7 @@ impl Node {
             let item_requests = item_requests.into_iter();
             item_requests.map(|item| self.register_request(item, pending_requests)).unzip()
         };
-        self.step_all(inputs);
+        self.driver.step_all(inputs);
         let mut responses = Vec::with_capacity(pending_responses.len());
         for pending_response in pending_responses {
             responses.push(pending_response.await);
@@ -90,64 +132,6 @@ impl Node {
         (Input::Client { request: request_id, item: item_request }, pending_response)
     }
 
-    /// Returns true if every member's release supports this format version.
-    pub fn all_members_support(&self, format_version: u32) -> bool {
-        self.machine.lock().membership().members_below_format(format_version).next().is_none()
-    }
-
-    /// Fails if any member's release predates scans and batches. `feature` names the operation in
-    /// the error.
-    pub fn require_scan_support(&self, feature: &str) -> Result<(), Rejection> {
-        self.require_format(SCAN_FORMAT_VERSION, feature)
-    }
-
-    /// Fails if any member's release predates this format version. `feature` is a plural noun that
-    /// names the requests in the error.
-    pub fn require_format(&self, format_version: u32, feature: &str) -> Result<(), Rejection> {
-        let machine = self.machine.lock();
-        let outdated_members = machine.membership().members_below_format(format_version);
-        let names: Vec<&str> = outdated_members.map(|member| &*member.name).collect();
-        if names.is_empty() {
-            return Ok(());
-        }
-        Err(Rejection::NotReady(format!(
-            "{feature} need kinfold {} on every node; upgrade {} first",
-            format::release_name(format_version),
-            names.join(", ")
-        )))
-    }
-
-    /// Returns the cluster time derived from all members' clocks, in microseconds since the Unix
-    /// epoch. Uses local time until peers have been heard from.
-    pub fn cluster_time_us(&self) -> u64 {
-        let now = self.services.clock.now();
-        self.machine.lock().cluster_time_us(now)
-    }
-
-    /// Reads one page of a table's change feed and records the consumer's lag.
-    pub async fn read_changes(
-        &self,
-        query: ChangeFeedRequest,
-    ) -> Result<ChangeFeedPage, Rejection> {
-        let table = query.table;
-        let changes = match self.strict_table(table) {
-            Some(strict_table) => self.strict_changes(&strict_table, query).await?,
-            None => {
-                let build_input = |request| Input::Changes { request, params: query };
-                self.call_machine(&self.pending_feed_reads, build_input).await?
-            }
-        };
-        let lag_us = match changes.items.last().filter(|_| changes.has_more) {
-            Some(last_change) => {
-                self.services.clock.now().wall_us.saturating_sub(last_change.written_at_us)
-            }
-            None => 0,
-        };
-        let metrics = &self.services.metrics;
-        metrics.record_change_feed_lag(table, lag_us / 1_000_000);
-        Ok(changes)
-    }
-
     /// Returns the checksums of a partition's rows.
     pub async fn partition_checksums(
         &self,
@@ -157,30 +141,132 @@ impl Node {
         self.call_machine(&self.pending_checksums, build_input).await
     }
 
-    /// Scans one page of an eventual or strict table.
-    pub async fn scan_page(&self, query: ScanPageRequest) -> Result<ScanPage, Rejection> {
-        if let Some(strict_table) = self.strict_table(query.table) {
-            return self.scan_strict_page(&strict_table, query).await;
-        }
-        let build_input = |request| Input::ScanPage { request, params: query };
-        self.call_machine(&self.pending_scans, build_input).await
-    }
-
     /// Registers a response channel in `channels`, submits the request to the state machine and
     /// awaits the response.
-    pub(super) async fn call_machine<T>(
+    async fn call_machine<T>(
         &self,
         channels: &ResponseChannels<Result<T, Rejection>>,
         build_input: impl FnOnce(RequestId) -> Input,
     ) -> Result<T, Rejection> {
         let shutdown_rejection = || Rejection::NotReady("the node is shutting down".to_owned());
-        if self.is_shutting_down.load(Ordering::Relaxed) {
+        if self.readiness.is_shutting_down() {
             return Err(shutdown_rejection());
         }
         let request_id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let (sender, receiver) = oneshot::channel();
         lock(channels).insert(request_id, sender);
-        self.step(build_input(request_id));
+        self.driver.step(build_input(request_id));
         receiver.await.unwrap_or_else(|_| Err(shutdown_rejection()))
+    }
+
+    /// Returns the number of in-flight requests, including forwarded ones.
+    pub fn in_flight_requests(&self) -> usize {
+        let pending_count = self.cluster.machine().pending_request_count();
+        pending_count.max(
+            lock(&self.pending_item_requests).len() + lock(&self.pending_strict_requests).len(),
+        )
+    }
+
+    /// Scans one page of an eventual table.
+    pub(crate) async fn scan_eventual(
+        &self,
+        params: ScanPageRequest,
+    ) -> Result<ScanPage, Rejection> {
+        self.call_machine(&self.pending_scans, |request| Input::ScanPage { request, params }).await
+    }
+
+    /// Reads one page of an eventual table's change feed.
+    pub(crate) async fn eventual_changes(
+        &self,
+        params: ChangeFeedRequest,
+    ) -> Result<ChangeFeedPage, Rejection> {
+        self.call_machine(&self.pending_feed_reads, |request| Input::Changes { request, params })
+            .await
+    }
+
+    /// Starts to replicate a catalog change. The channel closes if the node stops first.
+    pub(crate) fn publish(
+        &self,
+        change: CatalogChange,
+        timeout_ms: u64,
+    ) -> oneshot::Receiver<Result<ChangeOutcome, PublishError>> {
+        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (sender, outcome) = oneshot::channel();
+        lock(&self.pending_catalog_changes).insert(request, sender);
+        self.driver.step(Input::PublishCatalogChange { request, change, timeout_ms });
+        outcome
+    }
+
+    /// Returns a peer's response, or `None` if the peer is down or does not respond in time.
+    pub(crate) async fn fetch_diagnostics(
+        self: Arc<Self>,
+        peer: NodeId,
+        query: DiagnosticsRequest,
+        timeout: Duration,
+    ) -> Option<DiagnosticsResponse> {
+        if !self.cluster.machine().is_up(peer) {
+            return None;
+        }
+        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (sender, receiver) = oneshot::channel();
+        lock(&self.pending_diagnostics).insert(request, sender);
+        let id = self
+            .driver
+            .update_machine(|machine, now| machine.request_diagnostics(now, request, peer, query));
+        let Ok(Ok(response)) = tokio::time::timeout(timeout, receiver).await else {
+            self.driver.lock().cancel_diagnostics_request(id);
+            lock(&self.pending_diagnostics).remove(&request);
+            return None;
+        };
+        response
+    }
+
+    /// Passes a response to its caller, unless the caller has stopped waiting.
+    pub(crate) fn complete(&self, response: Effect) {
+        match response {
+            Effect::Respond { request, response } => {
+                if let Some(client) = lock(&self.pending_item_requests).remove(&request) {
+                    let _ignored = client.send(response);
+                }
+            }
+            Effect::Strict { request, response } => self.send_strict_response(request, *response),
+            Effect::ScanPage { request, page } => send_response(&self.pending_scans, request, page),
+            Effect::Changes { request, changes } => {
+                send_response(&self.pending_feed_reads, request, changes)
+            }
+            Effect::BucketHashes { request, hashes } => {
+                send_response(&self.pending_checksums, request, hashes)
+            }
+            Effect::Diagnostics { request, response } => {
+                send_response(&self.pending_diagnostics, request, response)
+            }
+            Effect::CatalogChangeResult { request, outcome } => {
+                send_response(&self.pending_catalog_changes, request, outcome)
+            }
+            effect => unreachable!("{effect:?} is not a response"),
+        }
+    }
+
+    /// Fails all requests in flight.
+    pub(crate) fn abort_all(&self) {
+        *lock(&self.pending_item_requests) = PendingMap::default();
+        *lock(&self.pending_strict_requests) = PendingMap::default();
+        lock(&self.pending_catalog_changes).clear();
+        lock(&self.pending_scans).clear();
+        lock(&self.pending_feed_reads).clear();
+        lock(&self.pending_diagnostics).clear();
+        lock(&self.pending_checksums).clear();
+    }
+}
+
+/// Returns the response for a request rejected during shutdown.
+fn shutting_down_response() -> Response {
+    Response::Rejected(Rejection::NotReady("the node is shutting down".to_owned()))
+}
+
+/// Completes an in-flight request. The response is discarded if the caller has stopped waiting.
+fn send_response<T>(channels: &ResponseChannels<T>, request: RequestId, response: T) {
+    if let Some(caller) = lock(channels).remove(&request) {
+        let _ignored = caller.send(response);
     }
 }

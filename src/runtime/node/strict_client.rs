@@ -13,7 +13,7 @@ use kinfold_strict::request::{Item, RequestKind, Response};
 
 pub use self::pager::{GroupPage, PageOptions, Pager};
 pub use self::system_records::SystemRecord;
-use crate::Node;
+use crate::Requests;
 
 /// Timeout of a request that no client waits for. It covers a leader election.
 const BACKGROUND_TIMEOUT_MS: u64 = 10_000;
@@ -40,14 +40,14 @@ pub fn table_request(table: TableId, partition: Partition, kind: RequestKind) ->
     background_request(partition, ItemKey::new(table, &[0], None), kind)
 }
 
-/// Sends requests to the Raft groups through a node. See [`Node::strict`].
+/// Sends requests to the Raft groups through a node. See [`Requests::strict`].
 #[derive(Clone, Copy)]
-pub struct StrictClient<'a>(pub(crate) &'a Node);
+pub struct StrictClient<'a>(pub(crate) &'a Requests);
 
 impl StrictClient<'_> {
     /// Returns all Raft groups in order.
     pub fn groups(self) -> Vec<Partition> {
-        (0..self.0.partition_count()).map(Partition).collect()
+        (0..self.0.cluster.partition_count()).map(Partition).collect()
     }
 
     /// Builds a request for an item, addressed to the partition that stores its key.
@@ -58,7 +58,7 @@ impl StrictClient<'_> {
         kind: RequestKind,
     ) -> StrictItemRequest {
         let (_, partition_key, _) = key.parts();
-        background_request(self.0.partition(&table.name, &partition_key), key.clone(), kind)
+        background_request(self.0.cluster.partition(&table.name, &partition_key), key.clone(), kind)
     }
 
     /// Sends the requests concurrently, and returns the responses in request order.

@@ -16,12 +16,12 @@
 
 mod sync;
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_base::backoff::Backoff;
 use kinfold_causality::id::{Partition, TableId};
-use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use kinfold_cluster::catalog::TableDefinition;
 use kinfold_protocol::effect::StoreError;
 use kinfold_protocol::message::Rejection as NodeRejection;
 use kinfold_protocol::strict_tables::StrictItemRequest;
@@ -31,9 +31,8 @@ use kinfold_strict::request::{
 };
 use serde_json::{Value, json};
 
-pub use self::sync::NameRegistry;
 use crate::strict_client::{SystemRecord, SystemTable, table_request};
-use crate::{AdminError, Node};
+use crate::{AdminError, ClusterState, Driver, Requests};
 
 /// Maximum wait for the name reservation of an eventual table: long enough for one leader election.
 const EVENTUAL_RESERVATION_TIMEOUT_MS: u64 = 2_000;
@@ -41,11 +40,8 @@ const EVENTUAL_RESERVATION_TIMEOUT_MS: u64 = 2_000;
 const MAX_CAS_ATTEMPTS: usize = 8;
 /// Timeout of background requests to the Raft group that stores the table names.
 const BACKGROUND_TIMEOUT_MS: u64 = 5_000;
-/// Maximum number of peers with which a node compares catalogs before it treats a table name as
-/// free. Gossip reaches one peer per round, so a majority of a large cluster would take minutes.
-const MAX_CATALOG_COMPARISONS: usize = 3;
 /// Delays between retries, such as of a table drop in the Raft groups that did not acknowledge it.
-const RETRY_DELAYS: Backoff = Backoff::from_millis(25, 100);
+pub(crate) const RETRY_DELAYS: Backoff = Backoff::from_millis(25, 100);
 
 /// An error in reserving or releasing a table name.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -141,7 +137,7 @@ impl NameRecord {
 }
 
 /// The result of trying to reserve a table name.
-enum ReservationOutcome {
+pub(crate) enum ReservationOutcome {
     /// The name was reserved for the table being created.
     Reserved(Box<NameReservation>),
     /// A table with this name already exists, and is now in this node's catalog.
@@ -152,198 +148,50 @@ enum ReservationOutcome {
 }
 
 /// A table name reservation, with the name's previous record so that the reservation can be undone.
-struct NameReservation {
+pub(crate) struct NameReservation {
     record_version: Version,
     previous_record: Option<NameRecord>,
 }
 
-/// Returns whether the error guarantees that the change was not applied on any node.
-fn is_definite_failure(error: &AdminError) -> bool {
-    match error {
-        AdminError::QuorumUnmet { may_be_applied, .. } => !may_be_applied,
-        AdminError::InvalidTable(_) | AdminError::Catalog(_) => true,
-        AdminError::Rejected(NodeRejection::Overloaded | NodeRejection::NotReady(_)) => true,
-        _ => false,
-    }
+/// Reserves and releases table names.
+pub struct TableNames {
+    driver: Arc<Driver>,
+    cluster: Arc<ClusterState>,
+    requests: Arc<Requests>,
 }
 
-impl Node {
-    /// Returns whether the cluster has strict tables or has bootstrapped its Raft groups. The
-    /// groups can exist without any strict table.
-    pub fn has_strict_groups(&self) -> bool {
-        self.catalog().has_strict_tables() || self.machine.lock().has_strict_groups()
-    }
-
-    pub(super) fn now_ms(&self) -> u64 {
-        self.services.clock.now().monotonic_ms
-    }
-
-    /// Applies a catalog change and waits up to `timeout_ms` until it is durable on a majority of
-    /// nodes.
-    pub async fn publish_catalog_change(
-        &self,
-        change: CatalogChange,
-        timeout_ms: u64,
-    ) -> Result<ChangeOutcome, AdminError> {
-        self.ensure_ready()?;
-        self.publish_as_member(change, timeout_ms).await
-    }
-
-    /// Like [`Node::publish_catalog_change`], but does not wait for the config file's tables.
-    pub(super) async fn publish_as_member(
-        &self,
-        change: CatalogChange,
-        timeout_ms: u64,
-    ) -> Result<ChangeOutcome, AdminError> {
-        let deadline_ms = self.now_ms() + timeout_ms;
-        let node = self.to_arc();
-        // Treat DynamoDB's `CreateTable` as create-only: it must never replace an existing table,
-        // even one that this node has only just learned about.
-        let is_create_only = matches!(&change, CatalogChange::SetTable { definition, base: None, .. }
-            if definition.schema.is_some());
-        // Run table creation and deletion in their own task, so that they complete even if the
-        // client disconnects.
-        let task = match &change {
-            CatalogChange::SetTable { name, .. }
-                if is_create_only || self.catalog().table(name).is_none() =>
-            {
-                self.runtime.spawn(async move { node.create_table(change, deadline_ms).await })
-            }
-            CatalogChange::DeleteTable { .. } => {
-                self.runtime.spawn(async move { node.delete_table(change, deadline_ms).await })
-            }
-            _ => return self.replicate_catalog_change(change, timeout_ms).await,
-        };
-        crate::admin::map_join_error(task.await)?
-    }
-
-    /// Waits until this node knows the table `name`, or has compared catalogs with enough peers
-    /// since it last started or lost contact with them. An eventual table can be created without a
-    /// reservation, and the defaults of a second creation could then override its settings.
-    pub async fn wait_for_missed_table(
-        &self,
-        name: &str,
-        timeout_ms: u64,
-    ) -> Result<(), AdminError> {
-        self.ensure_ready()?;
-        let mut delays = RETRY_DELAYS;
-        let wait = async {
-            while self.check_catalog_compared().is_err() && self.catalog().table(name).is_none() {
-                tokio::time::sleep(delays.next_delay()).await;
-            }
-        };
-        let result = tokio::time::timeout(Duration::from_millis(timeout_ms), wait).await;
-        result.or_else(|_| self.check_catalog_compared())
-    }
-
-    /// Fails unless enough nodes, including this one, are known to have the same catalog.
-    pub(super) fn check_catalog_compared(&self) -> Result<(), AdminError> {
-        let machine = self.machine.lock();
-        let membership = machine.membership();
-        let nodes = membership.layout().map_or(&[][..], |layout| layout.nodes());
-        let peers = nodes.iter().filter(|node| membership.is_catalog_confirmed_by(**node));
-        let got = 1 + peers.count() as u32;
-        // Half of the nodes overlap every majority that has stored a table.
-        let needed = nodes.len().div_ceil(2).min(1 + MAX_CATALOG_COMPARISONS) as u32;
-        if got < needed {
-            return Err(AdminError::QuorumUnmet { needed, got, may_be_applied: false });
-        }
-        Ok(())
+impl TableNames {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        cluster: &Arc<ClusterState>,
+        requests: &Arc<Requests>,
+    ) -> Arc<Self> {
+        Arc::new(TableNames {
+            driver: driver.clone(),
+            cluster: cluster.clone(),
+            requests: requests.clone(),
+        })
     }
 
     /// Returns the time left until the deadline, at least 1 ms.
-    fn remaining_ms(&self, deadline_ms: u64) -> u64 {
-        deadline_ms.saturating_sub(self.now_ms()).max(1)
-    }
-
-    async fn create_table(
-        &self,
-        change: CatalogChange,
-        deadline_ms: u64,
-    ) -> Result<ChangeOutcome, AdminError> {
-        let CatalogChange::SetTable { name, definition, .. } = &change else {
-            unreachable!("expected a SetTable change");
-        };
-        // Validate the change first, to avoid reserving a name for an invalid table.
-        self.machine.lock().membership().check_members_support(&change)?;
-        self.catalog().validate_change(&change)?;
-        let (name, definition) = (name.clone(), definition.clone());
-        let reservation = match self.reserve_name(&name, &definition, deadline_ms).await? {
-            ReservationOutcome::Reserved(reservation) => Some(*reservation),
-            ReservationOutcome::Skipped => None,
-            // Succeed if an identical table already exists, because application instances often
-            // create the same table concurrently at startup.
-            ReservationOutcome::TableExists if self.catalog().table(&name) == Some(&definition) => {
-                None
-            }
-            ReservationOutcome::TableExists => {
-                return Err(AdminError::TableName(TableNameError::AlreadyTaken));
-            }
-        };
-        let result = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await;
-        match (reservation, result) {
-            // Report the table as created by this request, which holds the name reservation, even
-            // if another node added the table to the catalog first.
-            (Some(_), Ok(outcome)) => {
-                Ok(ChangeOutcome { was_created: true, was_changed: true, ..outcome })
-            }
-            (Some(reservation), Err(error)) if is_definite_failure(&error) => {
-                self.cancel_reservation(&name, reservation).await;
-                Err(error)
-            }
-            (_, result) => result,
-        }
-    }
-
-    async fn delete_table(
-        &self,
-        change: CatalogChange,
-        deadline_ms: u64,
-    ) -> Result<ChangeOutcome, AdminError> {
-        let CatalogChange::DeleteTable { name } = &change else {
-            unreachable!("expected a DeleteTable change");
-        };
-        let (name, catalog) = (name.clone(), self.catalog());
-        let incarnation = catalog.generation(&name);
-        let definition = catalog.table(&name);
-        let is_strict = definition.is_some_and(TableDefinition::is_strict);
-        let has_derived_rows =
-            self.tables().get(&name).is_some_and(|table| table.creation_versions.is_some());
-        let outcome = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await?;
-        // Drop the table's data and release its name. If this fails, a maintenance job or the next
-        // creation of a table with this name finishes the cleanup.
-        if is_strict {
-            let table = TableId::from_name(&name, incarnation);
-            self.drop_table_in_groups(table, deadline_ms).await?;
-            if has_derived_rows {
-                self.drop_table_in_groups(hidden_table_id(table), deadline_ms).await?;
-            }
-        }
-        let node = self.to_arc();
-        let release_task = self.runtime.spawn(async move {
-            if let Err(error) = node.release_name(&name, incarnation).await {
-                tracing::warn!(table = %name, %error, "the name of the deleted table is not free yet");
-            }
-        });
-        if is_strict {
-            crate::admin::map_join_error(release_task.await)?;
-        }
-        Ok(outcome)
+    pub(crate) fn remaining_ms(&self, deadline_ms: u64) -> u64 {
+        deadline_ms.saturating_sub(self.cluster.now_ms()).max(1)
     }
 
     /// Commits the table's drop in every Raft group, retrying until the deadline.
-    async fn drop_table_in_groups(
+    pub(crate) async fn drop_table_in_groups(
         &self,
         table: TableId,
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
-        let (mut remaining_groups, mut delays) = (self.strict().groups(), RETRY_DELAYS);
+        let (mut remaining_groups, mut delays) = (self.requests.strict().groups(), RETRY_DELAYS);
         loop {
             let drop_request = |group: &Partition| StrictItemRequest {
                 timeout_ms: self.remaining_ms(deadline_ms),
                 ..table_request(table, *group, RequestKind::DropTable)
             };
             let responses = self
+                .requests
                 .execute_strict_batch(remaining_groups.iter().map(drop_request).collect())
                 .await;
             let mut responses = responses.iter();
@@ -352,7 +200,7 @@ impl Node {
             if remaining_groups.is_empty() {
                 return Ok(());
             }
-            if self.now_ms() >= deadline_ms {
+            if self.cluster.now_ms() >= deadline_ms {
                 return Err(AdminError::TableName(TableNameError::DropIncomplete(
                     remaining_groups.len(),
                 )));
@@ -363,20 +211,20 @@ impl Node {
 
     /// Reserves the name of a table that is not in this node's catalog. Best effort for eventual
     /// tables.
-    async fn reserve_name(
+    pub(crate) async fn reserve_name(
         &self,
         name: &str,
         definition: &TableDefinition,
         deadline_ms: u64,
     ) -> Result<ReservationOutcome, AdminError> {
         let is_strict = definition.is_strict();
-        if !is_strict && !self.machine.lock().has_strict_groups() {
+        if !is_strict && !self.cluster.machine().has_strict_groups() {
             return Ok(ReservationOutcome::Skipped);
         }
         let deadline_ms = if is_strict {
             deadline_ms
         } else {
-            deadline_ms.min(self.now_ms() + EVENTUAL_RESERVATION_TIMEOUT_MS)
+            deadline_ms.min(self.cluster.now_ms() + EVENTUAL_RESERVATION_TIMEOUT_MS)
         };
         match self.try_reserve_name(name, definition, deadline_ms).await {
             Err(error) if !is_strict => {
@@ -405,7 +253,7 @@ impl Node {
                     Some(*version)
                 }
             };
-            let catalog = self.catalog();
+            let catalog = self.cluster.catalog();
             if catalog.table(name).is_some() {
                 return Ok(ReservationOutcome::TableExists);
             }
@@ -431,11 +279,12 @@ impl Node {
     /// Updates the local catalog from a table name reservation, if the reservation describes a
     /// later incarnation (re-creation) of the table than the catalog does.
     async fn apply_name_record(&self, name: &str, record: &NameRecord) -> Result<(), AdminError> {
-        if self.catalog().generation(name) >= record.incarnation {
+        if self.cluster.catalog().generation(name) >= record.incarnation {
             return Ok(());
         }
         let NameRecord { incarnation, definition } = record.clone();
-        self.update_local_catalog(|catalog| catalog.adopt_table(name, incarnation, definition))
+        self.driver
+            .update_local_catalog(|catalog| catalog.adopt_table(name, incarnation, definition))
             .await
     }
 
@@ -448,7 +297,7 @@ impl Node {
     ) -> Result<(), AdminError> {
         let definition = record.definition.as_ref();
         let is_strict = definition.is_some_and(TableDefinition::is_strict);
-        if is_strict && self.catalog().table(name).is_none() {
+        if is_strict && self.cluster.catalog().table(name).is_none() {
             let table = TableId::from_name(name, record.incarnation);
             self.drop_table_in_groups(table, deadline_ms).await?;
             self.drop_table_in_groups(hidden_table_id(table), deadline_ms).await
@@ -458,8 +307,8 @@ impl Node {
     }
 
     /// Restores the previous name record after table creation failed.
-    async fn cancel_reservation(&self, name: &str, reservation: NameReservation) {
-        let record = self.name_record(name, self.now_ms() + BACKGROUND_TIMEOUT_MS);
+    pub(crate) async fn cancel_reservation(&self, name: &str, reservation: NameReservation) {
+        let record = self.name_record(name, self.cluster.now_ms() + BACKGROUND_TIMEOUT_MS);
         let version = reservation.record_version;
         let result = match reservation.previous_record {
             Some(previous) => {
@@ -474,11 +323,15 @@ impl Node {
 
     /// Releases the name of a dropped table, unless a table created later has already reserved that
     /// name.
-    async fn release_name(&self, name: &str, incarnation: u64) -> Result<(), AdminError> {
-        if !self.machine.lock().has_strict_groups() {
+    pub(crate) async fn release_name(
+        &self,
+        name: &str,
+        incarnation: u64,
+    ) -> Result<(), AdminError> {
+        if !self.cluster.machine().has_strict_groups() {
             return Ok(());
         }
-        let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+        let deadline_ms = self.cluster.now_ms() + BACKGROUND_TIMEOUT_MS;
         let released_record = NameRecord { incarnation, definition: None };
         for _ in 0..MAX_CAS_ATTEMPTS {
             let version = match self.read_name_record(name, deadline_ms).await? {
@@ -512,7 +365,8 @@ impl Node {
     }
 
     fn name_record(&self, name: &str, deadline_ms: u64) -> SystemRecord<'_> {
-        self.strict()
+        self.requests
+            .strict()
             .record(SystemTable::TableNames, name)
             .with_timeout_ms(self.remaining_ms(deadline_ms))
     }

@@ -7,13 +7,11 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::ClusterId;
-use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_protocol::effect::Input;
-use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
+use crate::driver::inbox::Inbox;
 use crate::{Node, cluster_events, lock};
 
 /// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
@@ -26,50 +24,6 @@ const LIVENESS_LOG_INTERVAL_MS: u64 = 1_000;
 /// Interval at which rate limit usage is broadcast to peers. Between broadcasts, nodes admit
 /// requests independently and can jointly exceed a limit.
 const USAGE_BROADCAST_INTERVAL_MS: u64 = 1_000;
-
-/// Queue of inputs for the state machine from clients and other threads. It is bounded indirectly,
-/// by admission control and by the store's and sandbox's queues.
-#[derive(Default)]
-pub(super) struct Inbox {
-    queue: Mutex<InputQueue>,
-    input_signal: Notify,
-}
-
-#[derive(Default)]
-struct InputQueue {
-    inputs: Vec<Input>,
-    /// Time since the oldest queued input arrived.
-    oldest_input_age: Option<Stopwatch>,
-}
-
-impl Inbox {
-    /// Appends an input, and wakes the inbox task if the queue was empty.
-    pub fn push(&self, input: Input) {
-        let mut queue = lock(&self.queue);
-        let was_empty = queue.inputs.is_empty();
-        if was_empty {
-            queue.oldest_input_age = Some(Stopwatch::start());
-        }
-        queue.inputs.push(input);
-        drop(queue);
-        if was_empty {
-            self.input_signal.notify_one();
-        }
-    }
-
-    /// Moves all queued inputs to the front of `inputs`.
-    pub fn drain_to_front(&self, inputs: &mut Vec<Input>) {
-        let mut queue = lock(&self.queue);
-        let oldest_age = queue.oldest_input_age.take();
-        if oldest_age.is_some_and(|oldest_age| oldest_age.elapsed_ms() >= PAUSE_THRESHOLD_MS) {
-            // The process was paused, so expire the queued requests: their clients may have timed
-            // out.
-            queue.inputs.iter_mut().for_each(Input::mark_timed_out);
-        }
-        queue.inputs.append(inputs);
-        std::mem::swap(&mut queue.inputs, inputs);
-    }
-}
 
 /// Spawns the inbox and tick tasks. `on_join` is called once the node belongs to a cluster.
 pub(super) fn start(
@@ -108,7 +62,7 @@ async fn process_inbox(inbox: Arc<Inbox>, node: Weak<Node>) {
     loop {
         inbox.input_signal.notified().await;
         let Some(node) = node.upgrade() else { return };
-        node.step_with_inbox(&mut inputs);
+        node.driver.step_with_inbox(&mut inputs);
     }
 }
 
@@ -125,27 +79,27 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
     loop {
         ticks.tick().await;
         let Some(node) = node.upgrade() else { return };
-        node.step(Input::Tick);
-        let now_ms = node.machine.lock().now().monotonic_ms;
-        lock(&node.hot_key_tracker).advance(now_ms);
+        node.driver.step(Input::Tick);
+        let now_ms = node.cluster.machine().now().monotonic_ms;
+        node.hot_keys.advance(now_ms);
         if now_ms >= last_usage_broadcast_ms + USAGE_BROADCAST_INTERVAL_MS {
             last_usage_broadcast_ms = now_ms;
-            let usage = lock(&node.rate_limits).take_usage_report();
+            let usage = node.rate_limits.take_usage_report();
             if !usage.is_empty() {
-                node.step(Input::LocalUsage { usage });
+                node.driver.step(Input::LocalUsage { usage });
             }
         }
         if now_ms >= last_liveness_check_ms + LIVENESS_LOG_INTERVAL_MS {
             last_liveness_check_ms = now_ms;
-            let liveness = cluster_events::peer_liveness(&node.machine.lock());
+            let liveness = cluster_events::peer_liveness(&node.cluster.machine());
             cluster_events::log_liveness_changes(&previous_liveness, &liveness);
             previous_liveness = liveness;
         }
-        node.log_readiness_change(&mut not_ready_reason);
+        node.readiness.log_readiness_change(&mut not_ready_reason);
         if !has_reported_join {
-            let cluster = node.machine.lock().membership().cluster();
+            let cluster = node.cluster.machine().membership().cluster();
             if let Some(cluster) = cluster {
-                tracing::info!(node = %node.name, %cluster, "node is a cluster member");
+                tracing::info!(node = %node.cluster.name, %cluster, "node is a cluster member");
                 lock(&on_join)(cluster);
                 has_reported_join = true;
             }
@@ -265,14 +219,14 @@ mod tests {
     }
 
     async fn put(node: &Node) -> Response {
-        node.execute_item(put_request(node, "ann")).await
+        node.requests.execute_item(put_request(node, "ann")).await
     }
 
     fn put_request(node: &Node, key: &str) -> ItemRequest {
-        let table = node.tables()["carts"].id;
+        let table = node.cluster.tables()["carts"].id;
         ItemRequest {
             table,
-            partition: node.partition("carts", key.as_bytes()),
+            partition: node.cluster.partition("carts", key.as_bytes()),
             key: ItemKey::new(table, key.as_bytes(), None),
             operation: ItemOperation::Put {
                 client_context: Context::new(),
@@ -299,7 +253,7 @@ mod tests {
             .expect("a log");
         let should_panic = Arc::new(AtomicBool::new(false));
         let node = start_node(Arc::default(), should_panic.clone());
-        wait_until(|| node.readiness().is_ok()).await;
+        wait_until(|| node.readiness.check().is_ok()).await;
         should_panic.store(true, Ordering::SeqCst);
         let item = table_request(TableId(1), Partition(0), RequestKind::Get);
         // Make the chosen task draw a random number, which panics. A strict request draws its id,
@@ -307,11 +261,12 @@ mod tests {
         // the request is submitted.
         match task {
             "handler" => {
-                let step =
-                    || node.step(Input::Strict { request: RequestId(0), item: Box::new(item) });
+                let step = || {
+                    node.driver.step(Input::Strict { request: RequestId(0), item: Box::new(item) })
+                };
                 assert!(catch_unwind(AssertUnwindSafe(step)).is_err());
             }
-            "inbox" => drop(node.execute_strict(item)),
+            "inbox" => drop(node.requests.execute_strict(item)),
             _ => {}
         }
         wait_until(|| !should_panic.load(Ordering::SeqCst)).await;
@@ -339,15 +294,15 @@ mod tests {
     async fn panic_outside_a_step_ends_neither_task() {
         let clock = Arc::new(PanickingClock::default());
         let node = start_node(clock.clone(), Arc::default());
-        wait_until(|| node.readiness().is_ok()).await;
+        wait_until(|| node.readiness.check().is_ok()).await;
         let definition = TableDefinition {
             n: 1,
             r: QuorumSize::Count(1),
             w: QuorumSize::Count(1),
             ..TableDefinition::default()
         };
-        node.import_table("carts", &definition).await.expect("a table");
-        wait_until(|| node.tables().contains_key("carts")).await;
+        node.admin.import_table("carts", &definition).await.expect("a table");
+        wait_until(|| node.cluster.tables().contains_key("carts")).await;
         let has_panicked = || !clock.should_panic.load(Ordering::SeqCst);
         // Repeat the injected clock panic, because it usually hits the request but sometimes hits
         // the tick task.

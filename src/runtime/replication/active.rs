@@ -87,7 +87,7 @@ pub struct Session {
 impl Session {
     /// Resumes from the stored checkpoint.
     pub async fn start(worker: &Worker) -> Result<Self, WorkerError> {
-        let site = worker.node.replication_site(worker.tables[0].local.id)?;
+        let site = worker.node.replication.site(worker.tables[0].local.id)?;
         let puller = Puller::new(site, load_checkpoint(worker).await?);
         let mut tasks = JoinSet::new();
         tasks.spawn(request_status(worker.clone(), Duration::ZERO));
@@ -173,7 +173,7 @@ async fn execute(worker: Worker, id: u64, action: PullAction) -> Result<Event, W
                 Throttle::new(requests, worker.throttle_period(&worker.tables[0], period));
             let mut responses = Vec::new();
             while let Some(requests) = throttle.next().await {
-                responses.extend(worker.node.execute_items(requests).await);
+                responses.extend(worker.node.requests.execute_items(requests).await);
             }
             Event::Items(id, responses)
         }
@@ -210,7 +210,7 @@ async fn request_status(worker: Worker, delay: Duration) -> Result<Event, Worker
         .definition
         .changes
         .ok_or_else(|| WorkerError::Retry(no_change_feed(&table.local.name)))?;
-    let cluster = worker.node.replication_cluster_id().map_err(WorkerError::retry)?.to_string();
+    let cluster = worker.node.replication.cluster_id().map_err(WorkerError::retry)?.to_string();
     let reverse = source.inbound.iter().filter(|inbound| inbound.source_cluster == cluster);
     let applied_until_us = reverse.map(|inbound| match inbound.state {
         State::Following => requested_us.saturating_sub(inbound.lag_ms.saturating_mul(1_000)),
@@ -291,5 +291,5 @@ pub(super) async fn hold_tombstones(node: &Node, workers: &[Worker]) {
         let hold = holds.entry(worker.tables[0].local.id).or_insert(u64::MAX);
         *hold = purge_before_us.min(*hold);
     }
-    node.set_tombstone_holds(holds);
+    node.replication.set_tombstone_holds(holds);
 }

@@ -112,12 +112,12 @@ impl TableEntry {
             mode: if is_strict { Mode::Standby } else { Mode::Active },
             generation: node.catalog().generation(name),
             source_generation: source.generation,
-            added_us: node.cluster_time_us(),
+            added_us: node.cluster.cluster_time_us(),
             source_added_us: source.time_us,
             is_copied: false,
             failure: None,
             has_created_table: node.catalog().table(name).is_none(),
-            timeline: node.timeline().id,
+            timeline: node.cluster.timeline().id,
             comparison: Comparison::default(),
         }
     }
@@ -126,8 +126,8 @@ impl TableEntry {
     /// source does not resend them.
     pub(crate) fn needs_new_copy(&self, node: &Node) -> bool {
         self.mode == Mode::Active
-            && self.timeline < node.timeline().id
-            && node.all_members_support(TIMELINE_FORMAT_VERSION)
+            && self.timeline < node.cluster.timeline().id
+            && node.cluster.all_members_support(TIMELINE_FORMAT_VERSION)
     }
 
     /// Returns the destination table, or `None` if it was dropped or has not reached this node.

@@ -163,7 +163,7 @@ pub fn no_change_feed(name: &str) -> String {
 impl Replicator {
     /// Describes a table of this cluster to a destination.
     pub async fn describe(&self, node: &Node, name: &str) -> Result<TableDescription, Error> {
-        let cluster = node.replication_cluster_id()?.to_string();
+        let cluster = node.replication.cluster_id()?.to_string();
         let definitions = self.definitions(node).await?;
         let successor = Successor::load(node, name).await?;
         // The definition and the version of `read_only` must come from the same catalog.
@@ -171,7 +171,7 @@ impl Replicator {
         let generation = catalog.generation(name);
         let definition = catalog.table(name).ok_or(AdminError::NoSuchTable)?.clone();
         let table = node.tables().get(name).cloned().ok_or(AdminError::NoSuchTable)?;
-        let time_us = node.cluster_time_us();
+        let time_us = node.cluster.cluster_time_us();
         let inbound = definitions.iter().filter_map(|(replication_name, replication)| {
             let entry = replication.table(name).filter(|entry| entry.generation == generation)?;
             let status = self.table_status(node, replication_name, replication, entry);
@@ -190,7 +190,10 @@ impl Replicator {
             format: FORMAT_VERSION,
             cluster,
             generation,
-            partitions: node.partition_and_replica_counts().map_or(0, |(partitions, _)| partitions),
+            partitions: node
+                .cluster
+                .partition_and_replica_counts()
+                .map_or(0, |(partitions, _)| partitions),
             time_us,
             definition,
             module: table.module.as_ref().map(describe_module),
@@ -200,7 +203,7 @@ impl Replicator {
                 .as_ref()
                 .map(|successor| successor.combined_version(&catalog)),
             successor: successor.and_then(|successor| successor.record.cluster),
-            nodes: Some(node.member_count()),
+            nodes: Some(node.cluster.member_count()),
         })
     }
 }
@@ -224,7 +227,7 @@ pub fn check_format(format: Option<&str>) -> Result<(), Error> {
 pub fn check_identity(node: &Node, name: &str, identity: &str) -> Result<(), Error> {
     let mut fields = identity.split(' ');
     check_format(fields.next())?;
-    let cluster = node.replication_cluster_id()?.to_string();
+    let cluster = node.replication.cluster_id()?.to_string();
     if fields.next() != Some(cluster.as_str()) {
         return Err(mismatch(
             OTHER_CLUSTER,

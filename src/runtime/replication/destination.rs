@@ -79,7 +79,7 @@ impl TablePlan {
         source: &TableDescription,
     ) -> Result<Self, Error> {
         let definition =
-            settings::copy(&table.definition, &source.definition, node.cluster_time_us());
+            settings::copy(&table.definition, &source.definition, node.cluster.cluster_time_us());
         let mut plan = TablePlan::without_modules(&table.name, definition, Some(table.clone()));
         if source.module_difference(table).is_some() {
             plan.add_reconciler(node, requester, client, source).await?;
@@ -199,7 +199,7 @@ impl TablePlan {
     pub async fn install_modules(&self, node: &Node) -> Result<(), Error> {
         for (name, bytes, options) in &self.uploads {
             let result =
-                node.add_reconciler(name, bytes.clone(), *options, CHANGE_TIMEOUT_MS).await;
+                node.admin.add_reconciler(name, bytes.clone(), *options, CHANGE_TIMEOUT_MS).await;
             result.map_err(|error| match error {
                 AdminError::InvalidModule(_) | AdminError::LawViolated { .. } => {
                     invalid(format_args!(
@@ -303,7 +303,7 @@ async fn publish(
     change: CatalogChange,
 ) -> Result<(), Error> {
     let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
-    let result = node.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await;
+    let result = node.admin.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await;
     requester.log_change(node, &description, &result);
     Ok(result.map(drop)?)
 }
@@ -365,7 +365,7 @@ fn check_existing(table: &Table, description: &TableDescription) -> Result<(), E
 }
 
 async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Error> {
-    if table.definition.is_strict() && node.may_hold_items(table.id).await {
+    if table.definition.is_strict() && node.scans.may_hold_items(table.id).await {
         return Err(invalid(format_args!(
             "a strict table must be empty to become a standby, but {} has items or could not be \
              scanned; delete it first",
@@ -378,7 +378,7 @@ async fn check_empty_if_strict(node: &Node, table: &Table) -> Result<(), Error> 
 /// Returns the least `n` that an eventual table should have here. That is the default if this cluster
 /// is large enough, unless the source has chosen less than its own size allows.
 pub fn suitable_n(node: &Node, source: &TableDescription) -> u32 {
-    let n = TableDefinition::default().n.min(node.member_count());
+    let n = TableDefinition::default().n.min(node.cluster.member_count());
     if source.nodes > Some(source.definition.n) { n.min(source.definition.n) } else { n }
 }
 
@@ -386,13 +386,13 @@ pub fn suitable_n(node: &Node, source: &TableDescription) -> u32 {
 fn new_definition(node: &Node, source: &TableDescription) -> TableDefinition {
     let mut definition =
         TableDefinition { moved_to: None, read_only: false, ..source.definition.clone() };
-    let now_us = node.cluster_time_us();
+    let now_us = node.cluster.cluster_time_us();
     definition.restart_stream(now_us);
     if let Some(schema) = &mut definition.schema {
         Arc::make_mut(schema).created_us = now_us;
     }
     // As in a restore, reduce the replication factor if this cluster could not reach the quorums.
-    let node_count = node.member_count();
+    let node_count = node.cluster.member_count();
     let TableDefinition { n, r, w, .. } = definition;
     if !definition.is_strict() && r.resolve(n).max(w.resolve(n)) > Some(node_count) {
         let fit =

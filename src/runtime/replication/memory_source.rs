@@ -54,7 +54,7 @@ impl Servers {
             let replicator = replicator.upgrade()?;
             Some(Server { node: replicator.node.upgrade()?, replicator })
         });
-        servers.filter(|server| !server.node.is_shutting_down()).collect()
+        servers.filter(|server| !server.node.readiness.is_shutting_down()).collect()
     }
 }
 
@@ -116,7 +116,7 @@ fn rejection(error: Error) -> SourceError {
 }
 
 fn resolve(node: &Node, table: &SourceTable) -> Result<Arc<Table>, Error> {
-    node.replication_cluster_id()?;
+    node.replication.cluster_id()?;
     if let Some(identity) = &table.identity {
         check_identity(node, &table.name, identity)?;
     }
@@ -126,12 +126,12 @@ fn resolve(node: &Node, table: &SourceTable) -> Result<Arc<Table>, Error> {
 impl Client {
     /// Transmits a request or a response. Fails if the link is cut, or if either node has crashed.
     async fn transmit(&self, traffic: Traffic, server: &Node) -> Result<(), SourceError> {
-        let has_crashed = self.node.upgrade().is_none_or(|node| node.is_shutting_down());
+        let has_crashed = self.node.upgrade().is_none_or(|node| node.readiness.is_shutting_down());
         sleep(self.link.latency).await;
         if self.link.failing.lock().unwrap().contains(&traffic) {
             return Err(unreachable("the link is cut"));
         }
-        if has_crashed || server.is_shutting_down() {
+        if has_crashed || server.readiness.is_shutting_down() {
             return Err(unreachable("the connection was reset"));
         }
         Ok(())
@@ -185,7 +185,7 @@ impl Source for Client {
 
     fn module(&self, table: &SourceTable, digest: Digest) -> SourceFuture<'_, Bytes> {
         self.call(Traffic::Metadata, table, move |Server { node, .. }, _| async move {
-            Ok(node.module_bytes(digest).ok_or(AdminError::NoSuchReconciler)?)
+            Ok(node.modules.bytes(digest).ok_or(AdminError::NoSuchReconciler)?)
         })
     }
 
@@ -195,8 +195,8 @@ impl Source for Client {
         request: SourceRequest,
     ) -> SourceFuture<'_, SourceResponse> {
         self.call(Traffic::Items, table, |Server { node, .. }, table| async move {
-            let site = node.replication_site(table.id)?;
-            Ok(node.export(site, request).await?)
+            let site = node.replication.site(table.id)?;
+            Ok(node.replication.export(site, request).await?)
         })
     }
 
@@ -213,7 +213,7 @@ impl Source for Client {
     ) -> SourceFuture<'_, ReadOnlyStatus> {
         self.call(Traffic::Metadata, table, move |Server { node, .. }, table| async move {
             let name = table.name.clone();
-            let _guard = node.table_edit_lock().lock_owned().await;
+            let _guard = node.admin.table_edit_lock().lock_owned().await;
             let prepared = match &change {
                 Some(change) => Some(successor::prepare(&node, &name, change).await?),
                 None => None,
@@ -227,7 +227,7 @@ impl Source for Client {
                 base: Some(Box::new(base)),
                 file_edit: None,
             };
-            let outcome = node.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await?;
+            let outcome = node.admin.publish_catalog_change(change, CHANGE_TIMEOUT_MS).await?;
             if let Some(prepared) = prepared {
                 prepared.finish(&node).await?;
             }

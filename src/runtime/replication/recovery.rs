@@ -12,8 +12,8 @@ use super::resync;
 /// Pauses the replications of the cluster that this one was cloned from, and fails the standbys
 /// that were added on an earlier timeline.
 pub fn adapt(node: &Node, definitions: &mut Definitions) {
-    let timeline = node.timeline();
-    let cluster = node.cluster_id().map(|cluster| cluster.to_string());
+    let timeline = node.cluster.timeline();
+    let cluster = node.cluster.id().map(|cluster| cluster.to_string());
     for (name, replication) in definitions {
         let is_inherited = match &replication.cluster {
             Some(_) => replication.cluster != cluster,

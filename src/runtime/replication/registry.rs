@@ -106,7 +106,7 @@ impl Replicator {
 
     /// Reads one replication.
     pub async fn load_replication(&self, node: &Node, name: &str) -> Result<Replication, Error> {
-        node.readiness().map_err(|reason| Error::NotReady(reason.to_string()))?;
+        node.readiness.check().map_err(|reason| Error::NotReady(reason.to_string()))?;
         if !self.may_have_definitions(node).await {
             return Err(Error::NoSuchReplication);
         }
@@ -153,13 +153,13 @@ impl Replicator {
                 cache.is_outdated || cache.version > 0
             };
             let has_format = node.catalog().min_format_version() >= REPLICATION_FORMAT_VERSION;
-            if is_known || has_format && node.has_strict_groups() {
+            if is_known || has_format && node.cluster.has_strict_groups() {
                 return true;
             }
             // A rebuilt node has no Raft groups yet, but a peer reports any definitions soon.
             if !has_format
                 || listening_since.elapsed() >= FIRST_REPORT_TIMEOUT
-                || node.serving_members().values().all(|name| &**name == node.name())
+                || node.cluster.serving_members().values().all(|name| &**name == node.name())
             {
                 return false;
             }
@@ -169,7 +169,7 @@ impl Replicator {
 
     /// Returns the current definitions, or the cached ones if their Raft group is unavailable.
     pub async fn definitions(&self, node: &Node) -> Result<Arc<Definitions>, Error> {
-        node.readiness().map_err(|reason| Error::NotReady(reason.to_string()))?;
+        node.readiness.check().map_err(|reason| Error::NotReady(reason.to_string()))?;
         if !self.may_have_definitions(node).await {
             return Ok(Arc::default());
         }

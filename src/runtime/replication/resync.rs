@@ -38,7 +38,7 @@ pub async fn resync(
         source: replicator.source_config(&old, 0).map_err(invalid)?,
         tables: selected.iter().map(|entry| entry.name.clone()).collect(),
     };
-    let cluster = node.replication_cluster_id()?.to_string();
+    let cluster = node.replication.cluster_id()?.to_string();
     let (client, sources) = describe_tables(replicator, &request, &cluster).await?;
     let (source_cluster, source_partitions) = (&sources[0].cluster, sources[0].partitions);
     let needs_old_source = |entry: &&TableEntry| {

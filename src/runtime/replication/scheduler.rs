@@ -97,7 +97,7 @@ impl Job for Maintenance {
                     has_definitions,
                     replicator.cached_definitions().1,
                     node.tables().len(),
-                    node.timeline().id,
+                    node.cluster.timeline().id,
                 );
                 let is_outdated = replicator.cache().is_outdated || inputs != state.reloaded_for;
                 if is_outdated || state.tick.is_multiple_of(TICKS_PER_RELOAD) {
@@ -124,10 +124,10 @@ impl Replicator {
     /// other workers.
     pub(super) fn assign_workers(&self, node: &Node) -> BTreeMap<u64, WorkerSpec> {
         let (definitions, version) = self.cached_definitions();
-        let members = if definitions.is_empty() || node.readiness().is_err() {
+        let members = if definitions.is_empty() || node.readiness.check().is_err() {
             BTreeMap::new()
         } else {
-            node.serving_members()
+            node.cluster.serving_members()
         };
         let specs = self.worker_specs(node, &definitions, |entry| {
             owner(&members, entry.worker_id) == Some(node.name())
@@ -166,8 +166,8 @@ impl Replicator {
     }
 
     fn receive_reports(&self, node: &Node) {
-        let now_us = node.cluster_time_us();
-        for (peer, bytes) in node.take_replication_reports() {
+        let now_us = node.cluster.cluster_time_us();
+        for (peer, bytes) in node.replication.take_reports() {
             let Ok(report) = serde_json::from_slice::<Report>(&bytes) else { continue };
             let mut cache = self.cache();
             cache.is_outdated |= report.version > cache.version;
@@ -198,7 +198,7 @@ impl Replicator {
         let report = Report { version, progress: progress.collect() };
         drop(cache);
         let bytes = serde_json::to_vec(&report).expect("map keys are integers");
-        node.broadcast_replication_report(&bytes.into());
+        node.replication.broadcast_report(&bytes.into());
     }
 
     /// Waits briefly until all live nodes use the latest definitions, so that a replication has
@@ -208,7 +208,7 @@ impl Replicator {
         for _ in 0..MAX_PROPAGATION_TICKS {
             let is_current =
                 |member: &NodeId| self.cache().scheduled_versions.get(member) >= Some(&version);
-            if node.serving_members().keys().all(is_current) {
+            if node.cluster.serving_members().keys().all(is_current) {
                 return;
             }
             sleep(TICK).await;
@@ -223,7 +223,7 @@ impl Replicator {
     ) -> Result<(), Error> {
         let definitions = if has_definitions { self.load(node).await?.0 } else { Arc::default() };
         if !definitions.is_empty() {
-            node.require_replication_format().await?;
+            node.replication.require_format().await?;
         }
         let specs = self.worker_specs(node, &definitions, |entry| entry.mode == Mode::Active);
         let workers: Vec<Worker> =
@@ -237,7 +237,7 @@ impl Replicator {
         let (cached, _) = self.cached_definitions();
         let has_keys = cached.values().any(|replication| replication.key.is_some());
         let Some(secrets) = self.secrets.as_ref().filter(|_| has_keys) else { return Ok(()) };
-        let members = node.cluster_view().members.into_iter();
+        let members = node.cluster.view().members.into_iter();
         let in_use: Vec<u32> =
             members.flat_map(|member| member.security_status.secret_fingerprints).collect();
         let reencrypt = |definitions: &mut Definitions| {

@@ -47,7 +47,7 @@ pub async fn put(
     request: ReplicationRequest,
 ) -> Result<(Arc<Definitions>, bool), Error> {
     (replicator.connector)(request.source.clone()).map_err(invalid)?;
-    let cluster = node.replication_cluster_id()?.to_string();
+    let cluster = node.replication.cluster_id()?.to_string();
     let key = encrypt_key(replicator, &request)?;
     let (source, descriptions) = describe_tables(replicator, &request, &cluster).await?;
     let _guard = lock_tables(node).await?;
@@ -84,10 +84,10 @@ pub async fn put(
         plan.install_modules(node).await?;
     }
     let result = async {
-        node.require_replication_format().await?;
+        node.replication.require_format().await?;
         for (index, plan) in &plans {
             new.tables[*index].generation = plan.apply(node, requester, name).await?;
-            new.tables[*index].timeline = node.timeline().id;
+            new.tables[*index].timeline = node.cluster.timeline().id;
         }
         replicator.update(node, |definitions| commit(node, definitions, name, old, &new)).await
     };
@@ -109,8 +109,10 @@ pub async fn put(
 
 /// Acquires this node's lock for table changes.
 pub(crate) async fn lock_tables(node: &Node) -> Result<OwnedMutexGuard<()>, AdminError> {
-    let lock =
-        timeout(Duration::from_millis(CHANGE_TIMEOUT_MS), node.table_edit_lock().lock_owned());
+    let lock = timeout(
+        Duration::from_millis(CHANGE_TIMEOUT_MS),
+        node.admin.table_edit_lock().lock_owned(),
+    );
     lock.await.map_err(|_| {
         AdminError::Busy("other table changes are in progress on this node; retry the request")
     })
@@ -129,7 +131,7 @@ async fn check_not_restored(
         old.filter(|old| old.source_cluster == source.cluster).and_then(|old| old.table(name));
     if old.is_some_and(|old| old.is_dropped(node) && old.source_generation == source.generation)
         && let Some(table) = entry.local_table(node).filter(|_| entry.mode == Mode::Active)
-        && node.may_hold_items(table.id).await
+        && node.scans.may_hold_items(table.id).await
     {
         return Err(invalid(format_args!(
             "table {name}: it was dropped and has items again, and the source's writes and deletes \

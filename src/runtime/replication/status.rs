@@ -173,9 +173,9 @@ impl Replicator {
         };
         let since_us =
             Some(progress.applied_until_us).filter(|time| *time > 0).unwrap_or(entry.added_us);
-        let lag_ms = node.cluster_time_us().saturating_sub(since_us).div_ceil(1_000);
+        let lag_ms = node.cluster.cluster_time_us().saturating_sub(since_us).div_ceil(1_000);
         let stalled = progress.advanced_at.map_or(Duration::ZERO, |time| time.elapsed());
-        let members = node.serving_members();
+        let members = node.cluster.serving_members();
         let owner = scheduler::owner(&members, entry.worker_id).filter(|_| state != State::Failed);
         TableStatus {
             name: entry.name.clone(),

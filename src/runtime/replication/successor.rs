@@ -46,7 +46,7 @@ impl Successor {
     pub async fn load(node: &Node, table: &str) -> Result<Option<Self>, Error> {
         let catalog = node.catalog();
         if !catalog.table(table).is_some_and(|table| table.is_strict())
-            || !node.all_members_support(TIMELINE_FORMAT_VERSION)
+            || !node.cluster.all_members_support(TIMELINE_FORMAT_VERSION)
         {
             return Ok(None);
         }

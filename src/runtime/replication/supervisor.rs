@@ -202,7 +202,7 @@ async fn copy_again_after_recovery(worker: &Worker, started_us: u64) -> Result<(
         && worker.progress(table).applied_until_us
             >= started_us.min(worker.now_us() - MAX_CLOCK_SKEW_US)
     {
-        let (id, timeline) = (worker.replicator.new_id(), node.timeline().id);
+        let (id, timeline) = (worker.replicator.new_id(), node.cluster.timeline().id);
         let restart = |entry: &mut TableEntry| {
             *entry = TableEntry { id, worker_id: id, timeline, is_copied: false, ..entry.clone() };
         };

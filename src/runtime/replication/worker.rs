@@ -147,12 +147,12 @@ impl Worker {
 
     /// Returns the destination's cluster time.
     pub fn now_us(&self) -> u64 {
-        self.node.cluster_time_us()
+        self.node.cluster.cluster_time_us()
     }
 
     /// Returns the destination's cluster id.
     pub fn cluster_id(&self) -> Result<String, Error> {
-        Ok(self.node.replication_cluster_id()?.to_string())
+        Ok(self.node.replication.cluster_id()?.to_string())
     }
 
     /// Returns a table's entry in the cached definitions.

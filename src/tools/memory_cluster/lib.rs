@@ -222,15 +222,19 @@ impl MemoryCluster {
         assert!(simulated::is_active(), "call `enter_simulation` first");
         let cluster = MemoryCluster::new(setup);
         wait_until("the cluster is ready", async || cluster.is_ready()).await;
-        cluster.nodes[0].propose_built_ins(modules::built_in_modules()).await.expect("modules");
+        cluster.nodes[0]
+            .admin
+            .propose_built_ins(modules::built_in_modules())
+            .await
+            .expect("modules");
         cluster
     }
 
     /// Returns whether every node is ready, and sees all nodes as serving members.
     pub fn is_ready(&self) -> bool {
         self.nodes.iter().all(|node| {
-            node.load_balancer_readiness().is_ok()
-                && node.serving_members().len() == self.nodes.len()
+            node.readiness.check_for_load_balancer().is_ok()
+                && node.cluster.serving_members().len() == self.nodes.len()
         })
     }
 
@@ -240,7 +244,7 @@ impl MemoryCluster {
         let base = node.catalog().table(name).cloned().map(Box::new);
         let change =
             CatalogChange::SetTable { name: name.into(), definition, base, file_edit: None };
-        node.publish_catalog_change(change, 60_000).await.expect("the change is valid");
+        node.admin.publish_catalog_change(change, 60_000).await.expect("the change is valid");
         let is_known = async || self.nodes.iter().all(|other| other.tables() == node.tables());
         wait_until("all nodes have the table", is_known).await;
     }
@@ -253,10 +257,12 @@ impl MemoryCluster {
     ) -> (usize, JobStatus) {
         let find = || {
             let nodes = self.nodes.iter().enumerate();
-            nodes.filter(|(_, node)| !node.is_shutting_down()).find_map(|(index, node)| {
-                let mut jobs = node.local_jobs().into_iter();
-                Some((index, jobs.find(|job| job.name == name && condition(job))?))
-            })
+            nodes.filter(|(_, node)| !node.readiness.is_shutting_down()).find_map(
+                |(index, node)| {
+                    let mut jobs = node.diagnostics.local_jobs().into_iter();
+                    Some((index, jobs.find(|job| job.name == name && condition(job))?))
+                },
+            )
         };
         wait_until(&format!("{name} has the expected status"), async || find().is_some()).await;
         find().expect("a job")
@@ -304,7 +310,9 @@ impl MemoryCluster {
     /// server does this every second.
     pub fn restart_outdated_nodes(&mut self) {
         for index in 0..self.nodes.len() {
-            if self.hosts[index].process.is_none() || !self.nodes[index].is_strict_outdated() {
+            if self.hosts[index].process.is_none()
+                || !self.nodes[index].members.is_strict_outdated()
+            {
                 continue;
             }
             self.kill(index);
@@ -368,7 +376,7 @@ impl MemoryCluster {
                     sleep_until(sent_at + latency).await;
                 }
                 let Some(node) = receiver.upgrade() else { return };
-                node.step(input);
+                node.driver.step(input);
             }
         });
         node.start(endpoint.clone(), effects, |_| {});

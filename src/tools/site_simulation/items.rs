@@ -65,7 +65,7 @@ pub fn table(node: &Node, name: &str) -> Result<Arc<Table>> {
 
 /// Returns whether a node accepts client writes to a table.
 pub fn is_writable(node: &Node, name: &str) -> bool {
-    !node.is_shutting_down()
+    !node.readiness.is_shutting_down()
         && node.tables().get(name).is_some_and(|table| !table.definition.read_only)
 }
 
@@ -87,10 +87,10 @@ pub fn eventual_request(
 ) -> Result<ItemRequest> {
     let table = table(node, item.table)?;
     let key = encode(item.key.into());
-    let replicas = table.definition.n.min(node.strict_replica_counts().0);
+    let replicas = table.definition.n.min(node.cluster.strict_replica_counts().0);
     Ok(ItemRequest {
         table: table.id,
-        partition: node.partition(item.table, &key),
+        partition: node.cluster.partition(item.table, &key),
         key: ItemKey::new(table.id, &key, None),
         operation,
         r: replicas,
@@ -112,7 +112,7 @@ pub async fn read_strict(node: &Node, items: &[ItemId]) -> Result<Vec<Option<Ite
 pub async fn read_eventual(node: &Node, items: &[ItemId]) -> Result<Vec<SiblingSet>> {
     let requests =
         items.iter().map(|item| eventual_request(node, *item, ItemOperation::Get { raw: true }));
-    let responses = node.execute_items(requests.collect::<Result<_>>()?).await;
+    let responses = node.requests.execute_items(requests.collect::<Result<_>>()?).await;
     let sets = responses.into_iter().map(|response| match response {
         Response::Absent { .. } => Ok(SiblingSet::new()),
         Response::Siblings { set, .. } => Ok(set),
@@ -125,7 +125,7 @@ pub async fn read_eventual(node: &Node, items: &[ItemId]) -> Result<Vec<SiblingS
 pub async fn restore_eventual(node: &Node, item: ItemId, set: &SiblingSet) -> Result<()> {
     let run_id = node.catalog().generation(item.table).to_string();
     let restore = ItemOperation::Restore { set: rewrite_for_restore(set, &run_id) };
-    match node.execute_item(eventual_request(node, item, restore)?).await {
+    match node.requests.execute_item(eventual_request(node, item, restore)?).await {
         Response::Rejected(rejection) => Err(rejection.into()),
         _ => Ok(()),
     }
@@ -159,7 +159,7 @@ pub async fn read(node: &Node, name: &str, items: Vec<ItemId>) -> Result<Content
         read_eventual(node, &items).await?.into_iter().map(state).collect()
     };
     ensure!(
-        table(node, name)?.id == before.id && !node.is_shutting_down(),
+        table(node, name)?.id == before.id && !node.readiness.is_shutting_down(),
         "the read was interrupted"
     );
     Ok(items.into_iter().zip(states).collect())
@@ -188,7 +188,7 @@ pub async fn write_strict(node: &Node, items: &[ItemId], value: Option<u64>) -> 
             RequestKind::Transact(Box::new(Transaction { parts: parts.collect::<Result<_>>()? }));
     }
 
-    let responses = match node.execute_strict(request).await {
+    let responses = match node.requests.execute_strict(request).await {
         StrictResponse::Transaction { is_committed: true, responses } => responses,
         response => vec![Some(response)],
     };
@@ -206,7 +206,7 @@ pub async fn write_strict(node: &Node, items: &[ItemId], value: Option<u64>) -> 
 pub async fn write_eventual(node: &Node, item: ItemId, value: Option<u64>) -> Result<()> {
     let read = eventual_request(node, item, ItemOperation::Get { raw: true })?;
     let read = ItemRequest { r: read.w, ..read };
-    let client_context = match node.execute_item(read.clone()).await {
+    let client_context = match node.requests.execute_item(read.clone()).await {
         Response::Siblings { set, .. } => set.context().clone(),
         Response::Absent { context } => context.unwrap_or_default(),
         response => bail!("{response:?}"),
@@ -220,7 +220,7 @@ pub async fn write_eventual(node: &Node, item: ItemId, value: Option<u64>) -> Re
         },
         None => ItemOperation::Delete { client_context: Some(client_context) },
     };
-    match node.execute_item(ItemRequest { operation, ..read }).await {
+    match node.requests.execute_item(ItemRequest { operation, ..read }).await {
         Response::Written { .. } => Ok(()),
         response => bail!("{response:?}"),
     }

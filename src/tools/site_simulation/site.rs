@@ -153,7 +153,8 @@ impl Site {
     /// Starts a clone with `--as-new-cluster`, which can reach the sources of this site.
     pub fn fork(&self) -> Site {
         let cluster = self.cluster.borrow();
-        let (partitions, _) = cluster.nodes[0].partition_and_replica_counts().expect("a layout");
+        let (partitions, _) =
+            cluster.nodes[0].cluster.partition_and_replica_counts().expect("a layout");
         let clock = Arc::new(self.clock.clone());
         let start = |setup| cluster.fork("rehearsal", Setup { partitions, clock, ..setup });
         let seed = self.random.next_u64();
@@ -163,7 +164,7 @@ impl Site {
     /// Picks a node that is ready, as a load balancer does.
     pub fn server(&self) -> Result<Server> {
         let mut servers = self.servers.running();
-        servers.retain(|server| server.node.readiness().is_ok());
+        servers.retain(|server| server.node.readiness.check().is_ok());
         ensure!(!servers.is_empty(), "no node of {self} is ready");
         Ok(self.random.pick(&servers))
     }
@@ -181,14 +182,15 @@ impl Site {
     /// Waits until all nodes are ready, and all Raft groups are fully replicated.
     pub async fn wait_until_healthy(&self) -> Result<()> {
         retry(async || {
-            let status = self.server()?.node.strict_status().await.unwrap_or_default();
+            let status = self.server()?.node.diagnostics.strict_status().await.unwrap_or_default();
             let is_replicated = status.under_replicated_partitions.partitions.is_empty();
             ensure!(
                 is_replicated && status.not_ready_reason.is_none(),
                 "{self} is degraded: {status:?}"
             );
             for Server { node, .. } in self.servers.running() {
-                node.load_balancer_readiness()
+                node.readiness
+                    .check_for_load_balancer()
                     .with_context(|| format!("node {} of {self} is not ready", node.name()))?;
             }
             ensure!(
@@ -218,7 +220,7 @@ impl Site {
     async fn publish(&self, change: CatalogChange) -> Result<()> {
         retry(async || {
             let node = self.server()?.node;
-            match node.publish_catalog_change(change.clone(), CHANGE_TIMEOUT_MS).await {
+            match node.admin.publish_catalog_change(change.clone(), CHANGE_TIMEOUT_MS).await {
                 Ok(_) | Err(AdminError::NoSuchTable) => Ok(()),
                 Err(error) => Err(error).with_context(|| format!("{self} rejects {change:?}")),
             }
@@ -327,7 +329,7 @@ impl Site {
         let replication = definitions.get(source).context("the replication does not exist")?;
         standby::promote(&replicator, &node, source, replication, force).await?;
         replicator.wait_for_propagation(&node).await;
-        ensure!(!node.is_shutting_down(), "the node crashed");
+        ensure!(!node.readiness.is_shutting_down(), "the node crashed");
         Ok(())
     }
 }

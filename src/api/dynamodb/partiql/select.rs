@@ -233,7 +233,7 @@ impl PageTokens {
     }
 
     fn encode(&self, context: &RequestContext<'_>, key: &Attributes) -> String {
-        let has_suffix = context.node.all_members_support(TOKEN_SUFFIX_FORMAT_VERSION);
+        let has_suffix = context.node.cluster.all_members_support(TOKEN_SUFFIX_FORMAT_VERSION);
         STANDARD.encode(json::serialize_item(key)) + if has_suffix { &self.suffix } else { "" }
     }
 

@@ -58,6 +58,7 @@ impl PartitionHistory<'_> {
         match self
             .stream
             .node
+            .requests
             .execute_strict(self.stream.table.partition_request(self.partition, kind))
             .await
         {

@@ -64,7 +64,7 @@ impl Job for StreamLogJob {
     type State = State;
 
     fn targets(&self) -> BTreeMap<String, Target> {
-        let (tables, now_us) = (self.0.tables(), self.0.cluster_time_us());
+        let (tables, now_us) = (self.0.tables(), self.0.cluster.cluster_time_us());
         let targets = tables.values().flat_map(|table| {
             visible_streams(&table.definition, now_us).filter(|stream| stream.has_log).map(
                 |stream| {

@@ -17,21 +17,21 @@ const CLOCK_UNCERTAINTY: Duration = Duration::from_millis(100);
 
 /// Returns whether every member can read a stream that has a log.
 pub fn supports_logs(node: &Node) -> bool {
-    node.all_members_support(STREAM_LOG_FORMAT_VERSION)
+    node.cluster.all_members_support(STREAM_LOG_FORMAT_VERSION)
 }
 
 /// Returns a time at which a stream can start or end. Writes acknowledged before the call have
 /// earlier history records, and writes sent after it have later ones.
 pub async fn stream_boundary_us(node: &Node, table: &Table) -> u64 {
     let Some(history) = derivations::history_definition(table) else {
-        return node.cluster_time_us();
+        return node.cluster.cluster_time_us();
     };
     // Wait for the records of committed transactions.
     if let Err(error) = node.strict().history_barrier(table, history.key_prefix).await {
         tracing::warn!(table = %table.name, %error, "failed to wait for unfinished transactions; their records will follow the change of the stream");
     }
     tokio::time::sleep(CLOCK_UNCERTAINTY).await;
-    let boundary_us = node.cluster_time_us();
+    let boundary_us = node.cluster.cluster_time_us();
     tokio::time::sleep(CLOCK_UNCERTAINTY).await;
     boundary_us
 }

@@ -105,7 +105,7 @@ impl<'a> SpanReader<'a> {
 
 /// Returns the position of `start` in a shard.
 pub async fn seek(stream: &Stream<'_>, id: &str, start: Start<'_>) -> Result<Cursor> {
-    let (log, now_us) = (Log::new(stream)?, stream.node.cluster_time_us());
+    let (log, now_us) = (Log::new(stream)?, stream.node.cluster.cluster_time_us());
     let find_shard = |head: &Head| {
         let mut shards = head
             .epochs
@@ -266,7 +266,8 @@ async fn read_shard(
     if !(range.start..=range.end).contains(&cursor.position.span) {
         return Err(error::bad_iterator());
     }
-    let follows_horizon = log.stream.node.cluster_time_us() < cursor.follows_horizon_until_us;
+    let follows_horizon =
+        log.stream.node.cluster.cluster_time_us() < cursor.follows_horizon_until_us;
     let mut reader = ShardReader::new(log.stream, follows_horizon, limit);
     let mut span_reader = SpanReader::new(log, head);
     'rounds: while cursor.position.span < range.end

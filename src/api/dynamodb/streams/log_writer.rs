@@ -62,13 +62,13 @@ impl<'a> Log<'a> {
             derivations::history_definition(&stream.table).ok_or_else(error::trimmed)?.key_prefix;
         Ok(Log {
             stream,
-            tail: stream.node.history_tail(stream.table.id, prefix, stream.settings.begun_us),
+            tail: stream.node.feeds.history_tail(stream.table.id, prefix, stream.settings.begun_us),
         })
     }
 
     pub fn policy(&self) -> ShardPolicy {
         let definition = &self.stream.table.definition;
-        let max_shards = self.stream.node.partition_count().max(1);
+        let max_shards = self.stream.node.cluster.partition_count().max(1);
         ShardPolicy {
             shard_count: definition.stream_shards.unwrap_or(1).next_power_of_two().min(max_shards),
             rollover_ms: definition.stream_rollover.unwrap_or(DEFAULT_ROLLOVER_MS),
@@ -77,7 +77,7 @@ impl<'a> Log<'a> {
     }
 
     fn now_ms(&self) -> u64 {
-        self.stream.node.cluster_time_us() / 1_000
+        self.stream.node.cluster.cluster_time_us() / 1_000
     }
 
     /// Returns the record of a page, or of the head.
@@ -141,7 +141,7 @@ impl<'a> Log<'a> {
             }
             Ok(())
         };
-        let polls = stream::iter(0..self.stream.node.partition_count()).map(poll);
+        let polls = stream::iter(0..self.stream.node.cluster.partition_count()).map(poll);
         let results: Vec<Result<()>> = polls.buffer_unordered(MAX_CONCURRENT_READS).collect().await;
         results.into_iter().collect()
     }
@@ -162,7 +162,7 @@ impl<'a> Log<'a> {
         };
         let ranges = stream::iter(self.tail.pending()).map(range).buffered(MAX_CONCURRENT_READS);
         let ranges: Vec<_> = ranges.try_collect().await?;
-        let now_us = self.stream.node.cluster_time_us();
+        let now_us = self.stream.node.cluster.cluster_time_us();
         ranges.into_iter().for_each(|(partition, range)| head.append(partition, range, now_us));
         Ok(head)
     }

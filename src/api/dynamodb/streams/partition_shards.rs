@@ -48,7 +48,10 @@ pub fn list(stream: &Stream<'_>) -> Vec<ShardInfo> {
         first_number: sequence_number(Version(0), settings.begun_us),
         last_number: settings.ended_us.map(|ended_us| sequence_number(END_VERSION, ended_us)),
     };
-    (0..stream.node.partition_count()).filter(|_| settings.is_readable()).map(shard).collect()
+    (0..stream.node.cluster.partition_count())
+        .filter(|_| settings.is_readable())
+        .map(shard)
+        .collect()
 }
 
 /// Returns the position of `start` in a shard.
@@ -85,7 +88,7 @@ pub async fn read(
     age_us: u64,
     limit: u32,
 ) -> Result<RecordPage> {
-    if cursor.partition >= stream.node.partition_count() {
+    if cursor.partition >= stream.node.cluster.partition_count() {
         return Err(error::bad_iterator());
     }
     let history = PartitionHistory { stream, partition: cursor.partition };

@@ -42,7 +42,7 @@ impl Harness {
             "AttributeDefinitions": [{"AttributeName": "id", "AttributeType": "S"}],
             "StreamSpecification": {"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"},
         });
-        let (request, now_us) = (request.to_string(), cluster.nodes[0].cluster_time_us());
+        let (request, now_us) = (request.to_string(), cluster.nodes[0].cluster.cluster_time_us());
         let request = Params::parse(request.as_bytes()).expect("JSON");
         let (name, schema) =
             crate::tables::create::parse_request(&request, now_us, has_log).expect("a table");
@@ -187,7 +187,7 @@ async fn records_arrive_once_and_in_order_through_crashes_rollovers_and_splits()
                 _ => {}
             }
         }
-        let ended_us = Some(harness.stream(0).node.cluster_time_us());
+        let ended_us = Some(harness.stream(0).node.cluster.cluster_time_us());
         let disable = |table: &mut TableDefinition| {
             let stream = Arc::make_mut(table.schema.as_mut().expect("a schema")).stream.as_mut();
             stream

@@ -86,7 +86,7 @@ async fn describe(context: &RequestContext<'_>, table: &DynamoTable) -> Result<J
                 .history_complete_since_us(table)
                 .await
                 .map_err(error::internal)?;
-            let now_us = context.node.cluster_time_us();
+            let now_us = context.node.cluster.cluster_time_us();
             let earliest_us =
                 complete_since_us.clamp(now_us.saturating_sub(retention_ms * 1_000), now_us);
             JsonObject::from_field("PointInTimeRecoveryStatus", "ENABLED")

@@ -103,7 +103,7 @@ pub async fn create_table(
     request: &Params<'_>,
 ) -> Result<JsonObject> {
     let has_log = lifecycle::supports_logs(context.node);
-    let (name, schema) = parse_request(request, context.node.cluster_time_us(), has_log)?;
+    let (name, schema) = parse_request(request, context.node.cluster.cluster_time_us(), has_log)?;
     let (name, schema) = (name.as_str(), Arc::new(schema));
     context.authorize_table(Action::Define, name)?;
     // The table name counts as available if no table has the name, or if this same request created

@@ -85,7 +85,7 @@ pub(super) fn table_description(
         // An index that is created with its table has no `Backfilling` field.
         let is_backfilling = index_status == "CREATING" && status != "CREATING";
         Resource::Index(&index.name)
-            .describe_capacity(schema, context.node.cluster_time_us(), fields)
+            .describe_capacity(schema, context.node.cluster.cluster_time_us(), fields)
             .with("IndexStatus", index_status)
             .with("Backfilling", is_backfilling.then_some(true))
             .into_json()
@@ -123,7 +123,7 @@ pub(super) fn table_summary(
             .with("LatestStreamArn", streams::stream_arn(context, &table.name, stream))
             .with("LatestStreamLabel", streams::stream_label(stream));
     }
-    informational::describe_table_settings(schema, context.node.cluster_time_us(), reply)
+    informational::describe_table_settings(schema, context.node.cluster.cluster_time_us(), reply)
 }
 
 pub async fn describe_table(
@@ -136,7 +136,7 @@ pub async fn describe_table(
         let Some(stored_index) = derivations::index_definition(&table, &index.name) else {
             continue;
         };
-        if !matches!(context.node.strict().backfill_progress(&table, &stored_index).await, Ok(None))
+        if !matches!(context.node.indexes.backfill_progress(&table, &stored_index).await, Ok(None))
         {
             backfilling_indexes.insert(&*index.name);
         }

@@ -36,7 +36,8 @@ pub async fn update_time_to_live(
             _ => {}
         }
         schema.shape.expires_by = is_enabled.then(|| attribute.clone());
-        schema.expiry_changed_us = context.node.cluster_time_us().max(schema.expiry_changed_us + 1);
+        schema.expiry_changed_us =
+            context.node.cluster.cluster_time_us().max(schema.expiry_changed_us + 1);
         Ok(())
     };
     context.update_schema(&name, change).await?;

@@ -186,7 +186,7 @@ pub async fn update_table(
         None => None,
     };
     let change = |schema: &mut Schema, table: &DynamoTable| {
-        let now_us = context.node.cluster_time_us();
+        let now_us = context.node.cluster.cluster_time_us();
         let existing_keys = key_attributes(table.shape());
         let is_redefined = |key: &&KeyAttribute| {
             existing_keys.iter().any(|entry| entry.name == key.name && entry != key)

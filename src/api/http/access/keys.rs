@@ -136,7 +136,7 @@ impl KeyIssuer {
     fn authenticate(node: &Node, request: &ApiRequest<'_>, body: &[u8]) -> Result<Self, Problem> {
         let caller = request.caller;
         if caller.principal == Principal::ClusterSecret {
-            return Self::from_signature(node.cluster_time_us(), request, body);
+            return Self::from_signature(node.cluster.cluster_time_us(), request, body);
         }
         if caller.is_stale {
             return Err(stale_keys_error());
@@ -269,7 +269,7 @@ async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     }
     let query = Query::parse(request.parts.uri.query(), &["hashes"])?;
     require_catalog(node)?;
-    let now_us = node.cluster_time_us();
+    let now_us = node.cluster.cluster_time_us();
     let catalog = node.catalog();
     if query.flag("hashes")? {
         return list_keys_for_backup(request, &catalog, now_us);
@@ -305,7 +305,7 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let (issuer, key_request) = read_key_request(node, request).await?;
-    let now_us = node.cluster_time_us();
+    let now_us = node.cluster.cluster_time_us();
     let id: KeyId =
         id.trim().parse().map_err(|error| Problem::bad_request(format_args!("{error}")))?;
     let hash = key_request.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
@@ -350,7 +350,7 @@ async fn handle_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
             let issuer = KeyIssuer::authenticate(node, request, b"")?;
             let catalog = node.catalog();
             let (id, key) = issuer.find(&catalog, &id)?;
-            let document = key_to_json(id, key, node.cluster_time_us());
+            let document = key_to_json(id, key, node.cluster.cluster_time_us());
             Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
         }
     }
@@ -378,7 +378,7 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let (issuer, key_request) = read_key_request(node, request).await?;
-    let now_us = node.cluster_time_us();
+    let now_us = node.cluster.cluster_time_us();
     let mut rng = SeededRng::from_system();
     let token = Token {
         id: issuer.new_key_id.unwrap_or_else(|| KeyId(rng.bytes())),
@@ -425,7 +425,7 @@ async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let (issuer, key_request) = read_key_request(node, request).await?;
-    let now_us = node.cluster_time_us();
+    let now_us = node.cluster.cluster_time_us();
     let catalog = node.catalog();
     let (id, current_key) = issuer.find(&catalog, id)?;
     let mut key = current_key.clone();
@@ -478,7 +478,7 @@ async fn publish(
 ) -> Result<ChangeOutcome, Problem> {
     let description =
         kinfold_node::cluster_events::describe_catalog_change(&node.catalog(), &change);
-    let change_outcome = node.publish_catalog_change(change, timeout_ms).await?;
+    let change_outcome = node.admin.publish_catalog_change(change, timeout_ms).await?;
     audit::record_change(request, node.name(), &description);
     Ok(change_outcome)
 }

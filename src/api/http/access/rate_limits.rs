@@ -88,7 +88,7 @@ impl RateLimitScope {
 
     fn record_table_usage(&self, node: &Node, usage: Usage) {
         if let Some((table, name)) = &self.table {
-            node.record_table_usage(*table, name, usage);
+            node.metrics.record_table_usage(*table, name, usage);
         }
     }
 
@@ -98,7 +98,7 @@ impl RateLimitScope {
             self.record_table_usage(node, usage);
         }
         if !self.limits.is_empty() {
-            node.charge_usage(&self.token_requests(usage).collect::<Vec<_>>());
+            node.rate_limits.charge(&self.token_requests(usage).collect::<Vec<_>>());
         }
     }
 }
@@ -137,7 +137,7 @@ pub fn admit(node: &Node, charges: &[(&RateLimitScope, Usage)]) -> Result<(), Pr
     let token_requests: Vec<BucketCharge> =
         charges.iter().flat_map(|(scope, usage)| scope.token_requests(*usage)).collect();
     if !token_requests.is_empty() {
-        node.admit_usage(&token_requests).map_err(|(index, limit_error)| {
+        node.rate_limits.admit(&token_requests).map_err(|(index, limit_error)| {
             let mut names = charges.iter().flat_map(|(scope, _)| &scope.limits);
             let subject = names.nth(index).map_or("", |(_, _, name)| name);
             throttled_error(subject, limit_error)

@@ -46,7 +46,7 @@ impl<'a> Caller<'a> {
         let catalog = self.catalog.clone();
         let principal = catalog
             .as_deref()
-            .map(|catalog| principal_for_key(catalog, id, || node.cluster_time_us()));
+            .map(|catalog| principal_for_key(catalog, id, || node.cluster.cluster_time_us()));
         let caller = Caller {
             principal: principal.unwrap_or(Principal::Unauthenticated(AuthFailure::UnknownKey)),
             presented_key_id: Some(id),

@@ -58,7 +58,7 @@ pub async fn read(
     request.caller.authorize(Action::Read, Scope::Table(&table.name))?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
-    let largest_item_bytes = node.max_large_item_bytes(table.id);
+    let largest_item_bytes = node.storage.max_large_item_bytes(table.id);
     permit.reserve_large_item(largest_item_bytes, &mut quorum.timeout_ms).await?;
     let (mut document, mut count) = (Vec::new(), 0);
     'chunks: for chunk in keys.chunks(CHUNK_SIZE) {
@@ -84,7 +84,7 @@ pub async fn read(
             backup_stream::write(record, &mut document);
         }
         if in_background {
-            node.throttle_restore(chunk.len()).await;
+            node.storage.throttle_restore(chunk.len()).await;
         }
     }
     backup_stream::write(BackupRecord::End(None), &mut document);
@@ -101,7 +101,7 @@ async fn read_eventual(
     let to_request =
         |key: &&ItemKey| item_request(node, table, key, ItemOperation::Get { raw: true }, quorum);
     let requests = keys.iter().map(to_request).collect::<Result<_, _>>()?;
-    let response = node.execute_items(requests).await.into_iter();
+    let response = node.requests.execute_items(requests).await.into_iter();
     let sibling_sets = response.map(|response| match response {
         Response::Siblings { set, .. } => Ok(Some(set).filter(|set| !set.is_absent())),
         Response::Absent { .. } => Ok(None),
@@ -133,7 +133,7 @@ async fn read_strict(
         let request = node.strict().item_request(table, &key, StrictRequestKind::Scan(scan));
         StrictItemRequest { timeout_ms: quorum.timeout_ms, ..request }
     };
-    let response = node.execute_strict_batch(keys.iter().map(to_request).collect()).await;
+    let response = node.requests.execute_strict_batch(keys.iter().map(to_request).collect()).await;
     let sibling_sets = keys.iter().zip(response).map(|(key, response)| match response {
         StrictResponse::ScanPage(scan_page) => {
             // If the item exists, it is the first result of the prefix scan.

@@ -301,7 +301,7 @@ fn validate_entry(
         }
     }
     let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
-    let partition = node.partition(&table.name, &partition_key);
+    let partition = node.cluster.partition(&table.name, &partition_key);
     let node_request = if table.definition.is_strict() {
         fields.to_strict_request(node, retry_info, kind, &table, (partition, &key))?
     } else {

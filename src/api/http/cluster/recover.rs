@@ -73,7 +73,7 @@ async fn recover(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             "lost is missing: list the nodes that are permanently lost, like ?lost=a,b"
         )));
     }
-    let recovery = node.recover(&lost_nodes).await?;
+    let recovery = node.members.recover(&lost_nodes).await?;
     let names: Vec<Value> = recovery.lost_nodes.iter().map(|name| json!(**name)).collect();
     let change = format!("members: {} are declared lost", recovery.lost_nodes.join(", "));
     audit::record_change(request, node.name(), &change);

@@ -231,7 +231,7 @@ impl Endpoint {
 async fn acknowledge(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let query = StorageReportRequest { acknowledge: true };
-    let (reports, missing) = node.storage_reports(query, ACKNOWLEDGE_TIMEOUT).await;
+    let (reports, missing) = node.diagnostics.storage_reports(query, ACKNOWLEDGE_TIMEOUT).await;
     for (name, _) in reports.iter().filter(|(_, report)| !report.loss.is_empty()) {
         let change = format!("members: the data loss on {name} is acknowledged");
         audit::record_change(request, node.name(), &change);

@@ -8,7 +8,7 @@ const MAX_TABLES_IN_WARNING: usize = 8;
 
 /// Describes the problems of eventual tables that the member list does not show.
 pub(super) fn status_warnings(node: &Node, member_count: usize) -> Vec<String> {
-    let failing_repairs = node.failing_repairs().into_iter().map(|(member, count)| {
+    let failing_repairs = node.cluster.failing_repairs().into_iter().map(|(member, count)| {
         format!(
             "repair keeps failing for {count} partitions on {member}, so their replicas differ; \
              check the logs and disks of {member} and its peers"
@@ -27,7 +27,7 @@ pub(super) fn status_warnings(node: &Node, member_count: usize) -> Vec<String> {
 
 /// Names the tables that need more nodes than remain after this node has left.
 pub(super) fn decommission_warnings(node: &Node) -> Vec<String> {
-    let members = node.cluster_view().members.into_iter();
+    let members = node.cluster.view().members.into_iter();
     let remaining = members
         .filter(|member| matches!(member.status, "up" | "joining") && *member.node != *node.name())
         .count();

@@ -21,7 +21,7 @@ pub fn is_supported(table: &Table) -> bool {
 pub fn recognize(node: &Node, table: &Table, operation: &[u8]) -> Result<bool, Problem> {
     let is_clear = is_supported(table) && is_clear(operation);
     if is_clear {
-        node.require_format(CLEAR_MIN_VERSION, "clear operations")?;
+        node.cluster.require_format(CLEAR_MIN_VERSION, "clear operations")?;
     }
     Ok(is_clear)
 }

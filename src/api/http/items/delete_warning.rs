@@ -32,9 +32,9 @@ pub fn start_check<'a>(
 ) -> impl Future<Output = Option<&'static str>> + use<'a> {
     let check = match result {
         Response::Written { context } if table.is_data_type() => {
-            let read = node.execute_item(ItemRequest {
+            let read = node.requests.execute_item(ItemRequest {
                 table: table.id,
-                partition: node.partition(&table.name, &key.partition_key()),
+                partition: node.cluster.partition(&table.name, &key.partition_key()),
                 key: key.clone(),
                 operation: ItemOperation::Get { raw: true },
                 // Only `w` replicas are known to be reachable.

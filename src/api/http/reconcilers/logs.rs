@@ -101,7 +101,7 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
             && may_read(caller, &entry.table, &entry.key)
             && !belongs_to_other_name(&catalog, &name, entry)
     };
-    let log = node.module_logs(&digests, timeout, is_visible).await;
+    let log = node.diagnostics.module_logs(&digests, timeout, is_visible).await;
     let entries: Vec<Value> =
         log.entries.iter().map(|(node, entry)| entry_to_json(&catalog, node, entry)).collect();
     let document = json!({
@@ -141,7 +141,7 @@ fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry) -> Value {
 /// Returns the health of this node's modules, without the messages about items that the caller may
 /// not read.
 pub(super) fn redacted_health(node: &Node, caller: &Caller<'_>) -> BTreeMap<Digest, ModuleHealth> {
-    let mut health_by_module = node.module_failures();
+    let mut health_by_module = node.modules.failures();
     for health in health_by_module.values_mut() {
         for failure in health.last_failure.iter_mut().chain(&mut health.regressed_items) {
             if !may_read(caller, &failure.table, &failure.key) {

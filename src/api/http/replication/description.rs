@@ -41,14 +41,14 @@ async fn describe(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult 
     let query = Query::parse(request.parts.uri.query(), &["format", "module"])?;
     description::check_format(query.get("format"))?;
     // A node that is not ready must not report the table as missing.
-    node.replication_cluster_id()?;
+    node.replication.cluster_id()?;
     let name = path::decode_string(name)?.unwrap_or_default();
     let table = node.tables().get(name.as_str()).cloned().ok_or_else(|| no_such_table(node))?;
     if let Some(digest) = query.get("module") {
         let mut modules = table.module.iter().chain(&table.validator);
         let module = modules.find(|module| digest.parse() == Ok(module.digest));
         let bytes =
-            module.and_then(|module| node.module_bytes(module.digest)).ok_or_else(|| {
+            module.and_then(|module| node.modules.bytes(module.digest)).ok_or_else(|| {
                 Problem::new(
                     ErrorCode::NotReady,
                     "the table does not use this module on this node; retry",

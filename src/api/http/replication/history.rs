@@ -35,12 +35,12 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     let table = items::resolve_table(node, name)?;
     let body = request.body.read(MAX_BODY_BYTES).await?;
     let pull = postcard::from_bytes::<PullRequest>(&body).ok();
-    let pull = pull.filter(|pull| pull.is_well_formed(node.partition_count()));
+    let pull = pull.filter(|pull| pull.is_well_formed(node.cluster.partition_count()));
     let pull = pull.ok_or_else(|| {
         Problem::bad_request("the body is not a standby's request for this cluster")
     })?;
     // Leaders of release 0.3 would write history records without the fields that a standby needs.
-    node.replication_cluster_id()?;
+    node.replication.cluster_id()?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, &table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
     let page = standby::export(node, &table, pull).await?;

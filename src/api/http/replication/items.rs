@@ -49,11 +49,11 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     let mut permit = api.limiter.try_acquire()?;
     permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
     let body = request.body.read(MAX_BODY_BYTES).await?;
-    let site = node.replication_site(table.id)?;
+    let site = node.replication.site(table.id)?;
     let message = wire::decode::<SourceRequest>(&body)
         .filter(|message| message.is_well_formed(site.partitions))
         .ok_or_else(|| Problem::bad_request("the body is malformed, or needs a newer release"))?;
-    let message = node.export(site, message).await?;
+    let message = node.replication.export(site, message).await?;
     let body = Bytes::from(wire::encode(&message));
     let count = match message {
         SourceResponse::Page { items, .. } => items.len(),

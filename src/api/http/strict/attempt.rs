@@ -37,7 +37,7 @@ impl RetryInfo {
         if attempt_number == Some(0) {
             return Err(invalid_header(&headers::ATTEMPT, "0"));
         }
-        let latest_us = node.cluster_time_us() + MAX_CLOCK_AHEAD_US;
+        let latest_us = node.cluster.cluster_time_us() + MAX_CLOCK_AHEAD_US;
         let first_sent_us = parse_header(request, &headers::SENT, parse_timestamp)?;
         // The client libraries, which number their attempts, take the time from earlier responses.
         // They must keep working after the nodes' clocks are corrected, so cap their timestamps.

@@ -25,10 +25,10 @@ pub fn explanation_response(
     result: NodeResponse,
 ) -> Response<Body> {
     let names = NodeNames::from_cluster(service);
-    let partition = service.partition(&target.table.name, &target.partition_key);
-    let leader = service.strict_leader(partition).map(|node| names.name_of(node));
-    let (replica_count, _) = service.strict_replica_counts();
-    let ring = service.ring_view(&target.table.name, &target.partition_key);
+    let partition = service.cluster.partition(&target.table.name, &target.partition_key);
+    let leader = service.cluster.strict_leader(partition).map(|node| names.name_of(node));
+    let (replica_count, _) = service.cluster.strict_replica_counts();
+    let ring = service.cluster.ring_view(&target.table.name, &target.partition_key);
     let nodes = ring.into_iter().flat_map(|ring| ring.preference_list);
     let nodes = nodes.take(replica_count as usize).map(|replica| replica.node.to_string());
     let nodes: Vec<String> = nodes.collect();

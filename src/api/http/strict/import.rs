@@ -45,7 +45,7 @@ pub async fn restore(
             restore_request(node, table, &key, set, keeps_version).await?
         };
         requests.push(StrictItemRequest {
-            partition: node.partition(&table.name, &partition_key),
+            partition: node.cluster.partition(&table.name, &partition_key),
             key,
             kind,
             attempt: None,
@@ -53,12 +53,12 @@ pub async fn restore(
         });
     }
     let promoted_version = promoted_version(node, &requests);
-    let mut responses = node.execute_strict_batch(requests.clone()).await;
+    let mut responses = node.requests.execute_strict_batch(requests.clone()).await;
     if let Some(min_version) = promoted_version
         && responses.iter().any(|response| matches!(response, Response::Rejected(_)))
     {
         raise_versions(node, table, min_version).await?;
-        responses = node.execute_strict_batch(requests).await;
+        responses = node.requests.execute_strict_batch(requests).await;
     }
     for response in responses {
         match response {
@@ -83,13 +83,13 @@ pub(super) async fn raise_versions(
     table: &Table,
     min_version: Version,
 ) -> Result<(), Problem> {
-    if min_version.0.saturating_sub(node.cluster_time_us()) >= MAX_PROMOTED_LEAD_US {
+    if min_version.0.saturating_sub(node.cluster.cluster_time_us()) >= MAX_PROMOTED_LEAD_US {
         return Err(Problem::bad_request(format_args!(
             "version {} is too far ahead of this cluster's time; check the nodes' clocks",
             min_version.0
         )));
     }
-    if node.all_members_support(STANDBY_FORMAT_VERSION) {
+    if node.cluster.all_members_support(STANDBY_FORMAT_VERSION) {
         // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
         broadcast_batch(node, table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
     }
@@ -103,7 +103,7 @@ fn promoted_version(node: &Node, requests: &[StrictItemRequest]) -> Option<Versi
         RequestKind::Restore { item, .. } => Some(item.version),
         _ => None,
     });
-    let lead_us = versions.clone().max()?.0.saturating_sub(node.cluster_time_us());
+    let lead_us = versions.clone().max()?.0.saturating_sub(node.cluster.cluster_time_us());
     let is_promoted = (MAX_VERSION_LEAD_US..MAX_PROMOTED_LEAD_US).contains(&lead_us);
     versions.max().filter(|_| is_promoted)
 }
@@ -143,7 +143,7 @@ async fn with_rendered_view(
     if !table.is_data_type() {
         return Ok(item);
     }
-    let view = node.render_item(table, key, set.clone()).await;
+    let view = node.modules.render_item(table, key, set.clone()).await;
     let view = view.map_err(|rejection| match rejection {
         Rejection::ReconcileFailed(reason) => Problem::new(
             ErrorCode::ReconcileFailed,

@@ -132,9 +132,9 @@ fn submit(
     attempt: Option<RequestAttempt>,
     timeout_ms: u64,
 ) -> impl Future<Output = NodeResponse> + use<> {
-    let partition = node.partition(&target.table.name, &target.partition_key);
+    let partition = node.cluster.partition(&target.table.name, &target.partition_key);
     let item = StrictItemRequest { partition, key: target.key.clone(), kind, attempt, timeout_ms };
-    node.execute_strict(item)
+    node.requests.execute_strict(item)
 }
 
 async fn get(
@@ -189,8 +189,8 @@ async fn long_poll(
     (wait_ms, timeout_ms): (u64, u64),
 ) -> ApiResult {
     let stopwatch = Stopwatch::start();
-    let partition = node.partition(&target.table.name, &target.partition_key);
-    let watch = node.watch(partition, &target.key);
+    let partition = node.cluster.partition(&target.table.name, &target.partition_key);
+    let watch = node.feeds.watch(partition, &target.key);
     let mut not_modified_response = None;
     loop {
         let change = watch.next_change();

@@ -49,7 +49,7 @@ impl TestServer {
             SignableRequest { method: method.as_str(), path, body: body.as_bytes() };
         let header = signable_request.sign(
             &cluster_secrets(),
-            self.cluster.nodes[0].cluster_time_us(),
+            self.cluster.nodes[0].cluster.cluster_time_us(),
             &[nonce; 16],
         );
         let headers = [("authorization", header.as_str())];

@@ -431,7 +431,7 @@ async fn cluster_status_and_ring_are_reported() {
     );
     for (method, is_draining) in [(Method::POST, true), (Method::DELETE, false)] {
         server.send(method, "/v1/cluster/drain", &[], "").await.assert_status(200);
-        assert_eq!(server.cluster.nodes[0].is_diverting_clients(), is_draining);
+        assert_eq!(server.cluster.nodes[0].readiness.is_diverting_clients(), is_draining);
     }
     let full_ring = server.get("/v1/cluster/ring").await.json();
     let mut primaries = full_ring["owners"][0].as_array().unwrap().clone();
@@ -546,7 +546,7 @@ async fn down_member_can_be_removed() {
     let server = serve_nodes(&["a", "b"]).await;
     server.cluster.set_partitioned(true);
     let sees_member_down =
-        |node: &Node| node.cluster_view().members.iter().any(|other| !other.is_up);
+        |node: &Node| node.cluster.view().members.iter().any(|other| !other.is_up);
     server.cluster.advance_until(sees_member_down).await;
     let reply = server.delete("/v1/cluster/members/b", &[]).await;
     reply.assert_status(202);

@@ -69,9 +69,8 @@ impl Deployment {
 
     async fn start(&mut self, index: usize, file: &ConfigFile) {
         self.cluster.restart(index);
-        let applier = ConfigApplier::start(&self.cluster.nodes[index], file.clone(), |_, _| {
-            Box::pin(async {})
-        });
+        let applier = self.cluster.nodes[index]
+            .apply_config_file(file.clone(), Box::new(|_| Box::pin(async {})));
         self.appliers[index] = Some(applier.await.expect("a valid file"));
     }
 
@@ -83,12 +82,16 @@ impl Deployment {
 
     async fn reload(&self, index: usize, file: ConfigFile) {
         let applier = self.appliers[index].as_ref().expect("the node has started");
-        applier.reload(&self.cluster.nodes[index], file).expect("a valid file");
+        applier.reload(file).expect("a valid file");
         sleep(SETTLE_TIME).await;
     }
 
     async fn publish(&self, change: CatalogChange) {
-        self.cluster.nodes[0].publish_catalog_change(change, 60_000).await.expect("a valid change");
+        self.cluster.nodes[0]
+            .admin
+            .publish_catalog_change(change, 60_000)
+            .await
+            .expect("a valid change");
     }
 
     /// Sets the table `t` through node a, without waiting for the nodes that are down.
@@ -108,7 +111,7 @@ impl Deployment {
     }
 
     async fn drifting_nodes(&self) -> Vec<Arc<str>> {
-        let (mut reports, _) = self.cluster.nodes[1].config_reports(SETTLE_TIME).await;
+        let (mut reports, _) = self.cluster.nodes[1].diagnostics.config_reports(SETTLE_TIME).await;
         reports.retain(|_, report| report.difference_count > 0);
         reports.into_keys().collect()
     }
@@ -158,7 +161,7 @@ async fn wiped_node_creates_no_table_that_a_stopped_node_may_have() {
     deployment.replace_disk(2, &file_with(json!({"t": {"expire_after": "1h"}}))).await;
     deployment.start(1, &empty).await;
     sleep(3 * SETTLE_TIME).await;
-    assert!(deployment.cluster.nodes[2].blocked_table_reason("t").is_some());
+    assert!(deployment.cluster.nodes[2].readiness.blocked_table_reason("t").is_some());
 
     deployment.start(0, &empty).await;
     deployment.wait_ready().await;
@@ -194,7 +197,7 @@ async fn differences_beyond_the_limit_are_only_counted() {
     let tables = (0..=MAX_REPORTED_DIFFERENCES)
         .map(|number| (format!("t{number}"), json!({"reconciler": "absent"})));
     let deployment = Deployment::with_file(&file_with(tables.collect())).await;
-    let (reports, _) = deployment.cluster.nodes[0].config_reports(SETTLE_TIME).await;
+    let (reports, _) = deployment.cluster.nodes[0].diagnostics.config_reports(SETTLE_TIME).await;
     assert_eq!(reports["c"].differences.len(), MAX_REPORTED_DIFFERENCES);
     assert_eq!(reports["c"].difference_count, MAX_REPORTED_DIFFERENCES as u64 + 1);
 }

@@ -94,7 +94,7 @@ impl TestResponse {
 
 fn build_api(cluster: &TestCluster, clock: &ManualClock, peer_handler: PeerHandler) -> Api {
     let clock = Arc::new(clock.clone());
-    Api::new(cluster.nodes[0].clone(), cluster.nodes[0].metrics().clone(), clock, peer_handler)
+    Api::new(cluster.nodes[0].clone(), cluster.nodes[0].metrics.clone(), clock, peer_handler)
 }
 
 async fn serve() -> TestServer {

@@ -71,16 +71,16 @@ async fn creation_keeps_the_settings_of_a_table_that_arrives_meanwhile() {
     // The partition holds the PUT in its first phase.
     cluster.set_partitioned(true);
     let deliver_table = async {
-        while node.table_edit_lock().try_lock().is_ok() {
+        while node.admin.table_edit_lock().try_lock().is_ok() {
             tokio::task::yield_now().await;
         }
         let mut catalog = (*node.catalog()).clone();
         let definition = TableDefinition { max_siblings: 7, ..TableDefinition::default() };
         catalog.change_table("orders", None, definition);
         let message = Message::CatalogUpdate { id: MessageId(0), catalog: Box::new(catalog) };
-        node.step(Input::Peer { from: NodeId::from_name("b"), message });
+        node.driver.step(Input::Peer { from: NodeId::from_name("b"), message });
         cluster.set_partitioned(false);
-        cluster.advance_until(|node| node.table_edit_lock().try_lock().is_ok()).await;
+        cluster.advance_until(|node| node.admin.table_edit_lock().try_lock().is_ok()).await;
     };
     let (response, ()) = tokio::join!(server.put(PATH, &[], r#"{"n":2}"#), deliver_table);
     response.assert_status(200);

@@ -72,16 +72,16 @@ impl TestCluster {
         cluster.set_partitioned(false);
         cluster
             .advance_until(|node| {
-                let members = node.cluster_view().members;
+                let members = node.cluster.view().members;
                 let primaries = members.iter().filter(|member| member.partition_count > 0);
-                primaries.count() == names.len() && node.load_balancer_readiness().is_ok()
+                primaries.count() == names.len() && node.readiness.check_for_load_balancer().is_ok()
             })
             .await;
         let node = &cluster.nodes[0];
         let built_in = modules::built_in_modules();
-        node.propose_built_ins(built_in).await.expect("modules");
+        node.admin.propose_built_ins(built_in).await.expect("modules");
         for (name, definition) in default_tables() {
-            node.import_table(&name, &definition).await.expect("a table");
+            node.admin.import_table(&name, &definition).await.expect("a table");
         }
         cluster.advance_until(|node| node.tables().len() == default_tables().len()).await;
         cluster
@@ -119,7 +119,7 @@ impl TestCluster {
             }
             self.clock.advance_ms(CLOCK_STEP_MS);
             for node in &self.nodes {
-                node.step(Input::Tick);
+                node.driver.step(Input::Tick);
                 // Yield so that in-flight peer messages and store replies are delivered.
                 tokio::task::yield_now().await;
             }

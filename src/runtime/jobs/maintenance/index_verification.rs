@@ -75,7 +75,7 @@ impl TableJob for IndexVerification {
             }
             Self::Scanning { number, pager, repaired } => {
                 let (index, is_item_scan) = (&indexes[*number / 2], number.is_multiple_of(2));
-                if strict.backfill_progress(table, index).await?.is_some() {
+                if cluster.indexes().backfill_progress(table, index).await?.is_some() {
                     return Ok(Step::Idle(POLL_INTERVAL));
                 }
                 let pages =

@@ -43,7 +43,7 @@ async fn index_is_correct(node: &Node) -> bool {
     };
     entries.len() == items.len()
         && items.iter().all(has_entry)
-        && node.strict().backfill_progress(table, &index).await == Ok(None)
+        && node.indexes.backfill_progress(table, &index).await == Ok(None)
 }
 
 fn index_range(node: &Node) -> KeyRange {
@@ -127,7 +127,10 @@ async fn joining_node_with_the_lowest_id_does_not_stop_jobs() {
     add_filled_table(&cluster, "orders", definition(json!({})), 1).await;
     cluster.add_node(lowest);
     wait_until("the node has joined", async || {
-        assert!(cluster.nodes[0].may_run_jobs(true) || cluster.nodes[4].may_run_jobs(true));
+        assert!(
+            cluster.nodes[0].readiness.may_run_jobs(true)
+                || cluster.nodes[4].readiness.may_run_jobs(true)
+        );
         cluster.is_ready()
     })
     .await;
@@ -158,7 +161,7 @@ fn index_is_repaired_daily_and_after_a_member_is_removed() {
         assert!(!index_is_correct(&node).await);
         if cluster.nodes.len() > 3 {
             cluster.kill(3);
-            wait_until("d is removed", async || node.remove_member("d").await.is_ok()).await;
+            wait_until("d is removed", async || node.members.remove("d").await.is_ok()).await;
         } else {
             clock.step_ms(DAY_MS as i64);
             finish_despite_crashes(&mut cluster, "index_verification", seed).await;
@@ -191,7 +194,7 @@ fn migration_visits_each_item_once() {
             ITEMS as usize
         );
         let progress = MigrationProgress {
-            partitions_done: node.partition_count(),
+            partitions_done: node.cluster.partition_count(),
             items: ITEMS.into(),
             failed_items: 0,
         };
@@ -238,10 +241,10 @@ async fn failing_item_blocks_no_other_and_is_reported_by_every_node() {
     enable_ttl(&cluster, 2).await;
     let (leader, _) = cluster.wait_for_job("ttl_backfill", |job| job.stalled_seconds == 20).await;
     let metric = r#"kinfold_job_stalled_seconds{task="ttl_backfill",subject="sessions"} 20"#;
-    assert!(cluster.nodes[leader].metrics_text().contains(metric));
+    assert!(cluster.nodes[leader].exporter.render().contains(metric));
     assert_eq!(count_expiring_items(&cluster.nodes[0]).await, ITEMS - 2);
     for node in &cluster.nodes {
-        let (owner, job) = node.jobs(Duration::from_secs(1)).await.0.remove(0);
+        let (owner, job) = node.diagnostics.jobs(Duration::from_secs(1)).await.0.remove(0);
         assert_eq!((&*owner, job.state), (cluster.nodes[leader].name(), JobState::Failing));
         assert!(job.last_error.is_some_and(|error| error.contains("cannot be updated")));
     }
@@ -285,11 +288,15 @@ async fn system_records_are_where_earlier_releases_stored_them() {
     let key = |name, generation| ItemKey::new(TableId::from_name(name, generation), b"k", None);
     let name_key = ItemKey::new(TableId::from_name("", 1), b"names", Some(b"k"));
     for (table, partition, key) in [
-        (SystemTable::TableNames, node.partition("", b"names"), name_key),
-        (SystemTable::TransactionTokens, node.partition("", b"k"), key("", 2)),
-        (SystemTable::TtlBackfills, node.partition("", b"k"), key("", 3)),
+        (SystemTable::TableNames, node.cluster.partition("", b"names"), name_key),
+        (SystemTable::TransactionTokens, node.cluster.partition("", b"k"), key("", 2)),
+        (SystemTable::TtlBackfills, node.cluster.partition("", b"k"), key("", 3)),
         (SystemTable::Migrations, Partition(0), key("/migrations", 1)),
-        (SystemTable::Replications, node.partition("/replications", b"k"), key("/replications", 1)),
+        (
+            SystemTable::Replications,
+            node.cluster.partition("/replications", b"k"),
+            key("/replications", 1),
+        ),
     ] {
         let record = node.strict().record(table, "k");
         assert_eq!((record.partition, record.key), (partition, key), "{table:?}");

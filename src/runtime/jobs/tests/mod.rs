@@ -100,9 +100,11 @@ async fn read_rows(node: &Node, range: KeyRange) -> Vec<(Partition, ItemKey, Ite
 
 /// Returns the status of a job on each running node that has it.
 fn local_statuses(cluster: &MemoryCluster, name: &str) -> Vec<(usize, JobStatus)> {
-    let nodes = cluster.nodes.iter().enumerate().filter(|(_, node)| !node.is_shutting_down());
-    let jobs =
-        nodes.flat_map(|(index, node)| node.local_jobs().into_iter().map(move |job| (index, job)));
+    let nodes =
+        cluster.nodes.iter().enumerate().filter(|(_, node)| !node.readiness.is_shutting_down());
+    let jobs = nodes.flat_map(|(index, node)| {
+        node.diagnostics.local_jobs().into_iter().map(move |job| (index, job))
+    });
     jobs.filter(|(_, job)| job.name == name).collect()
 }
 

@@ -20,7 +20,9 @@ async fn strict_rebuild_keeps_to_the_rate_of_either_side_and_is_visible_on_every
         cluster.restart(2);
         let settings =
             RepairSettings { transfer_bytes_per_second: bytes_per_second, ..Default::default() };
-        cluster.nodes[limited_nodes].iter().for_each(|node| node.set_repair_settings(settings));
+        cluster.nodes[limited_nodes]
+            .iter()
+            .for_each(|node| node.storage.set_repair_settings(settings));
 
         let started_at = Instant::now();
         let is_mostly_done =
@@ -28,7 +30,7 @@ async fn strict_rebuild_keeps_to_the_rate_of_either_side_and_is_visible_on_every
         cluster.wait_for_job(REBUILD_JOB, is_mostly_done).await;
         let elapsed = started_at.elapsed();
         assert!((14..30).contains(&elapsed.as_secs()), "{elapsed:?}");
-        let jobs = cluster.nodes[0].jobs(Duration::from_secs(1)).await.0;
+        let jobs = cluster.nodes[0].diagnostics.jobs(Duration::from_secs(1)).await.0;
         let (node, job) = jobs.iter().find(|(_, job)| job.name == REBUILD_JOB).expect("a rebuild");
         assert_eq!(&**node, "c");
         let total = job.progress.expect("bytes").total;

@@ -85,7 +85,7 @@ async fn failed_and_blocked_steps_back_off_and_count_as_stalled() {
     assert_eq!((job.stalled_seconds, job.last_error), (0, Some("€".repeat(333))));
     assert_eq!(pauses_ms(&log), [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 1_000, 100]);
     let metric = r#"kinfold_background_failures_total{task="scripted"} 2"#;
-    assert!(cluster.nodes[0].metrics_text().contains(metric));
+    assert!(cluster.nodes[0].exporter.render().contains(metric));
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,8 +110,11 @@ async fn status_is_bounded_and_shutdown_cancels_all_steps() {
     let _simulation = enter_simulation(0);
     let (cluster, _runner, log) = start(0..=MAX_REPORTED_JOBS).await;
     sleep(Duration::from_millis(500)).await;
-    assert_eq!(cluster.nodes[0].local_jobs().len(), MAX_REPORTED_JOBS);
+    assert_eq!(cluster.nodes[0].diagnostics.local_jobs().len(), MAX_REPORTED_JOBS);
     cluster.nodes[0].begin_shutdown();
     sleep(Duration::from_secs(10)).await;
-    assert_eq!((cluster.nodes[0].local_jobs().len(), log.lock().unwrap().len()), (0, 1));
+    assert_eq!(
+        (cluster.nodes[0].diagnostics.local_jobs().len(), log.lock().unwrap().len()),
+        (0, 1)
+    );
 }

@@ -13,9 +13,9 @@ use kinfold_cluster::config_file::{
 };
 
 use super::status::{Unapplied, UnappliedSections};
-use super::{ConfigFile, ConfigModule, OnWritable};
+use super::{ConfigFile, ConfigModule, ConfigTarget};
 use crate::table_names::TableNameError;
-use crate::{AdminError, MissingNodes, Node, UploadCheck, cluster_events, table_checks};
+use crate::{AdminError, MissingNodes, UploadCheck, cluster_events};
 
 /// Time for a majority of nodes to fetch and compile a module.
 const MODULE_TIMEOUT_MS: u64 = 30_000;
@@ -36,10 +36,9 @@ pub(super) struct CheckResults {
 
 /// A pass in progress.
 pub(super) struct Pass<'p> {
-    node: &'p Arc<Node>,
+    node: &'p ConfigTarget,
     file: &'p ConfigFile,
     checks: &'p mut CheckResults,
-    on_writable: OnWritable,
     /// The members' reports, once a section has needed them.
     reports: Option<(BTreeMap<Arc<str>, ConfigReport>, MissingNodes)>,
     /// The first failure to reach a quorum. The remaining tables do not each wait for the timeout.
@@ -48,14 +47,9 @@ pub(super) struct Pass<'p> {
 }
 
 impl<'p> Pass<'p> {
-    pub fn new(
-        node: &'p Arc<Node>,
-        file: &'p ConfigFile,
-        checks: &'p mut CheckResults,
-        on_writable: OnWritable,
-    ) -> Self {
+    pub fn new(node: &'p ConfigTarget, file: &'p ConfigFile, checks: &'p mut CheckResults) -> Self {
         let unapplied = UnappliedSections::new();
-        Pass { node, file, checks, on_writable, reports: None, quorum_failure: None, unapplied }
+        Pass { node, file, checks, reports: None, quorum_failure: None, unapplied }
     }
 
     /// Applies what it can, records that in `applied`, and returns the other sections.
@@ -77,14 +71,14 @@ impl<'p> Pass<'p> {
     /// Uploads a module if the cluster has never had one of its name.
     async fn apply_module(&mut self, module: &ConfigModule) -> Result<(), Unapplied> {
         let ConfigModule { name, path, bytes, digest } = module.clone();
-        let (node, catalog) = (self.node, self.node.catalog());
+        let (node, catalog) = (self.node, self.node.cluster.catalog());
         let failed = |error| classify(node, &error);
         if catalog.reconciler(&name).is_some() || catalog.is_reconciler_deleted(&name) {
             // If another node has uploaded the same file, load it before this node reports ready.
             if catalog.module_digests().contains(&digest)
-                && !node.machine.lock().is_module_loaded(digest)
+                && !node.cluster.machine().is_module_loaded(digest)
             {
-                node.install_module(digest, bytes).await.map_err(failed)?;
+                node.modules.install(digest, bytes).await.map_err(failed)?;
             }
             return Ok(());
         }
@@ -93,8 +87,9 @@ impl<'p> Pass<'p> {
         self.check_may_initialize(SectionName::Module(name.clone())).await?;
         let result = match checked {
             // The node unloads a module that stays out of the catalog, so load it again.
-            Some(module) => node.install_module(digest, bytes).await.map(|()| module),
+            Some(module) => node.modules.install(digest, bytes).await.map(|()| module),
             None => node
+                .modules
                 .validate_and_install(digest, bytes, UploadCheck::default())
                 .await
                 .map(|upload| upload.info),
@@ -104,7 +99,13 @@ impl<'p> Pass<'p> {
             self.checks.modules.insert(name.clone(), result.clone());
         }
         let change = CatalogChange::InitReconciler { name: name.clone(), module: result? };
-        if node.publish_as_member(change, MODULE_TIMEOUT_MS).await.map_err(failed)?.was_created {
+        if node
+            .admin
+            .publish_as_member(change, MODULE_TIMEOUT_MS)
+            .await
+            .map_err(failed)?
+            .was_created
+        {
             tracing::info!(path = %path.display(), "the config file uploaded {digest} as reconciler {name}");
         }
         Ok(())
@@ -118,8 +119,9 @@ impl<'p> Pass<'p> {
             sections.iter().filter(|(_, section)| section.definition().is_strict() == is_strict)
         {
             // New tables that need no name reservation are created together.
-            let is_batched =
-                !is_strict && node.catalog().table(name).is_none() && !node.has_strict_groups();
+            let is_batched = !is_strict
+                && node.cluster.catalog().table(name).is_none()
+                && !node.cluster.has_strict_groups();
             let result = match self.next_change(name, applied).await {
                 Ok(Some(change)) if is_batched => {
                     self.check_table(&change).await.map(|()| batch.push(change))
@@ -150,8 +152,8 @@ impl<'p> Pass<'p> {
     }
 
     fn plan(&self, name: &Arc<str>, applied: &AppliedFile) -> Result<TablePlan, Unapplied> {
-        let logs_edits = self.node.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
-        plan_table(name, &self.file.tables[name], applied, &self.node.catalog(), logs_edits)
+        let logs_edits = self.node.cluster.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
+        plan_table(name, &self.file.tables[name], applied, &self.node.cluster.catalog(), logs_edits)
             .map_err(|error| Unapplied::Rejected(error.to_string()))
     }
 
@@ -183,7 +185,7 @@ impl<'p> Pass<'p> {
         {
             return Err(rejection.clone());
         }
-        let catalog = self.node.catalog();
+        let catalog = self.node.cluster.catalog();
         if let Some(module) =
             definition.module_names().find(|name| catalog.reconciler(name).is_none())
         {
@@ -198,14 +200,14 @@ impl<'p> Pass<'p> {
         }
         let blocked = |error: CatalogChangeError| Unapplied::Blocked(error.to_string());
         catalog.validate_change(change).map_err(blocked)?;
-        self.node.machine.lock().membership().check_members_support(change).map_err(blocked)
+        self.node.cluster.machine().membership().check_members_support(change).map_err(blocked)
     }
 
     /// Fails unless the node has compared catalogs with enough peers to know each acknowledged
     /// change. A wiped node has lost its own copy, so it is sure only after comparing with all.
     fn check_catalog_current(&self, may_be_wiped: bool) -> Result<(), Unapplied> {
-        let has_quorum = self.node.check_catalog_compared().is_ok();
-        let machine = self.node.machine.lock();
+        let has_quorum = self.node.cluster.check_catalog_compared().is_ok();
+        let machine = self.node.cluster.machine();
         let membership = machine.membership();
         let needs_all = may_be_wiped
             && !membership.has_bootstrapped()
@@ -229,14 +231,14 @@ impl<'p> Pass<'p> {
         self.check_catalog_current(true)?;
         let (reports, missing) = match &mut self.reports {
             Some(reports) => reports,
-            unknown => unknown.insert(node.config_reports(REPORT_TIMEOUT).await),
+            unknown => unknown.insert(node.diagnostics.config_reports(REPORT_TIMEOUT).await),
         };
-        let machine = node.machine.lock();
+        let machine = node.cluster.machine();
         let membership = machine.membership();
         let bootstrap_node =
             membership.origin().and_then(|origin| membership.member(origin.bootstrap_node));
         let bootstrap_node = bootstrap_node.map(|member| &*member.name);
-        if bootstrap_node == Some(node.name()) {
+        if bootstrap_node == Some(node.cluster.name()) {
             return Ok(());
         }
         let mut live_members = membership.members().filter(|member| membership.is_up(member.node));
@@ -245,7 +247,9 @@ impl<'p> Pass<'p> {
         }
 
         let creator = preferred_creator(&section, reports, bootstrap_node);
-        let Some(creator) = creator.filter(|creator| **creator != node.name) else { return Ok(()) };
+        let Some(creator) = creator.filter(|creator| **creator != node.cluster.name) else {
+            return Ok(());
+        };
         let reason = format!("node {creator} creates it from its own config file; see its log");
         if reports[creator].is_initializing {
             Err(Unapplied::Waiting(reason))
@@ -262,13 +266,14 @@ impl<'p> Pass<'p> {
     /// Checks and publishes a table's change, as an unconfirmed request to the API would.
     async fn change_table(&mut self, change: CatalogChange) -> Result<(), Unapplied> {
         let (node, name) = (self.node, table_of(&change).0.clone());
-        let _guard = node.table_edit_lock.lock().await;
-        let is_read_only = || node.catalog().table(&name).is_some_and(|table| table.read_only);
+        let _guard = node.admin.table_edit_lock().lock_owned().await;
+        let is_read_only =
+            || node.cluster.catalog().table(&name).is_some_and(|table| table.read_only);
         let enables_writes = is_read_only() && !table_of(&change).1.read_only;
         self.check_table(&change).await?;
         self.publish(change).await?;
         if enables_writes && !is_read_only() {
-            (self.on_writable)(node.clone(), name).await;
+            (node.on_writable)(name).await;
         }
         Ok(())
     }
@@ -277,8 +282,8 @@ impl<'p> Pass<'p> {
     async fn check_table(&mut self, change: &CatalogChange) -> Result<(), Unapplied> {
         let (node, file) = (self.node, &self.file.path);
         let (name, definition) = table_of(change);
-        let catalog = node.catalog();
-        let result = table_checks::check_change(node, change, false).await;
+        let catalog = node.cluster.catalog();
+        let result = node.admin.check_table_change(change, false).await;
         let result = result.map_err(|error| match unconfirmed_impact(&error) {
             Some(impact) => Unapplied::Rejected(format!(
                 "{impact}; undo the edit, or force it with `kinfold config apply {file} --confirm {name}`"
@@ -310,7 +315,7 @@ impl<'p> Pass<'p> {
         if let Some(failure) = &self.quorum_failure {
             return Err(failure.clone());
         }
-        match self.node.publish_as_member(change, TABLE_TIMEOUT_MS).await {
+        match self.node.admin.publish_as_member(change, TABLE_TIMEOUT_MS).await {
             // If another node has created the table first, the next plan takes that into account.
             Ok(_) | Err(AdminError::TableName(TableNameError::AlreadyTaken)) => Ok(()),
             Err(error) => {
@@ -351,14 +356,14 @@ fn unconfirmed_impact(error: &AdminError) -> Option<&str> {
 }
 
 /// Decides whether to retry a section after an error.
-fn classify(node: &Node, error: &AdminError) -> Unapplied {
+fn classify(node: &ConfigTarget, error: &AdminError) -> Unapplied {
     match error {
         AdminError::InvalidTable(_)
         | AdminError::InvalidModule(_)
         | AdminError::LawViolated { .. } => Unapplied::Rejected(error.to_string()),
         AdminError::Catalog(_) => Unapplied::Blocked(error.to_string()),
         // A new cluster is briefly not ready when more nodes join.
-        _ if node.machine.lock().readiness().is_err() => Unapplied::Waiting(error.to_string()),
+        _ if node.cluster.machine().readiness().is_err() => Unapplied::Waiting(error.to_string()),
         _ => Unapplied::Deferred(error.to_string()),
     }
 }

@@ -1,18 +1,17 @@
 //! The task that repeats a [`Pass`] over the config file whenever the file or the catalog changes.
 //! It stores the last applied file, and logs what is not applied.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::config_file::{AppliedFile, AppliedRecords, Difference};
-use kinfold_protocol::effect::{StoreError, StoreRequest};
+use kinfold_protocol::effect::StoreError;
 use tokio::sync::watch;
 
 use super::pass::{CheckResults, Pass};
 use super::status::{Unapplied, UnappliedSections};
-use super::{ConfigFile, OnWritable};
-use crate::Node;
+use super::{ConfigFile, ConfigTarget};
 
 /// Name of the metadata record for [`AppliedRecords::definitions`].
 const DEFINITIONS_RECORD: &str = "config-tables";
@@ -32,7 +31,6 @@ const MAX_WAIT_MS: u64 = 120_000;
 /// The state of the task.
 pub(super) struct Worker {
     file: Arc<ConfigFile>,
-    on_writable: OnWritable,
     applied: AppliedFile,
     /// Whether `applied` has changed since it was stored.
     is_dirty: bool,
@@ -54,30 +52,27 @@ struct PassResult {
 }
 
 impl PassResult {
-    fn is_outdated(&self, node: &Node) -> bool {
-        !Arc::ptr_eq(&self.catalog, &node.catalog())
-            || self.retry_at_ms.is_some_and(|at_ms| node.now_ms() >= at_ms)
-            || (self.had_unreachable_seeds && !node.has_unreachable_seeds())
+    fn is_outdated(&self, node: &ConfigTarget) -> bool {
+        !Arc::ptr_eq(&self.catalog, &node.cluster.catalog())
+            || self.retry_at_ms.is_some_and(|at_ms| node.cluster.now_ms() >= at_ms)
+            || (self.had_unreachable_seeds && !node.cluster.has_unreachable_seeds())
     }
 }
 
 impl Worker {
     /// Reads the last applied file. A node that has none, or is not a member yet, stores `file`.
-    pub async fn open(
-        node: &Node,
-        file: Arc<ConfigFile>,
-        on_writable: OnWritable,
-    ) -> Result<Self, StoreError> {
-        let stored = if node.check_joined().is_ok() { read_applied(node, &file)? } else { None };
+    pub async fn open(node: &ConfigTarget, file: Arc<ConfigFile>) -> Result<Self, StoreError> {
+        let stored =
+            if node.readiness.check_joined().is_ok() { read_applied(node, &file)? } else { None };
         // Delay readiness until the modules and tables exist, so that the first clients find them.
-        node.config_status
+        node.readiness
+            .config_status
             .set_initializing(stored.is_none() && file.section_names().next().is_some());
-        node.config_status.update(file.clone(), UnappliedSections::new());
+        node.readiness.config_status.update(file.clone(), UnappliedSections::new());
         let applied = stored.unwrap_or_else(|| AppliedFile::unedited(&file.tables));
         write_applied(node, &applied).await?;
         Ok(Worker {
             file,
-            on_writable,
             applied,
             is_dirty: false,
             checks: CheckResults::default(),
@@ -87,18 +82,17 @@ impl Worker {
     }
 
     /// Runs until the node shuts down, or the sender of `reloads` is dropped.
-    pub async fn run(mut self, node: Weak<Node>, mut reloads: watch::Receiver<Arc<ConfigFile>>) {
-        while let Some(node) = node.upgrade().filter(|node| !node.is_shutting_down()) {
+    pub async fn run(mut self, node: ConfigTarget, mut reloads: watch::Receiver<Arc<ConfigFile>>) {
+        while !node.readiness.is_shutting_down() {
             let file = reloads.borrow_and_update().clone();
             if !Arc::ptr_eq(&file, &self.file) {
                 self.replace_file(&node, file).await;
             }
             // Until the node is ready, its catalog may be empty or stale.
-            let is_ready = node.machine.lock().readiness().is_ok();
+            let is_ready = node.cluster.machine().readiness().is_ok();
             if is_ready && self.last_pass.as_ref().is_none_or(|pass| pass.is_outdated(&node)) {
                 self.run_pass(&node).await;
             }
-            drop(node);
 
             let is_idle = self.last_pass.as_ref().is_some_and(|pass| pass.retry_at_ms.is_none());
             let interval = if is_idle { IDLE_POLL_INTERVAL } else { BUSY_POLL_INTERVAL };
@@ -108,27 +102,28 @@ impl Worker {
         }
     }
 
-    async fn replace_file(&mut self, node: &Node, file: Arc<ConfigFile>) {
-        if node.check_joined().is_err() {
+    async fn replace_file(&mut self, node: &ConfigTarget, file: Arc<ConfigFile>) {
+        if node.readiness.check_joined().is_err() {
             self.applied = AppliedFile::unedited(&file.tables);
             self.is_dirty = true;
             self.save(node).await;
         }
-        node.config_status.update(file.clone(), UnappliedSections::new());
+        node.readiness.config_status.update(file.clone(), UnappliedSections::new());
         self.file = file;
         self.checks = CheckResults::default();
         self.last_pass = None;
     }
 
-    async fn run_pass(&mut self, node: &Arc<Node>) {
-        let (catalog, had_unreachable_seeds) = (node.catalog(), node.has_unreachable_seeds());
+    async fn run_pass(&mut self, node: &ConfigTarget) {
+        let (catalog, had_unreachable_seeds) =
+            (node.cluster.catalog(), node.cluster.has_unreachable_seeds());
         let previously_applied = self.applied.clone();
-        let pass = Pass::new(node, &self.file, &mut self.checks, self.on_writable);
+        let pass = Pass::new(node, &self.file, &mut self.checks);
         let mut unapplied = pass.run(&mut self.applied).await;
         self.is_dirty |= self.applied != previously_applied;
 
         // Decide when to retry. A wait that takes too long counts as blocked.
-        let now_ms = node.now_ms();
+        let now_ms = node.cluster.now_ms();
         let since_ms =
             self.last_pass.as_ref().and_then(|pass| pass.waiting_since_ms).unwrap_or(now_ms);
         let (mut waiting_since_ms, mut is_waiting) = (None, false);
@@ -150,13 +145,13 @@ impl Worker {
             needs_retry.then_some(if is_waiting { now_ms } else { now_ms + RETRY_INTERVAL_MS });
 
         // Report the result. If seeds are missing, initialization resumes when they respond.
-        node.config_status.update(self.file.clone(), unapplied.clone());
+        node.readiness.config_status.update(self.file.clone(), unapplied.clone());
         self.log_unapplied(&unapplied);
         if !is_waiting {
             let is_deferred =
                 unapplied.values().any(|cause| matches!(cause, Unapplied::Deferred(_)));
             if !(is_deferred && had_unreachable_seeds) {
-                node.config_status.set_initializing(false);
+                node.readiness.config_status.set_initializing(false);
             }
             self.log_drift(node);
         }
@@ -170,7 +165,7 @@ impl Worker {
     }
 
     /// Stores the last applied file if it has changed. The next pass retries after a failure.
-    async fn save(&mut self, node: &Node) {
+    async fn save(&mut self, node: &ConfigTarget) {
         if !self.is_dirty {
             return;
         }
@@ -206,9 +201,9 @@ impl Worker {
     }
 
     /// Logs each new difference from the cluster, and the end of all drift.
-    fn log_drift(&mut self, node: &Node) {
+    fn log_drift(&mut self, node: &ConfigTarget) {
         let file = &self.file.path;
-        let drift = node.config_status.report(&node.catalog()).differences;
+        let drift = node.readiness.config_status.report(&node.cluster.catalog()).differences;
         for difference in drift.iter().filter(|difference| !self.logged_drift.contains(difference))
         {
             tracing::warn!(
@@ -225,8 +220,8 @@ impl Worker {
 }
 
 /// Reads the last applied file. Returns `None` if the node has never read its config file.
-fn read_applied(node: &Node, file: &ConfigFile) -> Result<Option<AppliedFile>, StoreError> {
-    let store = &node.services.store;
+fn read_applied(node: &ConfigTarget, file: &ConfigFile) -> Result<Option<AppliedFile>, StoreError> {
+    let store = &node.storage;
     let Some(definitions) = store.read_metadata(DEFINITIONS_RECORD)? else { return Ok(None) };
     let sections = store.read_metadata(SECTIONS_RECORD)?.unwrap_or_default();
     let applied = AppliedFile::decode(&AppliedRecords { definitions, sections }, &file.tables);
@@ -235,10 +230,10 @@ fn read_applied(node: &Node, file: &ConfigFile) -> Result<Option<AppliedFile>, S
     })
 }
 
-async fn write_applied(node: &Node, applied: &AppliedFile) -> Result<(), StoreError> {
+async fn write_applied(node: &ConfigTarget, applied: &AppliedFile) -> Result<(), StoreError> {
     let AppliedRecords { definitions, sections } = applied.encode();
     let writes = [(DEFINITIONS_RECORD, definitions), (SECTIONS_RECORD, sections)]
-        .map(|(name, bytes)| node.call_store(StoreRequest::PutMeta { name, bytes: bytes.into() }));
+        .map(|(name, bytes)| node.storage.write_metadata(name, bytes));
     for write in writes {
         write.await?;
     }

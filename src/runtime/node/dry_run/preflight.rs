@@ -20,6 +20,7 @@ use std::time::Duration;
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::catalog::{Catalog, CatalogChange, ChangeOrigin, Table};
+use tokio::runtime::Handle;
 
 use self::coverage::Coverage;
 use self::sampling::{
@@ -31,9 +32,10 @@ use super::{
     DryRunReport, DutyCycleThrottle, StopReason, elapsed_since, invalid_module_error,
     load_module_bytes,
 };
-use crate::{AdminError, ModuleRegistry, Node, host};
+use crate::admin::error::map_join_error;
+use crate::{AdminError, ClusterState, ModuleRegistry, Scans, host};
 
-/// Time budget for sampling items; see [`Node::sample_items`].
+/// Time budget for sampling items; see [`Preflight::sample_items`].
 const SAMPLING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time budget for merging the sampled items, shared by all affected tables.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,25 +61,47 @@ struct TableComparison {
     elapsed: Duration,
 }
 
-impl Node {
+/// Tests table and module changes on sampled items.
+pub struct Preflight {
+    cluster: Arc<ClusterState>,
+    pub(crate) scans: Arc<Scans>,
+    registry: Arc<dyn ModuleRegistry>,
+    /// Allows only one check at a time.
+    preflight_lock: tokio::sync::Mutex<()>,
+    runtime: Handle,
+}
+
+impl Preflight {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterState>,
+        scans: &Arc<Scans>,
+        registry: &Arc<dyn ModuleRegistry>,
+    ) -> Arc<Self> {
+        Arc::new(Preflight {
+            cluster: cluster.clone(),
+            scans: scans.clone(),
+            registry: registry.clone(),
+            preflight_lock: tokio::sync::Mutex::default(),
+            runtime: Handle::current(),
+        })
+    }
+
     /// Rejects a catalog change that would make reads of stored items fail or return different
     /// values, or whose validation rules they violate. `name` is the value that the operator must
     /// pass to confirm it anyway. The caller must report the returned coverage.
-    pub async fn preflight_catalog_change(
-        &self,
-        change: &CatalogChange,
-        name: &str,
-    ) -> Result<Coverage, AdminError> {
+    pub async fn check(&self, change: &CatalogChange, name: &str) -> Result<Coverage, AdminError> {
         // Do not request a confirmation for a change that older nodes rule out.
-        self.machine.lock().membership().check_members_support(change)?;
-        let origin =
-            ChangeOrigin { at_us: self.services.clock.now().wall_us, node_name: self.name.clone() };
-        let mut changes = TableChange::affected_tables(&self.catalog(), change, &origin);
+        self.cluster.machine().membership().check_members_support(change)?;
+        let origin = ChangeOrigin {
+            at_us: self.cluster.clock.now().wall_us,
+            node_name: self.cluster.name.clone(),
+        };
+        let mut changes = TableChange::affected_tables(&self.cluster.catalog(), change, &origin);
         let validation_changes: Vec<_> =
             changes.iter().filter(|change| change.adds_validation()).cloned().collect();
         changes.retain(TableChange::affects_reads);
         for change in changes.iter().filter(|change| change.changes_storage_format()) {
-            if self.may_hold_items(change.old_table.id).await {
+            if self.scans.may_hold_items(change.old_table.id).await {
                 return Err(AdminError::ConfirmationRequired(format!(
                     "either this module or the current one is a data type, so the items of the \
                      table {} could not be read any more; nothing was changed. Upload it under \
@@ -125,7 +149,7 @@ impl Node {
         let is_unreadable =
             samples.iter().all(|sample| sample.pages_read == 0 && !sample.is_complete);
 
-        let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
+        let (modules, clock) = (self.registry.clone(), self.cluster.clock.clone());
         let task = host::spawn_blocking(&self.runtime, move || {
             let comparisons = compare_samples(&*modules, &changes, &samples, &*clock)?;
             let tables = comparisons.into_iter().zip(changes.iter().zip(&samples));
@@ -133,7 +157,7 @@ impl Node {
                 tables.map(|(comparison, (change, sample))| comparison.into_report(change, sample));
             Ok::<Vec<_>, AdminError>(reports.collect())
         });
-        let all_reports = crate::admin::map_join_error(task.await)??;
+        let all_reports = map_join_error(task.await)??;
 
         let mut reports = Vec::new();
         for (report, request) in all_reports.into_iter().zip(&requests) {
@@ -167,7 +191,7 @@ impl Node {
 
     /// Fails unless a table from which no item could be sampled is empty.
     async fn ensure_nothing_to_test(&self, table: TableId) -> Result<(), AdminError> {
-        if self.may_hold_items(table).await {
+        if self.scans.may_hold_items(table).await {
             return Err(AdminError::Busy(
                 "no stored items could be read for validation, and nothing was changed; try again, \
                  or confirm the change to skip the check",

@@ -16,7 +16,7 @@ use kinfold_strict::derived::index::SecondaryIndex;
 use kinfold_strict::derived::outbox::OutboxRecord;
 use kinfold_strict::request::ScanProjection;
 
-use crate::Node;
+use crate::Indexes;
 use crate::strict_client::{PageOptions, Pager};
 
 /// Interval between checks for progress: about the duration of a delivery on a single node.
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Time limit of the barrier. Allows several retries of a failed delivery.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Node {
+impl Indexes {
     /// Sets whether the node is `kinfold dynamodb`. Must be called before it serves requests.
     pub fn set_emulator(&self, is_emulator: bool) {
         self.is_emulator.store(is_emulator, Ordering::Relaxed);
@@ -37,7 +37,7 @@ impl Node {
 
     /// In `kinfold dynamodb`, waits until the index reflects every acknowledged write. Returns
     /// immediately on other nodes.
-    pub async fn index_read_barrier(
+    pub async fn read_barrier(
         &self,
         table: TableId,
         index: &SecondaryIndex,
@@ -47,7 +47,7 @@ impl Node {
         }
         let barrier = Box::pin(async {
             self.wait_for_running_transactions().await;
-            for group in self.strict().groups() {
+            for group in self.requests.strict().groups() {
                 self.flush_outbox(table, group).await?;
             }
             Ok(())
@@ -56,7 +56,7 @@ impl Node {
     }
 
     async fn wait_for_running_transactions(&self) {
-        let running_ids = || self.machine.lock().running_coordinator_ids();
+        let running_ids = || self.cluster.machine().running_coordinator_ids();
         let Some(initial_ids) = running_ids() else { return };
         while running_ids().is_some_and(|ids| ids.start() <= initial_ids.end()) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -84,7 +84,7 @@ impl Node {
         let options =
             PageOptions { projection, reverse, background: false, ..PageOptions::default() };
         let mut pager = Pager::new(table, OutboxRecord::key_range(), [group]);
-        let page = pager.next(self.strict(), options).await?.remove(0);
+        let page = pager.next(self.requests.strict(), options).await?.remove(0);
         // If the record was deleted during the scan, the page is empty but more records may follow.
         Ok(page.items.into_iter().next().map(|(key, _)| key).or(page.resume_after))
     }

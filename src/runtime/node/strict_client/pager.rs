@@ -16,7 +16,7 @@ use kinfold_strict::request::{
 use serde::{Deserialize, Serialize};
 
 use super::{BACKGROUND_TIMEOUT_MS, StrictClient, table_request};
-use crate::strict_scans::MAX_PAGE_BYTES;
+use crate::scans::strict::MAX_PAGE_BYTES;
 
 /// The position of a scan. It can be serialized, to resume the scan on another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

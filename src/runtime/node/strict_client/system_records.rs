@@ -23,7 +23,8 @@ pub struct SystemRecord<'a> {
 impl<'a> StrictClient<'a> {
     /// Locates a record, which need not exist. `key` must not be empty.
     pub fn record(self, table: SystemTable, key: impl AsRef<[u8]>) -> SystemRecord<'a> {
-        let (partition, key) = table.locate(key.as_ref(), |name, key| self.0.partition(name, key));
+        let (partition, key) =
+            table.locate(key.as_ref(), |name, key| self.0.cluster.partition(name, key));
         let (timeout_ms, expiry) = (BACKGROUND_TIMEOUT_MS, ExpiryPolicy::Never);
         SystemRecord { client: self, table, timeout_ms, expiry, partition, key }
     }

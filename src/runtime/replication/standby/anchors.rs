@@ -40,7 +40,7 @@ impl History<'_> {
         response: &PullResponse,
     ) -> Result<SourceTimeline, Error> {
         let History { node, table, .. } = *self;
-        let id = node.timeline().id;
+        let id = node.cluster.timeline().id;
         let known = check.known.unwrap_or(SourceTimeline { id, anchors: BTreeMap::new() });
         if known.id != id {
             return Err(mismatch(OTHER_TIMELINE, "the source has run `cluster recover`"));
@@ -50,8 +50,10 @@ impl History<'_> {
         }
 
         // A scan can be ahead of the history that the standby has read.
-        let scanned =
-            response.items.iter().map(|item| node.partition(&table.name, &item.key.parts().1));
+        let scanned = response
+            .items
+            .iter()
+            .map(|item| node.cluster.partition(&table.name, &item.key.parts().1));
         let unknown =
             node.strict().groups().into_iter().filter(|group| !known.anchors.contains_key(group));
         let renewed: BTreeSet<Partition> = scanned.chain(unknown).collect();

@@ -58,7 +58,7 @@ pub async fn export(
     let prefix = history_definition(table).ok_or(Rejection::CursorExpired)?.key_prefix;
     let mut response = PullResponse {
         history: Some(prefix),
-        started_us: node.cluster_time_us(),
+        started_us: node.cluster.cluster_time_us(),
         is_read_only: table.definition.read_only,
         ..PullResponse::default()
     };
@@ -89,11 +89,11 @@ pub async fn export(
         export_scan(node, table, scan, &mut response).await?;
     }
     if let Some(check) = request.timeline
-        && node.all_members_support(TIMELINE_FORMAT_VERSION)
+        && node.cluster.all_members_support(TIMELINE_FORMAT_VERSION)
     {
         response.timeline = Some(history.check_timeline(check, &response).await?);
     }
-    Ok(PullResponse { finished_us: node.cluster_time_us(), ..response })
+    Ok(PullResponse { finished_us: node.cluster.cluster_time_us(), ..response })
 }
 
 async fn history_pages(

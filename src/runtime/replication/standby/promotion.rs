@@ -308,7 +308,7 @@ impl Driver {
         for table in &self.worker.tables {
             // Another promoter may have finished.
             let Some(entry) = self.worker.entry(table) else { continue };
-            self.is_damaged |= entry.timeline < node.timeline().id;
+            self.is_damaged |= entry.timeline < node.cluster.timeline().id;
             self.warnings.extend(settings_warning(&entry));
             make_writable(node, table, entry.comparison.source_ttl).await?;
         }
@@ -406,7 +406,7 @@ async fn make_writable(
         if definition.standby.take().is_some() {
             definition.read_only = false;
             if let Some(ttl) = ttl {
-                ttl.apply(&mut definition, node.cluster_time_us());
+                ttl.apply(&mut definition, node.cluster.cluster_time_us());
             }
         }
         (node.tables().get(name)?.id == table.local.id).then_some(definition)

@@ -25,7 +25,7 @@ pub struct RedoLog<'a>(pub &'a Node);
 
 impl RedoLog<'_> {
     fn group(&self, standby_id: u64) -> Partition {
-        self.0.partition("", &standby_id.to_be_bytes())
+        self.0.cluster.partition("", &standby_id.to_be_bytes())
     }
 
     async fn write_all(&self, mut requests: Vec<StrictItemRequest>) -> Result<(), Rejection> {
@@ -90,7 +90,7 @@ impl RedoLog<'_> {
         for change in changes {
             let (_, partition_key, sort_key) = change.key.parts();
             let part = parts
-                .entry(self.0.partition(&table.name, &partition_key))
+                .entry(self.0.cluster.partition(&table.name, &partition_key))
                 .or_insert_with(|| GroupBatch { standby_id, sequence, ..GroupBatch::default() });
             part.min_version = part.min_version.max(change.version);
             let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());

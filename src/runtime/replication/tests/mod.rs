@@ -184,15 +184,15 @@ async fn execute_eventual(node: &Node, key: &str, operation: ItemOperation) -> R
     let table = node.tables()[EVENTUAL].id;
     let request = ItemRequest {
         table,
-        partition: node.partition(EVENTUAL, key.as_bytes()),
+        partition: node.cluster.partition(EVENTUAL, key.as_bytes()),
         key: ItemKey::new(table, key.as_bytes(), None),
         operation,
-        r: node.serving_members().len() as u32,
+        r: node.cluster.serving_members().len() as u32,
         w: 1,
         strict_quorum: false,
         timeout_ms: 10_000,
         idempotency: None,
         expires_at_us: None,
     };
-    node.execute_items(vec![request]).await.remove(0)
+    node.requests.execute_items(vec![request]).await.remove(0)
 }

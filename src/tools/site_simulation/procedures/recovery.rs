@@ -35,7 +35,7 @@ impl World {
         let recovery = async {
             site.restart([stale]);
             let names = names.each_ref().map(String::as_str);
-            let recover = retry(async || Ok(site.server()?.node.recover(&names).await?));
+            let recover = retry(async || Ok(site.server()?.node.members.recover(&names).await?));
             let partitions = recover.await.context("`cluster recover` failed")?.partitions;
             self.trace(format_args!("{site} has recovered the partitions {partitions:?}"));
             lost.iter().for_each(|index| site.cluster.borrow_mut().wipe(*index));

@@ -56,7 +56,7 @@ fn host_stall_does_not_change_a_run() {
             let item = ItemId { table: EVENTUAL, key: 0 };
             let node = &cluster.nodes[0];
             let request = items::eventual_request(node, item, ItemOperation::Get { raw: true });
-            let queued_read = node.execute_item(request.expect("the table exists"));
+            let queued_read = node.requests.execute_item(request.expect("the table exists"));
             std::thread::sleep(stall);
             let response = queued_read.await;
             assert!(matches!(response, Response::Absent { .. }), "{response:?}");

@@ -18,7 +18,7 @@ const INTERVAL_MS: u64 = 15_000;
 impl TestServer {
     /// Starts the current interval on all nodes, which the tick task does only in real time.
     async fn sync_hot_key_interval(&self) {
-        self.cluster.nodes[0].hot_keys(TableId(0), Duration::from_secs(60)).await;
+        self.cluster.nodes[0].diagnostics.hot_keys(TableId(0), Duration::from_secs(60)).await;
     }
 
     /// Returns a table's hot keys in order, with their rates converted to counts.
@@ -113,7 +113,7 @@ async fn hot_keys_add_up_across_nodes_and_name_unreachable_ones() {
     for _ in 0..REPEATS {
         // The write is replicated to all nodes, but counts once.
         server.put_text("/v1/tables/raw/items/k?w=all", "x").await;
-        peer.record_key_access(peer.tables()["raw"].id, b"k", KeyAccess::Write);
+        peer.hot_keys.record(peer.tables()["raw"].id, b"k", KeyAccess::Write);
     }
     assert_eq!(server.hot_key_counts("raw", "").await, json!([["k", 0, 16]]));
 

@@ -52,7 +52,8 @@ async fn logs_include_peers_and_name_unreachable_ones() {
     fail_merge(&server, "", "ann").await;
     let peer = &server.cluster.nodes[1];
     let digests = peer.catalog().module_digests();
-    let log = peer.module_logs(&digests, std::time::Duration::from_secs(60), |_| true).await;
+    let log =
+        peer.diagnostics.module_logs(&digests, std::time::Duration::from_secs(60), |_| true).await;
     let nodes: Vec<&str> = log.entries.iter().map(|(node, _)| &**node).collect();
     assert_eq!((nodes, log.missing_nodes.unreachable.len()), (vec!["a"], 0));
 

@@ -27,7 +27,7 @@ async fn partitioned_node_stops_accepting_access_keys() {
     let get = || server.send_with_key(Method::GET, "/v1/tables/raw/items/a", &key, "");
     assert_eq!(get().await.status, 404);
     let admin = server.create_key(2, &["read,define,grant:*"]).await;
-    let is_stale = |node: &Node| node.time_since_peer_contact() >= Some(stale_after);
+    let is_stale = |node: &Node| node.cluster.time_since_peer_contact() >= Some(stale_after);
     server.cluster.set_partitioned(true);
     server.cluster.advance_until(is_stale).await;
     server.clock.advance_ms(2_000);
@@ -94,10 +94,10 @@ async fn resumed_node_learns_revocations_before_authenticating() {
         keeps_children: false,
     };
     let revoke_task =
-        tokio::spawn(async move { other_node.publish_catalog_change(change, 1_000).await });
+        tokio::spawn(async move { other_node.admin.publish_catalog_change(change, 1_000).await });
     // Simulate a 60-second pause of both nodes.
     cluster.clock.advance_ms(60_000);
-    while !cluster.nodes[0].is_catching_up() {
+    while !cluster.nodes[0].cluster.is_catching_up() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let mut get =
@@ -105,7 +105,7 @@ async fn resumed_node_learns_revocations_before_authenticating() {
     let early_result = tokio::time::timeout(Duration::from_millis(100), &mut get).await;
     assert!(early_result.is_err(), "the request should still be waiting: {early_result:?}");
     cluster.set_partitioned(false);
-    cluster.advance_until(|node| !node.is_catching_up()).await;
+    cluster.advance_until(|node| !node.cluster.is_catching_up()).await;
     let reply = get.await;
     // Accept 503 as well as 401: on a slow test host, the request may time out after one second
     // while the node catches up with its peers.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use kinfold_causality::random::Rng;
 
 use super::sampling::SampleRequest;
-use crate::Node;
+use crate::dry_run::Preflight;
 
-/// Time budget for reading stored values; see [`Node::sample_items`].
+/// Time budget for reading stored values; see [`Preflight::sample_items`].
 const SAMPLING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of tables that contribute stored values, and of schemas. More values than that
 /// would not be used by the check's few cases.
@@ -19,11 +19,11 @@ const MAX_VALUES_PER_SOURCE: usize = 24;
 /// Maximum size of a value. Larger ones would spend the check's fuel on a few cases.
 const MAX_VALUE_BYTES: usize = 16 << 10;
 
-impl Node {
+impl Preflight {
     /// Returns stored values of the tables that use the reconciler `name`, and values that match
     /// their schemas.
     pub(crate) async fn sample_table_values(&self, name: &str) -> Vec<Vec<u8>> {
-        let tables = self.catalog().resolve().into_values().filter(|table| {
+        let tables = self.cluster.catalog().resolve().into_values().filter(|table| {
             table.definition.reconciler.as_deref() == Some(name) && !table.is_data_type()
         });
         let tables = Vec::from_iter(tables);

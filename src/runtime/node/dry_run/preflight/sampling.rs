@@ -13,8 +13,7 @@ use kinfold_protocol::anti_entropy::estimate_row_bytes;
 use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 
-use crate::Node;
-use crate::dry_run::MAX_ITEM_LIMIT;
+use crate::dry_run::{MAX_ITEM_LIMIT, Preflight};
 
 #[cfg(test)]
 mod tests;
@@ -243,7 +242,7 @@ impl Sampler {
     }
 }
 
-impl Node {
+impl Preflight {
     /// Returns one sample per request. Takes up to `time_budget` for one table, and twice that for
     /// several, so that empty tables take no time from one with items.
     pub(super) async fn sample_items(
@@ -251,10 +250,10 @@ impl Node {
         requests: &[SampleRequest],
         time_budget: Duration,
     ) -> Vec<ItemSample> {
-        let (clock, budget_ms) = (&self.services.clock, time_budget.as_millis() as u64);
+        let (clock, budget_ms) = (&self.cluster.clock, time_budget.as_millis() as u64);
         let mut batch_start_ms = clock.now().monotonic_ms;
         let deadline_ms = batch_start_ms + budget_ms * requests.len().min(2) as u64;
-        let mut sampler = Sampler::new(requests, self.partition_count());
+        let mut sampler = Sampler::new(requests, self.cluster.partition_count());
         loop {
             let now_ms = clock.now().monotonic_ms;
             let batch = sampler.next_batch(now_ms - batch_start_ms);
@@ -267,11 +266,15 @@ impl Node {
             let mut reads = Vec::new();
             for (index, segment) in batch {
                 let RingSegment { cursor, last_partition } = segment.clone();
-                let (node, table) = (self.to_arc(), requests[index].table);
-                let request =
-                    self.raw_scan_request(table, cursor, Some(last_partition), SCAN_PAGE_SIZE);
+                let (scans, table) = (self.scans.clone(), requests[index].table);
+                let request = self.scans.raw_scan_request(
+                    table,
+                    cursor,
+                    Some(last_partition),
+                    SCAN_PAGE_SIZE,
+                );
                 let read =
-                    async move { node.scan_page(ScanPageRequest { timeout_ms, ..request }).await };
+                    async move { scans.scan_page(ScanPageRequest { timeout_ms, ..request }).await };
                 reads.push((index, segment, self.runtime.spawn(read)));
             }
             for (index, segment, read) in reads {

@@ -17,9 +17,12 @@ use serde_json::value::RawValue;
 
 use super::sampling::{ItemSample, SampleRequest, in_test_order};
 use super::{Coverage, SAMPLING_TIMEOUT, TableChange};
+use crate::admin::error::map_join_error;
 use crate::dry_run::comparison::DEFAULT_EXAMPLE_COUNT;
-use crate::dry_run::{DutyCycleThrottle, elapsed_since, invalid_module_error, load_module_bytes};
-use crate::{AdminError, ModuleRegistry, Node, host};
+use crate::dry_run::{
+    DutyCycleThrottle, Preflight, elapsed_since, invalid_module_error, load_module_bytes,
+};
+use crate::{AdminError, ModuleRegistry, host};
 
 /// Time budget for validating the sampled items of all tables. Other table changes wait meanwhile.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,7 +49,7 @@ struct Findings {
     examples: Vec<InvalidItem>,
 }
 
-impl Node {
+impl Preflight {
     /// Fails if a sampled item violates a schema or validator that `changes` introduce. `name`
     /// confirms the change anyway.
     pub(super) async fn validate_stored_items(
@@ -71,11 +74,11 @@ impl Node {
             }
         }
 
-        let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
+        let (modules, clock) = (self.registry.clone(), self.cluster.clock.clone());
         let task = host::spawn_blocking(&self.runtime, move || {
             SampleChecker::default().check_samples(&*modules, &changes, &samples, &*clock)
         });
-        let findings = crate::admin::map_join_error(task.await)??;
+        let findings = map_join_error(task.await)??;
 
         let (mut summaries, mut items) = (Vec::new(), Vec::new());
         for (table, findings) in tables.iter().zip(findings) {

@@ -55,18 +55,18 @@ async fn writes_reach_the_store_in_the_order_of_their_inputs() {
     let store =
         Arc::new(RecordingStore { store: MemoryStore::new(7), written_keys: Mutex::default() });
     let node = start_node_on(store.clone(), Arc::default(), Arc::default());
-    wait_until(|| node.readiness().is_ok()).await;
+    wait_until(|| node.readiness.check().is_ok()).await;
     let definition = TableDefinition { n: 1, ..TableDefinition::default() };
-    node.import_table("carts", &definition).await.expect("a table");
+    node.admin.import_table("carts", &definition).await.expect("a table");
 
     let queued_keys = Mutex::new(Vec::new());
     let write = || {
         let mut keys = lock(&queued_keys);
         let item = put_request(&node, &keys.len().to_string());
         keys.push(item.key.clone());
-        node.enqueue_input(Input::Client { request: RequestId(keys.len() as u64), item });
+        node.driver.enqueue_input(Input::Client { request: RequestId(keys.len() as u64), item });
         drop(keys);
-        node.step_with_inbox(&mut Vec::new());
+        node.driver.step_with_inbox(&mut Vec::new());
     };
     thread::scope(|scope| {
         for _ in 0..THREADS {

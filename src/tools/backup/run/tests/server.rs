@@ -70,7 +70,7 @@ impl Server {
         let cluster = MemoryCluster::new(setup);
         wait_until("the cluster is ready", async || cluster.is_ready()).await;
         for node in &cluster.nodes {
-            node.set_repair_settings(RepairSettings {
+            node.storage.set_repair_settings(RepairSettings {
                 anti_entropy_interval_ms: TOMBSTONE_GRACE_MS,
                 tombstone_grace_ms: TOMBSTONE_GRACE_MS,
                 background_percent: 100,
@@ -91,7 +91,7 @@ impl Server {
         let address = listener.local_addr().expect("an address").to_string();
         let server = Arc::new(Server {
             _cluster: cluster,
-            api: Api::new(node.clone(), node.metrics().clone(), clock, no_peers),
+            api: Api::new(node.clone(), node.metrics.clone(), clock, no_peers),
             client: Client::with_timeout(&address, REQUEST_TIMEOUT).expect("an endpoint"),
             script: Mutex::default(),
             bug,

@@ -13,7 +13,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_strict::entry::{Change, Entry};
 use tokio::sync::Notify;
 
-use crate::{Node, lock};
+use crate::{Feeds, lock};
 
 /// Fallback poll interval on a node that has a replica of the item, in case a message was lost.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ pub(crate) struct ItemWatchers {
 
 /// One client's watch on an item, unregistered when dropped.
 pub struct ItemWatch<'n> {
-    node: &'n Node,
+    watchers: &'n ItemWatchers,
     key: ItemKey,
     notifier: Arc<Notify>,
     /// Time after which the client should read the item again even without a notification.
@@ -62,15 +62,15 @@ impl ItemWatchers {
     }
 }
 
-impl Node {
+impl Feeds {
     /// Starts watching an item. Call it before reading the item, so that no change is missed.
     pub fn watch(&self, partition: Partition, key: &ItemKey) -> ItemWatch<'_> {
-        let has_local_replica = self.machine.lock().is_strict_replica(partition);
+        let has_local_replica = self.cluster.machine().is_strict_replica(partition);
         let mut items = lock(&self.item_watchers.items);
         let notifier = items.entry(key.clone()).or_default().clone();
         self.item_watchers.item_count.store(items.len(), Ordering::Relaxed);
         ItemWatch {
-            node: self,
+            watchers: &self.item_watchers,
             key: key.clone(),
             notifier,
             poll_interval: if has_local_replica {
@@ -93,7 +93,7 @@ impl ItemWatch<'_> {
 
 impl Drop for ItemWatch<'_> {
     fn drop(&mut self) {
-        let watchers = &self.node.item_watchers;
+        let watchers = self.watchers;
         let mut items = lock(&watchers.items);
         // Drop the notifier reference while holding the lock, so that the last watcher to leave
         // reliably removes the item's entry.

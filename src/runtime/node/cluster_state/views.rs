@@ -1,19 +1,14 @@
 //! Read-only views of the node and the cluster for the status endpoints. They reflect local
 //! knowledge, which may be one gossip round old.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use kinfold_base::logging;
-use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use kinfold_causality::id::{NodeId, Partition, RingPosition};
 use kinfold_cluster::access::SecurityStatus;
-use kinfold_cluster::catalog::Digest;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::format::release_name;
 
-use crate::metrics::{self, MetricFamily, MetricSamples, NodeState};
-use crate::{ModuleHealth, ModuleStats, Node};
+use crate::ClusterState;
 
 /// Cluster status, as returned by `GET /v1/cluster`.
 #[derive(Clone, Debug)]
@@ -99,28 +94,17 @@ pub struct PreferenceListEntry {
     pub is_primary: bool,
 }
 
-impl Node {
+impl ClusterState {
     /// Returns the number of members that have left or were removed.
     pub fn removed_member_count(&self) -> usize {
-        let machine = self.machine.lock();
+        let machine = self.machine();
         let members = machine.membership().members();
         members.filter(|member| member.status == MemberStatus::Removed).count()
     }
 
-    /// Returns the approximate total size of an item's siblings. Returns 0 unless the local store
-    /// tracks the item as large.
-    pub fn large_item_bytes(&self, key: &ItemKey) -> u64 {
-        self.services.store.large_row_bytes(key)
-    }
-
-    /// Returns the size of the table's largest item on this node, or 0 if it has no large items.
-    pub fn max_large_item_bytes(&self, table: TableId) -> u64 {
-        self.services.store.largest_row_bytes(table)
-    }
-
     /// Returns the name of each member on which repairs keep failing, and the number of partitions.
     pub fn failing_repairs(&self) -> Vec<(Arc<str>, u32)> {
-        let machine = self.machine.lock();
+        let machine = self.machine();
         let members = machine.membership().members();
         members
             .filter(|member| member.status != MemberStatus::Removed && member.failing_repairs > 0)
@@ -129,8 +113,8 @@ impl Node {
     }
 
     /// Returns this node's view of the cluster.
-    pub fn cluster_view(&self) -> ClusterView {
-        let machine = self.machine.lock();
+    pub fn view(&self) -> ClusterView {
+        let machine = self.machine();
         let membership = machine.membership();
         let local_id = membership.local_member().node;
         let layout = membership.layout();
@@ -186,7 +170,7 @@ impl Node {
     /// Returns the partition count and replication factor, both fixed at bootstrap. Returns `None`
     /// until a layout is known.
     pub fn partition_and_replica_counts(&self) -> Option<(u32, u32)> {
-        let machine = self.machine.lock();
+        let machine = self.machine();
         let layout = machine.membership().layout()?;
         Some((layout.partitions(), layout.replicas()))
     }
@@ -194,7 +178,7 @@ impl Node {
     /// Returns a key's partition and preference list, or `None` if the table does not exist or no
     /// layout is known.
     pub fn ring_view(&self, table: &str, partition_key: &[u8]) -> Option<KeyPlacementView> {
-        let machine = self.machine.lock();
+        let machine = self.machine();
         let definition = machine.tables().get(table)?.definition.clone();
         let ring = machine.read_ring()?;
         let position = RingPosition::from_key(table, partition_key);
@@ -220,7 +204,7 @@ impl Node {
     /// Returns the primaries of every partition, or `None` until a layout is known.
     pub fn partition_map_view(&self) -> Option<PartitionMapView> {
         let (cluster, layout, nodes) = {
-            let machine = self.machine.lock();
+            let machine = self.machine();
             let layout = machine.read_ring()?.layout().clone();
             let membership = machine.membership();
             let name_and_address = |node: &NodeId| match membership.member(*node) {
@@ -241,82 +225,5 @@ impl Node {
                 .map(|partition| primaries(partition).iter().map(|&index| index.into()).collect())
                 .collect(),
         })
-    }
-
-    /// Returns a module's bytes, or `None` if it is missing or unreadable on this node.
-    pub fn module_bytes(&self, digest: Digest) -> Option<Bytes> {
-        self.services.modules.bytes(digest).unwrap_or_else(|error| {
-            tracing::warn!(%digest, %error, "failed to read a module");
-            None
-        })
-    }
-
-    /// Returns a module's execution statistics on this node.
-    pub fn module_stats(&self, digest: Digest) -> ModuleStats {
-        self.services.modules.stats(digest)
-    }
-
-    /// Returns the failure and quarantine state of each module that has failed on this node.
-    pub fn module_failures(&self) -> BTreeMap<Digest, ModuleHealth> {
-        self.services.module_runner.module_health()
-    }
-
-    /// Renders the response body of `/metrics`.
-    pub fn metrics_text(&self) -> String {
-        let counters = self.machine.lock().counters();
-        let cluster = self.cluster_view();
-        let member_gauge = |name, help, samples| MetricFamily {
-            name,
-            help,
-            samples: MetricSamples::Gauge(samples),
-        };
-        let members = cluster.members.iter();
-        let auth_mode_samples = members.clone().map(|member| {
-            let mode = member.security_status.mode.to_string();
-            let labels = vec![("node", member.node.to_string()), ("mode", mode)];
-            (labels, 1.0)
-        });
-        let liveness_samples = members.map(|member| {
-            let labels = vec![("node", member.node.to_string())];
-            (labels, f64::from(u8::from(member.is_up)))
-        });
-        let member_families = [
-            member_gauge(
-                "kinfold_member_access",
-                "How each member handles unauthenticated requests",
-                auth_mode_samples.collect(),
-            ),
-            member_gauge(
-                "kinfold_member_up",
-                "Whether each member seems to be up from here",
-                liveness_samples.collect(),
-            ),
-        ];
-        let mut families = metrics::node_metrics(&NodeState {
-            cluster,
-            is_ready: self.load_balancer_readiness().is_ok(),
-            start_time_s: self.started_us as f64 / 1e6,
-        });
-        families.extend(metrics::process_metrics());
-        families.extend(metrics::config_metrics(&self.local_config_report()));
-        families.extend(metrics::job_metrics(&self.local_jobs()));
-        families.extend(self.services.metrics.table_metrics(self.tables().values()));
-        families.extend(metrics::protocol_metrics(&counters));
-        families.extend(metrics::strict_metrics(&self.machine.lock()));
-        families.extend(metrics::store_metrics(&self.services.store.stats()));
-        let module_stats = self.services.modules.all_stats();
-        families.extend(metrics::module_metrics(&module_stats));
-        families.extend(metrics::reconciler_metrics(
-            &self.catalog(),
-            &module_stats,
-            &self.module_failures(),
-        ));
-        families.push(MetricFamily {
-            name: "kinfold_log_lines_dropped",
-            help: "Log lines dropped because the output was too slow",
-            samples: MetricSamples::Counter(vec![(Vec::new(), logging::dropped_lines())]),
-        });
-        families.extend(member_families);
-        self.services.metrics.render(&families)
     }
 }

@@ -3,11 +3,14 @@
 //! Guarantees: a node that directs clients elsewhere still serves the requests it receives. Once
 //! shutdown starts, it rejects new requests and finishes those in flight.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::message::Rejection;
 
-use crate::Node;
+use crate::config_file::ConfigStatus;
+use crate::{AdminError, ClusterState};
 
 /// The reason why a node is not ready for clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -25,51 +28,69 @@ pub enum NotReadyError {
     Cluster(#[from] kinfold_protocol::ReadinessError),
 }
 
-impl Node {
+/// Decides whether the node serves requests, and whether clients should use it.
+pub struct Readiness {
+    cluster: Arc<ClusterState>,
+    pub(crate) config_status: Arc<ConfigStatus>,
+    is_shutting_down: AtomicBool,
+    /// Whether clients are directed to other nodes because shutdown is imminent. Requests are still
+    /// served.
+    shutdown_announced: AtomicBool,
+    /// Whether an operator has drained the node, which directs clients to other nodes.
+    is_drained: AtomicBool,
+}
+
+impl Readiness {
+    pub(crate) fn new(cluster: &Arc<ClusterState>) -> Arc<Self> {
+        Arc::new(Readiness {
+            cluster: cluster.clone(),
+            config_status: Arc::default(),
+            is_shutting_down: AtomicBool::default(),
+            shutdown_announced: AtomicBool::default(),
+            is_drained: AtomicBool::default(),
+        })
+    }
+
     /// Succeeds if the node can serve requests. Otherwise returns the reason.
-    pub fn readiness(&self) -> Result<(), NotReadyError> {
+    pub fn check(&self) -> Result<(), NotReadyError> {
         if self.is_shutting_down.load(Ordering::Relaxed) {
             return Err(NotReadyError::ShuttingDown);
         }
-        self.machine.lock().readiness()?;
+        self.cluster.machine().readiness()?;
         if self.is_creating_tables() { Err(NotReadyError::CreatingTables) } else { Ok(()) }
-    }
-
-    /// Returns whether any seed has not responded yet, which delays the first strict table.
-    pub(super) fn has_unreachable_seeds(&self) -> bool {
-        !self.machine.lock().membership().unresponsive_seeds().is_empty()
     }
 
     /// Returns whether readiness must wait for the config file's tables. Returns false if they wait
     /// for seeds, because an orchestrator may start those only after this node is ready.
-    pub(super) fn is_creating_tables(&self) -> bool {
+    pub(crate) fn is_creating_tables(&self) -> bool {
         let status = &self.config_status;
         status.is_initializing()
-            && !(status.deferred_table(&self.catalog()).is_some() && self.has_unreachable_seeds())
+            && !(status.deferred_table(&self.cluster.catalog()).is_some()
+                && self.cluster.has_unreachable_seeds())
     }
 
     /// Succeeds if an unknown table can safely be reported as nonexistent. Otherwise returns the
     /// reason that the catalog may be incomplete.
     pub fn check_catalog_complete(&self) -> Result<(), NotReadyError> {
-        self.readiness()?;
-        let reason = self.config_status.deferred_table(&self.catalog());
+        self.check()?;
+        let reason = self.config_status.deferred_table(&self.cluster.catalog());
         reason.map_or(Ok(()), |reason| Err(NotReadyError::TableDeferred(reason)))
     }
 
     /// Returns why the config file's table `name` is not created yet, if that is still expected.
     pub fn blocked_table_reason(&self, name: &str) -> Option<String> {
-        self.config_status.pending_table(name, &self.catalog())
+        self.config_status.pending_table(name, &self.cluster.catalog())
     }
 
     /// Succeeds if the node has joined a cluster, and therefore has its tables, modules and access
     /// keys. Otherwise returns the reason.
     pub fn check_joined(&self) -> Result<(), NotReadyError> {
-        let machine = self.machine.lock();
+        let machine = self.cluster.machine();
         if machine.membership().cluster().is_some() { Ok(()) } else { Ok(machine.readiness()?) }
     }
 
     /// Succeeds if load balancers should send clients to this node. Otherwise returns the reason.
-    pub fn load_balancer_readiness(&self) -> Result<(), NotReadyError> {
+    pub fn check_for_load_balancer(&self) -> Result<(), NotReadyError> {
         if self.shutdown_announced.load(Ordering::Relaxed) {
             return Err(NotReadyError::ShuttingDown);
         }
@@ -84,16 +105,16 @@ impl Node {
 
     /// Succeeds if the node is fit to receive clients, ignoring an operator's drain or an announced
     /// shutdown.
-    pub(super) fn serving_health(&self) -> Result<(), NotReadyError> {
-        self.readiness()?;
-        Ok(self.machine.lock().traffic_readiness()?)
+    pub(crate) fn serving_health(&self) -> Result<(), NotReadyError> {
+        self.check()?;
+        Ok(self.cluster.machine().traffic_readiness()?)
     }
 
     /// Returns whether the node is ready to run jobs. With `as_leader`, it must also be the
     /// maintenance leader: the live, fully joined member with the lowest id in a cluster that has
     /// Raft groups. Two nodes may briefly both be the leader.
     pub fn may_run_jobs(&self, as_leader: bool) -> bool {
-        let machine = self.machine.lock();
+        let machine = self.cluster.machine();
         let members = machine.membership().members();
         let candidates = members
             .filter(|member| member.status == MemberStatus::Up && machine.is_up(member.node));
@@ -124,11 +145,27 @@ impl Node {
         self.is_shutting_down.load(Ordering::Relaxed)
     }
 
-    /// Starts shutdown: rejects new requests, wakes long polls and lets in-flight requests finish.
-    pub fn begin_shutdown(&self) {
+    /// Fails unless the node is ready. Before it has joined a cluster, catalog changes would be
+    /// meaningless.
+    pub(crate) fn ensure_ready(&self) -> Result<(), AdminError> {
+        self.check().map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason.to_string())))
+    }
+
+    /// Logs the node's readiness whenever it changes, so that operators can see why a node is not
+    /// ready.
+    pub(crate) fn log_readiness_change(&self, last_reason: &mut Option<String>) {
+        let reason = self.serving_health().err().map(|reason| reason.to_string());
+        if reason != *last_reason {
+            match &reason {
+                Some(cause) => tracing::info!(node = %self.cluster.name, "not ready: {cause}"),
+                None => tracing::info!(node = %self.cluster.name, "ready"),
+            }
+            *last_reason = reason;
+        }
+    }
+
+    /// Rejects all further requests.
+    pub(crate) fn begin_shutdown(&self) {
         self.is_shutting_down.store(true, Ordering::Relaxed);
-        self.machine.lock().start_draining();
-        self.item_watchers.wake_all();
-        self.feed_subscribers.wake_all();
     }
 }

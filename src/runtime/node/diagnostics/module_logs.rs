@@ -8,7 +8,7 @@ use kinfold_protocol::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use kinfold_protocol::module_logs::{LogEntry, ModuleLogRequest};
 use kinfold_reconcile::module_log::retain_newest;
 
-use crate::{MissingNodes, Node};
+use crate::{Diagnostics, MissingNodes};
 
 /// A module's recent log entries across the cluster.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct ClusterModuleLog {
     pub missing_nodes: MissingNodes,
 }
 
-impl Node {
+impl Diagnostics {
     /// Returns the newest log entries of the module versions `digests` that pass `filter`. Each
     /// peer has `timeout` to respond.
     pub async fn module_logs(
@@ -42,8 +42,8 @@ impl Node {
     }
 
     /// Returns this node's newest log entries of the module versions `digests`.
-    pub(super) fn local_module_logs(&self, digests: &[Digest]) -> Vec<LogEntry> {
-        let entries = digests.iter().flat_map(|digest| self.services.modules.log_entries(*digest));
+    pub(crate) fn local_module_logs(&self, digests: &[Digest]) -> Vec<LogEntry> {
+        let entries = digests.iter().flat_map(|digest| self.registry.log_entries(*digest));
         let mut entries: Vec<LogEntry> = entries.collect();
         retain_newest(&mut entries, |entry| entry);
         entries

@@ -35,7 +35,7 @@ impl StrictClient<'_> {
             groups.iter().map(|group| background_request(*group, key.clone(), RequestKind::Get));
         let rows = self.get_all(requests.collect()).await?;
         let untracked = TrimState {
-            tracked_since_us: self.0.cluster_time_us(),
+            tracked_since_us: self.0.cluster.cluster_time_us(),
             has_untracked_past: true,
             ..TrimState::default()
         };
@@ -53,10 +53,10 @@ impl StrictClient<'_> {
         groups: &[Partition],
         expires_at_us: u64,
     ) -> Result<bool, Rejection> {
-        if expires_at_us > self.0.cluster_time_us() {
+        if expires_at_us > self.0.cluster.cluster_time_us() {
             return Ok(false);
         }
-        if !self.0.all_members_support(TRIM_STATE_FORMAT_VERSION) {
+        if !self.0.cluster.all_members_support(TRIM_STATE_FORMAT_VERSION) {
             return Ok(true);
         }
         let states = self.history_trim_states(table, groups).await?;
@@ -108,7 +108,7 @@ impl StrictClient<'_> {
         previous: Option<&Table>,
         timeout_ms: u64,
     ) {
-        let Some(table) = self.0.tables().get(name).cloned() else { return };
+        let Some(table) = self.0.cluster.tables().get(name).cloned() else { return };
         if table.definition.history.is_none()
             || history_definition(&table) == previous.and_then(history_definition)
         {
@@ -136,7 +136,7 @@ impl StrictClient<'_> {
         let Some(history) = history_definition(table) else { return Ok(true) };
         let states = self.history_trim_states(table, groups).await?;
         Ok(states.iter().all(|state| state.retention_us == history.retention_us)
-            || !self.0.all_members_support(TRIM_STATE_FORMAT_VERSION))
+            || !self.0.cluster.all_members_support(TRIM_STATE_FORMAT_VERSION))
     }
 }
 

@@ -12,7 +12,7 @@ use kinfold_strict::derived::{KeyPrefix, hidden_table_id};
 use kinfold_strict::entry::{Change, Entry};
 use kinfold_strict::request::Version;
 
-use crate::{Node, lock};
+use crate::{Feeds, lock};
 
 /// The groups in which one subscriber has not yet handled the newest record of a history.
 pub struct HistoryTail {
@@ -61,7 +61,7 @@ impl HistoryTails {
     }
 }
 
-impl Node {
+impl Feeds {
     /// Returns the tail of a table's history for a subscriber. It exists until its last user drops it.
     pub fn history_tail(
         &self,

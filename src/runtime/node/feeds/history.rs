@@ -13,8 +13,8 @@ use kinfold_strict::derived::KeyPrefix;
 use kinfold_strict::derived::history::HistoryRecord;
 use kinfold_strict::request::{ChangedItem, ItemAfterChange, RequestKind, StrictRequestId};
 
-use crate::Node;
-use crate::change_feed::to_page_item;
+use crate::Feeds;
+use crate::feeds::to_page_item;
 
 /// One write in a table's history, with the item before and after it.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct HistoryEvent {
     pub transaction_id: Option<StrictRequestId>,
 }
 
-impl Node {
+impl Feeds {
     /// Reads a page of the table's change history, whose rows are stored under `prefix`. Returns
     /// the events and the next cursor.
     pub async fn history(

@@ -9,13 +9,13 @@ use kinfold_causality::id::{Partition, TableId};
 use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::scan::KeyRange;
 
-use crate::Node;
+use crate::Scans;
 
 /// Timeout of the emptiness check. The scan is normally fast: it stops at the first item, and an
 /// empty table has nothing to read.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Node {
+impl Scans {
     /// Returns false only if the table is known to be empty. Tombstones do not count as items.
     pub async fn may_hold_items(&self, table: TableId) -> bool {
         let result = tokio::time::timeout(SCAN_TIMEOUT, self.is_table_empty(table)).await;
@@ -36,7 +36,7 @@ impl Node {
 
     /// Builds a single-replica scan that returns unmerged siblings, from `cursor` through
     /// `last_partition` or the end of the table.
-    pub(super) fn raw_scan_request(
+    pub(crate) fn raw_scan_request(
         &self,
         table: TableId,
         cursor: ScanPosition,

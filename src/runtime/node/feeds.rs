@@ -1,10 +1,13 @@
-//! Serves the change feed of strict tables.
+//! Serves change feeds. The state machine reads those of eventual tables.
 //!
+//! The rest of this module concerns strict tables.
 //! A cursor holds one position per Raft group. All groups are polled in parallel, and those without
 //! changes respond without reading their store. During a long poll, local replicas signal their
 //! changes, so only those groups are polled again. Groups without a local replica are polled every
 //! second.
 
+pub(crate) mod history;
+mod item_watch;
 mod page;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +33,12 @@ use kinfold_strict::request::{
 use kinfold_strict::storage::StrictStoreRequest;
 use tokio::sync::Notify;
 
+use self::history::tail::HistoryTails;
+use self::item_watch::ItemWatchers;
 use self::page::PageBuilder;
+use crate::metrics::Metrics;
 use crate::strict_client::table_request;
-use crate::{Node, lock};
+use crate::{ClusterState, Readiness, Requests, lock};
 
 /// Timeout for a Raft group's response, long enough to span a leader election.
 const GROUP_TIMEOUT_MS: u64 = 5_000;
@@ -161,9 +167,58 @@ impl GroupFeedState {
     }
 }
 
-impl Node {
+/// Serves change feeds, histories and item watches, and wakes the clients that wait for them.
+pub struct Feeds {
+    cluster: Arc<ClusterState>,
+    readiness: Arc<Readiness>,
+    requests: Arc<Requests>,
+    metrics: Arc<Metrics>,
+    feed_subscribers: FeedSubscribers,
+    item_watchers: ItemWatchers,
+    history_tails: HistoryTails,
+}
+
+impl Feeds {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterState>,
+        readiness: &Arc<Readiness>,
+        requests: &Arc<Requests>,
+        metrics: &Arc<Metrics>,
+    ) -> Arc<Self> {
+        Arc::new(Feeds {
+            cluster: cluster.clone(),
+            readiness: readiness.clone(),
+            requests: requests.clone(),
+            metrics: metrics.clone(),
+            feed_subscribers: FeedSubscribers::default(),
+            item_watchers: ItemWatchers::default(),
+            history_tails: HistoryTails::default(),
+        })
+    }
+
+    /// Reads one page of a table's change feed and records the consumer's lag.
+    pub async fn read_changes(
+        &self,
+        query: ChangeFeedRequest,
+    ) -> Result<ChangeFeedPage, Rejection> {
+        let table = query.table;
+        let changes = match self.cluster.strict_table(table) {
+            Some(strict_table) => self.strict_changes(&strict_table, query).await?,
+            None => self.requests.eventual_changes(query).await?,
+        };
+        let lag_us = match changes.items.last().filter(|_| changes.has_more) {
+            Some(last_change) => {
+                self.cluster.clock.now().wall_us.saturating_sub(last_change.written_at_us)
+            }
+            None => 0,
+        };
+        let metrics = &self.metrics;
+        metrics.record_change_feed_lag(table, lag_us / 1_000_000);
+        Ok(changes)
+    }
+
     /// Reads one page of a strict table's change feed.
-    pub(super) async fn strict_changes(
+    pub(crate) async fn strict_changes(
         &self,
         table: &Table,
         request: ChangeFeedRequest,
@@ -176,13 +231,13 @@ impl Node {
 
     /// Polls the Raft groups until there are changes or the wait time ends. Returns the changes,
     /// the next cursor, and whether more are available.
-    pub(super) async fn long_poll_groups(
+    pub(crate) async fn long_poll_groups(
         &self,
         table: &Table,
         request: ChangeFeedRequest,
         build_request: FeedRequestBuilder<'_>,
     ) -> Result<(Vec<ChangedItem>, ChangeFeedCursor, bool), Rejection> {
-        let partition_count = self.partition_count();
+        let partition_count = self.cluster.partition_count();
         let positions = match &request.start {
             ChangeFeedStart::Now => vec![FeedPosition::Now; partition_count as usize],
             ChangeFeedStart::Start => vec![FeedPosition::Oldest; partition_count as usize],
@@ -191,7 +246,7 @@ impl Node {
             }
             ChangeFeedStart::After(cursor) => return Ok((Vec::new(), cursor.clone(), false)),
         };
-        let now_ms = || self.services.clock.now().monotonic_ms;
+        let now_ms = || self.cluster.now_ms();
         let start_ms = now_ms();
         let subscription = FeedSubscription::new(&self.feed_subscribers, table.id);
         let notifier = &subscription.notifier;
@@ -209,10 +264,7 @@ impl Node {
                 .poll_groups((table, build_request), due_groups, notifier, request.limit)
                 .await?;
             let remaining_ms = (start_ms + request.wait_ms).saturating_sub(now_ms());
-            if !items.is_empty()
-                || remaining_ms == 0
-                || self.is_shutting_down.load(Ordering::Relaxed)
-            {
+            if !items.is_empty() || remaining_ms == 0 || self.readiness.is_shutting_down() {
                 return Ok((items, self.encode_feed_cursor(&groups), has_more));
             }
             let next_poll_ms =
@@ -228,7 +280,7 @@ impl Node {
 
     /// Creates the polling state of every Raft group, starting at the given positions.
     fn initial_feed_states(&self, positions: Vec<FeedPosition>) -> Vec<GroupFeedState> {
-        let machine = self.machine.lock();
+        let machine = self.cluster.machine();
         let new_group_state = |(partition, position)| GroupFeedState {
             partition: Partition(partition),
             position,
@@ -249,7 +301,7 @@ impl Node {
         notifier: &ChangeNotifier,
         limit: u32,
     ) -> Result<(Vec<ChangedItem>, bool), Rejection> {
-        let polled_at_ms = self.services.clock.now().monotonic_ms;
+        let polled_at_ms = self.cluster.now_ms();
         for group in &mut groups {
             (group.seen_change_count, group.polled_at_ms) =
                 (Some(notifier.change_count(group.partition)), polled_at_ms);
@@ -260,10 +312,12 @@ impl Node {
                 timeout_ms: GROUP_TIMEOUT_MS,
                 ..table_request(table.id, partition, build_request(query))
             });
-            let responses = self.execute_strict_batch(requests.collect()).await;
+            let responses = self.requests.execute_strict_batch(requests.collect()).await;
             let batches = responses.into_iter().map(|response| match response {
                 StrictResponse::Changes(batch) => Ok(batch),
-                StrictResponse::Rejected(rejection) => Err(self.to_scan_rejection(rejection)),
+                StrictResponse::Rejected(rejection) => {
+                    Err(self.requests.to_scan_rejection(rejection))
+                }
                 other => unreachable!("unexpected response to a change feed read: {other:?}"),
             });
             page.add_round(batches.collect::<Result<_, _>>()?);
@@ -282,7 +336,8 @@ impl Node {
         let partitions = groups.iter().map(|group| group.partition);
         // Backdate the cursor's timestamp by one poll interval, because a Raft group may have
         // changed since it was last polled.
-        let oldest_poll_us = self.cluster_time_us().saturating_sub(LOCAL_POLL_INTERVAL_MS * 1_000);
+        let oldest_poll_us =
+            self.cluster.cluster_time_us().saturating_sub(LOCAL_POLL_INTERVAL_MS * 1_000);
         let unread_times_us = groups.iter().filter_map(|group| group.oldest_unread_us);
         ChangeFeedCursor {
             subscribed_at_us: unread_times_us.fold(oldest_poll_us, u64::min),
@@ -300,8 +355,8 @@ impl Node {
 
     /// Makes all Raft groups start recording a strict table's changes, and waits up to `timeout_ms`
     /// for the groups to confirm.
-    pub(super) async fn start_change_feed(&self, name: &str, timeout_ms: u64) {
-        let Some(table) = self.tables().get(name).cloned() else {
+    pub(crate) async fn start_change_feed(&self, name: &str, timeout_ms: u64) {
+        let Some(table) = self.cluster.tables().get(name).cloned() else {
             return;
         };
         let request = ChangeFeedRequest {
@@ -319,6 +374,24 @@ impl Node {
                 "failed to start the change feed; it starts at the first read"
             );
         }
+    }
+
+    /// Wakes the clients that wait for these committed entries.
+    pub(crate) fn on_committed(&self, group: Partition, entries: &[Arc<Entry>]) {
+        self.history_tails.on_committed(group, entries);
+        self.item_watchers.on_committed(entries);
+        self.feed_subscribers.on_committed(group, entries);
+    }
+
+    /// Wakes the clients whose changes this store request replaces with a snapshot.
+    pub(crate) fn on_store_request(&self, request: &StoreRequest) {
+        self.feed_subscribers.on_store_request(request);
+    }
+
+    /// Wakes all clients, so that they can respond before the node shuts down.
+    pub(crate) fn wake_all(&self) {
+        self.item_watchers.wake_all();
+        self.feed_subscribers.wake_all();
     }
 }
 

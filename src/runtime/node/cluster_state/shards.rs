@@ -9,7 +9,7 @@ use std::sync::Arc;
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_cluster::membership::MemberStatus;
 
-use crate::Node;
+use crate::ClusterState;
 
 /// The format version of the first release whose nodes each run their own [`Shard`] of a job.
 const SHARDED_JOBS_FORMAT_VERSION: u32 = 7;
@@ -24,11 +24,11 @@ pub struct Shard {
     pub is_local: bool,
 }
 
-impl Node {
+impl ClusterState {
     /// Returns the shards of all Raft groups, or none if there are no groups. A shard belongs to its
     /// preferred leader, or else to the next member by id that is up.
     pub fn shards(&self) -> Vec<Shard> {
-        let machine = self.machine.lock();
+        let machine = self.machine();
         let Some(ring) = machine.ring().filter(|_| machine.has_strict_groups()) else {
             return Vec::new();
         };

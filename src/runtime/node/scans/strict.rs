@@ -4,24 +4,18 @@
 //! cannot be read, the request fails instead of omitting items. A full-table scan queries several
 //! partition leaders in parallel, and increases the fan-out while partitions are sparse.
 
-use std::sync::{Arc, mpsc};
-
-use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
-use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_cluster::catalog::Table;
-use kinfold_protocol::effect::{
-    ModuleResponse, PageItem, ScanPage, ScanPageRequest, ScanPosition, StoreError,
-};
-use kinfold_protocol::message::{Rejection, Response, ValueResponse};
-use kinfold_protocol::render_with_module;
+use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::{Rejection, Response};
 use kinfold_protocol::strict_tables::conversions;
-use kinfold_strict::request::{Item, Rejection as StrictRejection, ScanProjection, size_bytes};
+use kinfold_strict::request::{Item, ScanProjection, size_bytes};
 
+use crate::Scans;
 use crate::strict_client::{GroupPage, PageOptions, Pager};
-use crate::{Node, host};
 
 /// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
-pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;
+pub(crate) const MAX_PAGE_BYTES: u32 = 4 << 20;
 /// Maximum number of partitions scanned in parallel. Each partition gets an equal part of the
 /// page's size limit.
 const MAX_SCAN_FAN_OUT: usize = 64;
@@ -45,22 +39,15 @@ enum PageProgress {
     Full(Option<ScanPosition>),
 }
 
-impl Node {
-    /// Returns the table with this id, or `None` if it does not exist or is not strict.
-    pub(super) fn strict_table(&self, id: TableId) -> Option<Arc<Table>> {
-        let tables = self.tables();
-        let mut strict_tables = tables.values().filter(|table| table.definition.is_strict());
-        strict_tables.find(|table| table.id == id).cloned()
-    }
-
+impl Scans {
     /// Scans one page of a strict table.
-    pub(super) async fn scan_strict_page(
+    pub(crate) async fn scan_strict_page(
         &self,
         table: &Table,
         request: ScanPageRequest,
     ) -> Result<ScanPage, Rejection> {
-        let start_ms = self.services.clock.now().monotonic_ms;
-        let partition_count = self.partition_count();
+        let start_ms = self.cluster.now_ms();
+        let partition_count = self.cluster.partition_count();
         let Some(last_partition) = partition_count.checked_sub(1) else {
             return Err(Rejection::NotReady("no layout is known yet".to_owned()));
         };
@@ -80,15 +67,15 @@ impl Node {
         };
         let mut fan_out = 1;
         loop {
-            let elapsed_ms = self.services.clock.now().monotonic_ms - start_ms;
+            let elapsed_ms = self.cluster.now_ms() - start_ms;
             if elapsed_ms >= builder.request.timeout_ms {
-                return Err(self.quorum_unmet_error());
+                return Err(self.requests.quorum_unmet_error());
             }
             let options = builder.options(fan_out, builder.request.timeout_ms - elapsed_ms);
             let mut is_truncated = false;
-            for result in pager.next_in_order(self.strict(), options).await {
+            for result in pager.next_in_order(self.requests.strict(), options).await {
                 let partition_page =
-                    result.map_err(|rejection| self.to_scan_rejection(rejection))?;
+                    result.map_err(|rejection| self.requests.to_scan_rejection(rejection))?;
                 is_truncated = partition_page.resume_after.is_some();
                 if let PageProgress::Full(next_position) = builder.append(partition_page) {
                     return Ok(builder.finish(next_position));
@@ -96,7 +83,7 @@ impl Node {
             }
             let next_position =
                 Some(builder.cursor.clone()).filter(|cursor| cursor.partition.0 <= last_partition);
-            let elapsed_ms = self.services.clock.now().monotonic_ms - start_ms;
+            let elapsed_ms = self.cluster.now_ms() - start_ms;
             let is_over_budget =
                 builder.bytes >= MAX_PAGE_BYTES as usize || elapsed_ms >= PAGE_TIME_BUDGET_MS;
             if next_position.is_none()
@@ -106,66 +93,6 @@ impl Node {
             }
             fan_out = if is_truncated { 1 } else { (fan_out * 4).min(MAX_SCAN_FAN_OUT) };
         }
-    }
-
-    /// Renders a data type's stored state as the value that clients see. Fails with
-    /// [`Rejection::ReconcileFailed`] if the module does, and retryably if it could not run.
-    pub async fn render_item(
-        &self,
-        table: &Table,
-        key: &ItemKey,
-        set: SiblingSet,
-    ) -> Result<ValueResponse, Rejection> {
-        let (table, key, module_runner) =
-            (table.clone(), key.clone(), self.services.module_runner.clone());
-        let render_task = host::spawn_blocking(&self.runtime, move || {
-            let mut did_run = true;
-            let response = render_with_module(&table, &key, set, |request| {
-                let (sender, receiver) = mpsc::channel();
-                let on_complete = move |reply, _| drop(sender.send(reply));
-                module_runner.submit(request.clone(), Box::new(on_complete));
-                let reply = receiver.recv().unwrap_or(ModuleResponse::Overloaded);
-                did_run = !matches!(reply, ModuleResponse::Missing | ModuleResponse::Overloaded);
-                reply
-            });
-            did_run.then_some(response)
-        });
-        let reason = match render_task.await {
-            Ok(Some(Response::Value(value))) => return Ok(value),
-            Ok(None) => {
-                let reason = "the table's module is busy or has not arrived yet";
-                return Err(Rejection::NotReady(reason.to_owned()));
-            }
-            Ok(Some(Response::Siblings { reason, .. })) => reason.unwrap_or_default(),
-            Ok(Some(_)) => "the module rendered no value".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        Err(Rejection::ReconcileFailed(reason))
-    }
-
-    /// Returns the rejection for a Raft group whose majority did not respond.
-    fn quorum_unmet_error(&self) -> Rejection {
-        let (replicas, _) = self.strict_replica_counts();
-        Rejection::quorum_unmet(replicas / 2 + 1, 0, false)
-    }
-
-    /// Converts a Raft group's rejection to the error type of scans and change feeds.
-    pub(super) fn to_scan_rejection(&self, rejection: StrictRejection) -> Rejection {
-        match rejection {
-            StrictRejection::QuorumUnmet { .. } => self.quorum_unmet_error(),
-            StrictRejection::Overloaded => Rejection::Overloaded,
-            StrictRejection::NotReady(reason) => Rejection::NotReady(reason),
-            StrictRejection::CursorExpired => Rejection::CursorExpired,
-            StrictRejection::Storage(reason) => {
-                Rejection::Storage(StoreError::Io(reason.to_string()))
-            }
-            other => Rejection::NotReady(other.to_string()),
-        }
-    }
-
-    /// Returns the partition's Raft leader, or `None` if this node does not know it.
-    pub fn strict_leader(&self, partition: Partition) -> Option<NodeId> {
-        self.machine.lock().strict_leader(partition)
     }
 }
 
@@ -227,7 +154,7 @@ impl PageBuilder {
 }
 
 /// Converts a strict-table item to the format used in scan pages.
-pub(super) fn to_page_item(request: &ScanPageRequest, key: ItemKey, item: Item) -> PageItem {
+pub(crate) fn to_page_item(request: &ScanPageRequest, key: ItemKey, item: Item) -> PageItem {
     let (written_at_us, set) = (item.written_us, conversions::to_sibling_set(&item));
     PageItem {
         key,

@@ -10,7 +10,7 @@ use kinfold_causality::id::NodeId;
 use kinfold_cluster::membership::{MemberStatus, RemoveError};
 use kinfold_protocol::message::Rejection;
 
-use crate::{AdminError, Node};
+use crate::{AdminError, MemberAdmin};
 
 /// Timeout for the surviving nodes to reconfigure their Raft groups. Generous, because
 /// reconfiguration needs only a few disk commits.
@@ -28,20 +28,21 @@ pub struct RecoveryResult {
     pub partitions: Vec<u32>,
 }
 
-impl Node {
+impl MemberAdmin {
     /// Removes permanently lost nodes, given by name or id, after forcibly reconfiguring the Raft
     /// groups that need it.
     pub async fn recover(&self, lost_members: &[&str]) -> Result<RecoveryResult, AdminError> {
         let _guard = self.admin_lock.lock().await;
-        self.ensure_ready()?;
+        self.readiness.ensure_ready()?;
         let lost_members = self.resolve_lost_members(lost_members)?;
         let nodes = lost_members.iter().map(|(node, _)| *node).collect();
         let partitions = self.force_reconfiguration(nodes).await?;
         for (node, name) in &lost_members {
-            self.update_cluster_state(|machine, now| machine.remove_member(now, *node))
+            self.driver
+                .update_cluster_state(|machine, now| machine.remove_member(now, *node))
                 .await?
                 .map_err(AdminError::Remove)?;
-            tracing::warn!(node = %self.name(), member = %name, "removed a permanently lost member");
+            tracing::warn!(node = %self.cluster.name(), member = %name, "removed a permanently lost member");
         }
         Ok(RecoveryResult {
             lost_nodes: lost_members.into_iter().map(|(_, name)| name).collect(),
@@ -52,7 +53,7 @@ impl Node {
     /// Looks up the lost members by name or id. Fails if a listed member is up, or if an unlisted
     /// member is down.
     fn resolve_lost_members(&self, lost: &[&str]) -> Result<Vec<(NodeId, Arc<str>)>, AdminError> {
-        let machine = self.machine.lock();
+        let machine = self.cluster.machine();
         let membership = machine.membership();
         let mut lost_members = Vec::new();
         for name in lost {
@@ -88,12 +89,13 @@ impl Node {
     /// partitions.
     async fn force_reconfiguration(&self, lost_nodes: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
         let set_recovery_request = |lost_nodes| {
-            self.update_machine(|machine, now| ((), machine.force_raft_recovery(now, lost_nodes)));
+            self.driver
+                .update_machine(|machine, now| ((), machine.force_raft_recovery(now, lost_nodes)));
         };
         set_recovery_request(Some(lost_nodes));
         let completion = async {
             loop {
-                if let Some(partitions) = self.machine.lock().recovered_partitions() {
+                if let Some(partitions) = self.cluster.machine().recovered_partitions() {
                     return partitions;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,0 +1,176 @@
+//! The checks and warnings for a new table definition, whether it comes from the HTTP API or from a
+//! config file.
+
+use kinfold_cluster::catalog::{
+    Catalog, CatalogChange, Table, TableDefinition, table_changes, table_spec,
+};
+
+use crate::dry_run::Coverage;
+use crate::{AdminError, CatalogAdmin, cluster_events};
+
+impl CatalogAdmin {
+    /// Checks a [`CatalogChange::SetTable`] before it is published, and returns the warnings for the
+    /// operator and the extent of the check on stored items. The caller holds
+    /// [`CatalogAdmin::table_edit_lock`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the definition is invalid for this table or cluster. Unless the change is confirmed, also
+    /// fails if it would alter, invalidate or hide stored items.
+    pub async fn check_table_change(
+        &self,
+        change: &CatalogChange,
+        is_confirmed: bool,
+    ) -> Result<(Vec<String>, Coverage), AdminError> {
+        let CatalogChange::SetTable { name, definition, .. } = change else {
+            unreachable!("expected a SetTable change");
+        };
+        let table = self.cluster.tables().get(name).cloned();
+        if let Some(table) = &table {
+            table_changes::check_replacement(name, &table.definition, definition)?;
+        }
+        if table.as_ref().and_then(|table| table.definition.standby.as_ref())
+            != definition.standby.as_ref()
+        {
+            let reason = "standby: only `kinfold replication` changes it; leave it out";
+            return Err(AdminError::InvalidTable(reason.to_owned()));
+        }
+        check_reconciler(&self.cluster.catalog(), definition)?;
+
+        let mut warnings = self.definition_warnings(definition);
+        warnings
+            .extend(definition.json_schema.iter().flat_map(|schema| schema.warnings()).cloned());
+        if let Some(table) = &table {
+            warnings.extend(self.check_impact_on_items(table, definition, is_confirmed).await?);
+        }
+        let coverage = if is_confirmed {
+            Coverage::default()
+        } else {
+            self.preflight.check(change, name).await?
+        };
+        warnings.extend(coverage.warning());
+        Ok((warnings, coverage))
+    }
+
+    /// Checks how a table definition change affects stored items. Rejects an unconfirmed change that
+    /// would make the items unreadable, and returns a warning if the replication factor changes.
+    async fn check_impact_on_items(
+        &self,
+        table: &Table,
+        definition: &TableDefinition,
+        is_confirmed: bool,
+    ) -> Result<Option<String>, AdminError> {
+        let name = &table.name;
+        let old_definition = &table.definition;
+        let reconciler = |definition: &TableDefinition| {
+            let name = definition.reconciler.as_deref();
+            name.unwrap_or(table_spec::NO_RECONCILER).to_owned()
+        };
+        let becomes_unreadable = cluster_events::makes_items_unreadable(
+            &self.cluster.catalog(),
+            old_definition,
+            definition,
+        );
+        if !becomes_unreadable && old_definition.n == definition.n {
+            return Ok(None);
+        }
+        if !self.preflight.scans.may_hold_items(table.id).await {
+            return Ok(None);
+        }
+        if becomes_unreadable && !is_confirmed {
+            let (from, to) = (reconciler(old_definition), reconciler(definition));
+            let detail = format!(
+                "the items of {name} are stored in the format of {from}, and could not be read with \
+                 {to}; nothing was changed. To change other settings only, PATCH them; to proceed \
+                 anyway, add ?confirm={name}"
+            );
+            return Err(AdminError::ConfirmationRequired(detail));
+        }
+        Ok((old_definition.n != definition.n).then(|| {
+            format!(
+                "n goes from {} to {} while the table holds items: keep all nodes up until \
+                 `kinfold cluster status` shows 0 under-replicated partitions. If a node runs a release \
+                 before 0.5, reads may miss items until then",
+                old_definition.n, definition.n
+            )
+        }))
+    }
+
+    /// Returns warnings about settings that are valid but probably unintended.
+    fn definition_warnings(&self, definition: &TableDefinition) -> Vec<String> {
+        if definition.is_strict() {
+            return self.strict_table_warnings();
+        }
+        let view = self.cluster.view();
+        let members = view.members.iter();
+        let members = members.filter(|member| member.status != "removed").count();
+        let n = definition.n;
+        let mut warnings = Vec::new();
+        if n as usize > members {
+            warnings.push(format!(
+                "n is {n}, but the cluster has {members} members: items have fewer replicas until \
+                 more join"
+            ));
+        }
+        if definition.reads_need_all_replicas() && members > 1 {
+            warnings.push(format!(
+                "reads need all {n} replicas of an item: while a node restarts, reads of its items \
+                 fail with 503; with n = 3, or r = 1 and w = {n}, they succeed"
+            ));
+        }
+        for (operation, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)]
+        {
+            let quorum_size = size.resolve(n).unwrap_or(n);
+            if quorum_size as usize > members {
+                warnings.push(format!(
+                    "{key} needs {quorum_size} nodes and there is {members}: {operation} are rejected \
+                     until more join; a table for a single node has n = 1"
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// Returns a warning if the cluster has too few nodes to replicate strict tables fully.
+    fn strict_table_warnings(&self) -> Vec<String> {
+        let (replica_count, target_count) = self.cluster.strict_replica_counts();
+        let warning = match replica_count {
+            _ if replica_count >= target_count => return Vec::new(),
+            2 => {
+                "the cluster has two nodes, and strict tables need both of them: while one is down, \
+                 none can be used, until a third one joins"
+            }
+            _ => {
+                "the cluster has fewer nodes than replicas, so items are under-replicated until more \
+                 nodes join"
+            }
+        };
+        vec![warning.to_owned()]
+    }
+}
+
+/// Checks that the table's reconciler exists, and can work for the table.
+fn check_reconciler(catalog: &Catalog, definition: &TableDefinition) -> Result<(), AdminError> {
+    let Some(reconciler) = &definition.reconciler else {
+        return Ok(());
+    };
+    let reconciler_definition = catalog.reconciler(reconciler).ok_or_else(|| {
+        AdminError::InvalidTable(format!(
+            "reconciler is {reconciler:?}, which has not been uploaded; GET /v1/reconcilers \
+             lists them"
+        ))
+    })?;
+    let digest = definition.reconciler_digest.unwrap_or(reconciler_definition.current);
+    match reconciler_definition.module(digest) {
+        None if definition.reconciler_digest.is_some() => Err(AdminError::InvalidTable(format!(
+            "reconciler_digest is {digest}, which {reconciler:?} never had"
+        ))),
+        Some(module) => match module.incompatibility_with_advice(reconciler, definition) {
+            None => Ok(()),
+            Some((reason, advice)) => {
+                Err(AdminError::InvalidTable(format!("reconciler: {reason}; {advice}")))
+            }
+        },
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,268 @@
+//! The modules on this node: uploaded, fetched from peers, or loaded from its disk.
+
+pub(crate) mod registry;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::{Arc, mpsc};
+
+use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest, ModuleInfo, Table};
+use kinfold_cluster::membership::Address;
+use kinfold_protocol::effect::{Input, ModuleRequest, ModuleResponse};
+use kinfold_protocol::message::{Message, Rejection, Response, ValueResponse};
+use kinfold_protocol::render_with_module;
+use kinfold_reconcile::cancellation::LAW_CHECK_TIMEOUT;
+use kinfold_reconcile::quarantine::ModuleHealth;
+use kinfold_reconcile::{ModuleRunner, cancellation};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use crate::admin::error::map_join_error;
+use crate::{
+    AdminError, ClusterState, Driver, ModuleError, ModuleRegistry, ModuleStats, UploadCheck,
+    ValidatedUpload, host,
+};
+
+/// Installs and runs modules, and tells the state machine which of them are loaded.
+pub struct Modules {
+    driver: Arc<Driver>,
+    cluster: Arc<ClusterState>,
+    registry: Arc<dyn ModuleRegistry>,
+    module_runner: Arc<dyn ModuleRunner>,
+    runtime: Handle,
+}
+
+impl Modules {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        cluster: &Arc<ClusterState>,
+        registry: &Arc<dyn ModuleRegistry>,
+        module_runner: &Arc<dyn ModuleRunner>,
+    ) -> Arc<Self> {
+        Arc::new(Modules {
+            driver: driver.clone(),
+            cluster: cluster.clone(),
+            registry: registry.clone(),
+            module_runner: module_runner.clone(),
+            runtime: Handle::current(),
+        })
+    }
+
+    /// Compiles a built-in module that `change` is the first to need. Returns whether there was one.
+    pub(crate) async fn load_on_demand(&self, change: &CatalogChange) -> Result<bool, AdminError> {
+        let catalog = self.cluster.catalog();
+        let mut modules = catalog.reconcilers().flat_map(|(_, reconciler)| &reconciler.modules);
+        let needed = catalog.validate_change(change).unwrap_or_default();
+        let module =
+            modules.find(|module| module.is_loaded_on_demand() && needed.contains(&module.digest));
+        let unused = module.filter(|module| !catalog.module_digests().contains(&module.digest));
+        let Some((module, bytes)) =
+            unused.and_then(|module| Some((module, self.bytes(module.digest)?)))
+        else {
+            return Ok(false);
+        };
+        self.install(module.digest, bytes).await.map(|()| true)
+    }
+
+    /// Stores and loads a module that has already passed the upload checks.
+    pub(crate) async fn install(&self, digest: Digest, bytes: Bytes) -> Result<(), AdminError> {
+        let modules = self.registry.clone();
+        let install = host::spawn_blocking(&self.runtime, move || modules.install(digest, &bytes));
+        map_join_error(install.await)??;
+        self.announce_loaded(vec![digest]);
+        Ok(())
+    }
+
+    /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or
+    /// an upload that missed its quorum.
+    pub(crate) fn load_local_modules(self: &Arc<Self>, catalog: &Catalog) {
+        let loaded_digests: BTreeSet<Digest> = self.registry.loaded_digests().into_iter().collect();
+        let missing_digests: Vec<Digest> = catalog
+            .module_digests()
+            .into_iter()
+            .filter(|digest| !loaded_digests.contains(digest))
+            .collect();
+        if missing_digests.is_empty() {
+            return;
+        }
+        let modules = self.clone();
+        host::spawn_blocking(&self.runtime, move || {
+            for digest in missing_digests {
+                // Skip a module that is missing or corrupt on disk. The node fetches such a module
+                // from a peer instead.
+                let Ok(Some(bytes)) = modules.registry.bytes(digest) else {
+                    continue;
+                };
+                match modules.registry.install(digest, &bytes) {
+                    Ok(()) => modules.announce_loaded(vec![digest]),
+                    Err(error) => tracing::warn!(%digest, %error, "failed to load a module"),
+                }
+            }
+        });
+    }
+
+    /// Validates a module on a blocking thread and installs it on this node.
+    pub(crate) async fn validate_and_install(
+        &self,
+        digest: Digest,
+        bytes: Bytes,
+        check: UploadCheck,
+    ) -> Result<ValidatedUpload, AdminError> {
+        let modules = self.registry.clone();
+        // If the client disconnects, this future and the receiver are dropped, which cancels the
+        // validation.
+        let (cancel_sender, _cancel_guard) = oneshot::channel::<()>();
+        let validation_task = host::spawn_blocking(&self.runtime, move || {
+            let cancel_sender = Rc::new(cancel_sender);
+            let cancellation = cancel_sender.clone();
+            let is_client_connected = move || !cancellation.is_closed();
+            let module =
+                cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
+                    modules.inspect(&bytes, &check)
+                })?;
+            if cancel_sender.is_closed() {
+                return Err(ModuleError::Invalid("the client disconnected".to_owned()));
+            }
+            modules.install(digest, &bytes)?;
+            Ok(module)
+        });
+        let mut upload = map_join_error(validation_task.await)??;
+        if upload.is_cut_short {
+            tracing::warn!(%digest, "the law check was cut short by its fuel or time limit");
+            upload.info.is_law_check_cut_short =
+                self.cluster.all_members_support(ModuleInfo::CUT_SHORT_FORMAT_VERSION);
+        }
+        self.announce_loaded(vec![digest]);
+        Ok(upload)
+    }
+
+    /// Reports to the state machine which modules are loaded, and which of them deduplicate
+    /// retries.
+    pub(crate) fn announce_loaded(&self, digests: Vec<Digest>) {
+        let modules = &self.registry;
+        let idempotent_digests = digests.iter().copied();
+        let idempotent_digests: Vec<Digest> =
+            idempotent_digests.filter(|digest| modules.is_idempotent(*digest)).collect();
+        if !idempotent_digests.is_empty() {
+            self.driver.step(Input::DeduplicatingModules { digests: idempotent_digests });
+        }
+        self.driver.step(Input::ModulesLoaded { digests });
+    }
+
+    /// Returns a module's bytes, or `None` if it is missing or unreadable on this node.
+    pub fn bytes(&self, digest: Digest) -> Option<Bytes> {
+        self.registry.bytes(digest).unwrap_or_else(|error| {
+            tracing::warn!(%digest, %error, "failed to read a module");
+            None
+        })
+    }
+
+    /// Returns a module's execution statistics on this node.
+    pub fn stats(&self, digest: Digest) -> ModuleStats {
+        self.registry.stats(digest)
+    }
+
+    /// Returns the failure and quarantine state of each module that has failed on this node.
+    pub fn failures(&self) -> BTreeMap<Digest, ModuleHealth> {
+        self.module_runner.module_health()
+    }
+
+    /// Runs a module request on this node.
+    pub async fn call(&self, request: ModuleRequest) -> ModuleResponse {
+        let (sender, response) = oneshot::channel();
+        // The send fails only if the caller has stopped waiting.
+        let on_complete = move |response, _fuel| drop(sender.send(response));
+        self.module_runner.submit(request, Box::new(on_complete));
+        response.await.unwrap_or(ModuleResponse::Overloaded)
+    }
+
+    /// Renders a data type's stored state as the value that clients see. Fails with
+    /// [`Rejection::ReconcileFailed`] if the module does, and retryably if it could not run.
+    pub async fn render_item(
+        &self,
+        table: &Table,
+        key: &ItemKey,
+        set: SiblingSet,
+    ) -> Result<ValueResponse, Rejection> {
+        let (table, key, module_runner) = (table.clone(), key.clone(), self.module_runner.clone());
+        let render_task = host::spawn_blocking(&self.runtime, move || {
+            let mut did_run = true;
+            let response = render_with_module(&table, &key, set, |request| {
+                let (sender, receiver) = mpsc::channel();
+                let on_complete = move |reply, _| drop(sender.send(reply));
+                module_runner.submit(request.clone(), Box::new(on_complete));
+                let reply = receiver.recv().unwrap_or(ModuleResponse::Overloaded);
+                did_run = !matches!(reply, ModuleResponse::Missing | ModuleResponse::Overloaded);
+                reply
+            });
+            did_run.then_some(response)
+        });
+        let reason = match render_task.await {
+            Ok(Some(Response::Value(value))) => return Ok(value),
+            Ok(None) => {
+                let reason = "the table's module is busy or has not arrived yet";
+                return Err(Rejection::NotReady(reason.to_owned()));
+            }
+            Ok(Some(Response::Siblings { reason, .. })) => reason.unwrap_or_default(),
+            Ok(Some(_)) => "the module rendered no value".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(Rejection::ReconcileFailed(reason))
+    }
+
+    /// Returns the execution statistics of all modules.
+    pub(crate) fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
+        self.registry.all_stats()
+    }
+
+    /// Announces the modules that were loaded before the node started.
+    pub(crate) fn start(&self) {
+        self.announce_loaded(self.registry.loaded_digests());
+    }
+
+    /// Loads the catalog's modules that are on this node's disk, and fails if one does not load.
+    pub(crate) async fn load_all_stored(&self) -> Result<(), AdminError> {
+        let modules = self.registry.clone();
+        let digests = self.cluster.catalog().module_digests();
+        let load_task = host::spawn_blocking(&self.runtime, move || {
+            let loaded_digests = modules.loaded_digests();
+            for digest in digests.into_iter().filter(|digest| !loaded_digests.contains(digest)) {
+                if let Some(bytes) = modules.bytes(digest)? {
+                    modules.install(digest, &bytes)?;
+                }
+            }
+            Ok::<_, ModuleError>(modules.loaded_digests())
+        });
+        self.announce_loaded(map_join_error(load_task.await)??);
+        Ok(())
+    }
+
+    /// Responds to a peer's request for a module.
+    pub(crate) fn serve(self: &Arc<Self>, to: NodeId, address: Address, digest: Digest) {
+        let modules = self.clone();
+        host::spawn_blocking(&self.runtime, move || {
+            let message = Message::FetchModuleResponse { digest, bytes: modules.bytes(digest) };
+            modules.driver.transport().send(to, &address, message);
+        });
+    }
+
+    /// Installs a module that a peer has sent.
+    pub(crate) fn save(self: &Arc<Self>, digest: Digest, bytes: Bytes) {
+        let modules = self.clone();
+        host::spawn_blocking(&self.runtime, move || {
+            match modules.registry.install(digest, &bytes) {
+                Ok(()) => {
+                    tracing::info!(%digest, "installed a module from a peer");
+                    modules.announce_loaded(vec![digest]);
+                }
+                Err(error) => {
+                    tracing::warn!(%digest, %error, "failed to install a module");
+                    modules.driver.step(Input::ModuleSaveFailed { digest });
+                }
+            }
+        });
+    }
+}
