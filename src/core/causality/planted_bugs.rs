@@ -372,6 +372,12 @@ pub enum PlantedBug {
     PageCacheTrusted,
     /// Planted bug: a salvaged copy replaces the corrupt file without an fsync.
     SalvagedCopyNotSynced,
+    /// Planted bug: a node adds its config file's tables to the catalog before it joins.
+    ConfigAppliedBeforeJoin,
+    /// Planted bug: a restarted node serves requests without the current version of a module.
+    ReadyWithoutModule,
+    /// Planted bug: the driver executes ordered effects after it has unlocked the state machine.
+    EffectsOutOfOrder,
 }
 
 /// Returns whether the planted bug is enabled.
