@@ -16,12 +16,14 @@ mod sweeps;
 mod workload;
 mod world;
 
-use std::panic::{UnwindSafe, catch_unwind};
-
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::PlantedBug;
 
 use self::faults::{FaultKind, TRANSIENT_FAULTS};
 use self::world::World;
+use crate::Seeds;
+
+const SEEDS: Seeds<u64> =
+    Seeds { run, command: "cargo test --lib -- --ignored --nocapture store_seeds" };
 
 /// Runs a seed, and returns the hash of its trace. Panics if a check fails.
 fn run(seed: u64) -> u64 {
@@ -67,39 +69,18 @@ fn run(seed: u64) -> u64 {
     world.trace_hash()
 }
 
-/// Returns the message of a failed check as an error.
-fn attempt<T>(run: impl FnOnce() -> T + UnwindSafe) -> Result<T, String> {
-    catch_unwind(run).map_err(|panic| {
-        let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-        text.or(panic.downcast_ref::<String>().cloned()).unwrap_or_default()
-    })
-}
-
-fn env_number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a whole number, not {text:?}")))
-}
-
-/// Runs `KINFOLD_RUNS` seeds from `KINFOLD_SEED`, or as many as fit in `KINFOLD_MINUTES`.
 #[test]
 #[ignore = "full tier"]
-fn store_seeds() {
-    let (first_seed, minutes) =
-        (env_number("KINFOLD_SEED").unwrap_or(0), env_number("KINFOLD_MINUTES"));
-    let runs = env_number("KINFOLD_RUNS").unwrap_or(minutes.map_or(150, |_| u64::MAX));
-    let stopwatch = kinfold_base::clock::Stopwatch::start();
-    let has_time =
-        |_: &u64| minutes.is_none_or(|minutes| stopwatch.elapsed().as_secs() < 60 * minutes);
-    let (mut run_count, mut failure_count) = (0, 0);
-    for seed in (first_seed..first_seed.saturating_add(runs)).take_while(has_time) {
-        run_count += 1;
-        if let Err(message) = attempt(|| run(seed)) {
-            failure_count += 1;
-            println!("KINFOLD_SEED={seed} fails: {message}");
-        }
+fn fixed_seeds_pass() {
+    for seed in 0..150 {
+        SEEDS.assert_passes(seed);
     }
-    println!("ran {run_count} seeds");
-    assert_eq!(failure_count, 0, "replay a seed with KINFOLD_RUNS=1 KINFOLD_TRACE=1");
+}
+
+#[test]
+#[ignore = "manual: the stage sqlite-seeds runs it"]
+fn store_seeds() {
+    SEEDS.run_from_env();
 }
 
 #[test]
@@ -110,7 +91,7 @@ fn salvage_prefers_a_repair_to_the_row_with_a_flipped_id() {
 #[test]
 fn seeds_replay_identically() {
     for seed in 0..12 {
-        assert_eq!(run(seed), run(seed), "seed {seed}");
+        SEEDS.assert_replays(seed);
     }
 }
 
@@ -133,12 +114,6 @@ fn random_seeds_find_planted_store_bugs() {
         (PageCacheTrusted, 221),
         (CorruptPageIsFatal, 161),
     ] {
-        let run_with_bug = |seed| with_bug(bug, || attempt(|| run(seed)));
-        let failure =
-            (first_seed..MAX_SEEDS).find_map(|seed| Some((seed, run_with_bug(seed).err()?)));
-        let (seed, message) = failure.unwrap_or_else(|| panic!("no seed finds {bug:?}"));
-        println!("seed {seed} finds {bug:?}: {message}");
-        assert_eq!(run_with_bug(seed), Err(message));
-        run(seed);
+        SEEDS.assert_finds(bug, first_seed..MAX_SEEDS);
     }
 }

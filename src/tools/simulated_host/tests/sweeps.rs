@@ -1,7 +1,6 @@
 //! Injects one fault at each place in turn, as SQLite's own tests do.
 
 use std::ops::Range;
-use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
@@ -10,7 +9,7 @@ use kinfold_store::sqlite::Durability;
 use super::faults::{PAGE_BYTES, structural_offsets};
 use super::items::Item;
 use super::world::World;
-use super::{attempt, env_number};
+use crate::seeds::{attempt, env_number};
 use crate::{Corruption, Crash, Fault};
 
 /// Returns a host with a few items of both table types, and the smallest limits.
@@ -60,7 +59,7 @@ fn check_each<T>(cases: impl IntoIterator<Item = T>, check: impl Fn(T)) {
     let (selected, mut failed_cases) = (env_number("KINFOLD_CASE"), Vec::new());
     for (case, number) in cases.into_iter().zip(0..) {
         if selected.is_none_or(|selected| selected == number)
-            && let Err(message) = attempt(AssertUnwindSafe(|| check(case)))
+            && let Err(message) = attempt(|| check(case))
         {
             println!("KINFOLD_CASE={number} fails: {message}");
             failed_cases.push(number);

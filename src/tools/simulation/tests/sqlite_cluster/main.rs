@@ -14,16 +14,17 @@ mod workload;
 
 use std::cell::Cell;
 use std::fmt::Display;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
 
-use kinfold_base::clock::{SeededRng, Stopwatch};
 use kinfold_base::logging::{self, LogFormat};
-use kinfold_causality::planted_bugs::{self, PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_simulated_host::{Seeds, env_number};
 
 use self::durability::plan::{Action, Plan, Remedy};
 use self::host::Hosts;
 
+const SEEDS: Seeds<Vec<u64>> =
+    Seeds { run: run_seed, command: "cargo test --test sqlite_cluster -- --ignored --nocapture" };
 /// Number of seeds in which a planted bug must be found, if a change has made its recorded seed miss.
 const MAX_SEARCH_SEEDS: usize = 200;
 
@@ -32,14 +33,8 @@ thread_local! {
     static NOW_MS: Cell<u64> = const { Cell::new(0) };
 }
 
-fn number_from_env(name: &str) -> Option<u64> {
-    std::env::var(name)
-        .ok()
-        .map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
-}
-
 fn trace_level() -> u64 {
-    static LEVEL: LazyLock<u64> = LazyLock::new(|| number_from_env("KINFOLD_TRACE").unwrap_or(0));
+    static LEVEL: LazyLock<u64> = LazyLock::new(|| env_number("KINFOLD_TRACE").unwrap_or(0));
     *LEVEL
 }
 
@@ -55,89 +50,43 @@ fn log(event: impl Display) {
     }
 }
 
-/// What must be equal in two runs of a seed.
-#[derive(PartialEq, Eq, Debug)]
-struct RunResult {
-    violation: Option<String>,
-    message_hash: u64,
-    disk_hashes: Vec<u64>,
-}
-
 fn runs_workload(seed: u64) -> bool {
     seed.is_multiple_of(3)
 }
 
-fn run_seed(seed: u64) -> RunResult {
+/// Runs a seed, and returns the trace hashes of the messages and of each disk.
+fn run_seed(seed: u64) -> Vec<u64> {
     let hosts = Hosts::default();
     let run = if runs_workload(seed) { workload::run } else { durability::run };
-    let (message_hash, violation) = catch_unwind(AssertUnwindSafe(|| run(seed, &hosts)))
-        .unwrap_or_else(|panic| {
-            let text = panic
-                .downcast_ref::<String>()
-                .map(String::as_str)
-                .or(panic.downcast_ref().copied());
-            (0, Some(format!("panic: {}", text.unwrap_or_default())))
-        });
-    RunResult { violation, message_hash, disk_hashes: hosts.trace_hashes() }
-}
-
-fn replay_command(seed: u64) -> String {
-    format!(
-        "KINFOLD_SEED={seed} KINFOLD_RUNS=1 KINFOLD_TRACE=1 cargo test --test sqlite_cluster -- --ignored --nocapture random_seeds"
-    )
-}
-
-#[track_caller]
-fn assert_passes(seed: u64) -> RunResult {
-    let result = run_seed(seed);
-    assert_eq!(result.violation, None, "replay with: {}", replay_command(seed));
-    result
+    let (message_hash, violation) = run(seed, &hosts);
+    let hashes = [vec![message_hash], hosts.trace_hashes()].concat();
+    if let Some(violation) = violation {
+        panic!("{violation} (trace {hashes:x?})");
+    }
+    hashes
 }
 
 #[test]
 fn seeds_replay_identically() {
     for seed in 0..6 {
-        assert_eq!(assert_passes(seed), run_seed(seed), "seed {seed}");
+        SEEDS.assert_replays(seed);
     }
 }
 
 #[test]
 fn fixed_seeds_pass() {
     for seed in 6..21 {
-        assert_passes(seed);
+        SEEDS.assert_passes(seed);
     }
 }
 
-/// Runs `KINFOLD_RUNS` seeds from `KINFOLD_SEED` on, for at most `KINFOLD_MINUTES`. The defaults are a
-/// random seed and one minute. `KINFOLD_BROKEN` names a planted bug.
 #[test]
 #[ignore = "long tier"]
 fn random_seeds() {
-    let first_seed = number_from_env("KINFOLD_SEED")
-        .unwrap_or_else(|| SeededRng::from_system().next_u64() >> 32);
-    let max_runs = number_from_env("KINFOLD_RUNS");
-    let max_minutes = number_from_env("KINFOLD_MINUTES").or(max_runs.is_none().then_some(1));
-    if let Ok(name) = std::env::var("KINFOLD_BROKEN") {
-        planted_bugs::enable_for_process(name);
-    }
     if is_tracing() {
         logging::init("info", LogFormat::Text).expect("the filter is valid");
     }
-
-    let stopwatch = Stopwatch::start();
-    let (mut runs, mut failed_seeds) = (0, Vec::new());
-    while max_runs.is_none_or(|max| runs < max)
-        && max_minutes.is_none_or(|max| stopwatch.elapsed_ms() < max * 60_000)
-    {
-        let seed = first_seed + runs;
-        if let Some(violation) = run_seed(seed).violation {
-            println!("seed {seed} fails: {violation}\n  replay with: {}", replay_command(seed));
-            failed_seeds.push(seed);
-        }
-        runs += 1;
-    }
-    println!("ran {runs} seeds from {first_seed} in {} s", stopwatch.elapsed().as_secs());
-    assert!(failed_seeds.is_empty(), "these seeds fail: {failed_seeds:?}");
+    SEEDS.run_from_env();
 }
 
 /// Selects the durability seeds that have these actions, and whose plan satisfies `condition`.
@@ -148,19 +97,12 @@ fn seeds_with(actions: &[Action], condition: fn(&Plan) -> bool) -> impl Fn(u64) 
     }
 }
 
-/// Asserts that a seed fails with the bug, fails identically again, and passes without the bug. The
-/// search starts at `KINFOLD_SEED`, or else at the seed that last found the bug. To save time, it
+/// Searches for the bug from `KINFOLD_SEED`, or else from the seed that last found it. To save time,
 /// skips the seeds that are unlikely to reach the faulty code.
 fn assert_found(bug: PlantedBug, recorded_seed: u64, is_candidate: impl Fn(u64) -> bool) {
-    let first_seed = number_from_env("KINFOLD_SEED").unwrap_or(recorded_seed);
-    let run = |seed| with_bug(bug, || run_seed(seed));
+    let first_seed = env_number("KINFOLD_SEED").unwrap_or(recorded_seed);
     let seeds = (first_seed..).filter(|seed| is_candidate(*seed)).take(MAX_SEARCH_SEEDS);
-    let mut results = seeds.map(|seed| (seed, run(seed)));
-    let (seed, result) = results
-        .find(|(seed, result)| result.violation.is_some() && run_seed(*seed).violation.is_none())
-        .expect("a seed finds the bug");
-    println!("seed {seed} finds {bug:?}: {:?}", result.violation);
-    assert_eq!(run(seed), result, "seed {seed}");
+    SEEDS.assert_finds(bug, seeds);
 }
 
 macro_rules! planted_bug_tests {

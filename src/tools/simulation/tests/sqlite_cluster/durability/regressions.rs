@@ -88,6 +88,6 @@ fn node_leaves_although_a_quorum_needs_its_full_disk() -> Outcome {
 #[test]
 fn loss_of_unknown_keys_is_reported() {
     for seed in [184, 1_045] {
-        crate::assert_passes(seed);
+        crate::SEEDS.assert_passes(seed);
     }
 }

@@ -1,0 +1,94 @@
+//! Runs, replays and searches the seeds of a simulation.
+
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use kinfold_base::clock::{SeededRng, Stopwatch};
+use kinfold_causality::planted_bugs::{self, PlantedBug, with_bug};
+
+/// The seeds of one simulation. `T` is what must be equal in two runs of a seed.
+pub struct Seeds<T> {
+    /// Runs a seed, and panics at a violation.
+    pub run: fn(u64) -> T,
+    /// The command whose test calls [`Seeds::run_from_env`].
+    pub command: &'static str,
+}
+
+impl<T: PartialEq + Debug> Seeds<T> {
+    fn try_run(&self, seed: u64) -> Result<T, String> {
+        attempt(|| (self.run)(seed))
+    }
+
+    fn describe_failure(&self, seed: u64, violation: &str) -> String {
+        format!(
+            "seed {seed} fails: {violation}\n  replay with: KINFOLD_SEED={seed} KINFOLD_TRACE=1 {}",
+            self.command
+        )
+    }
+
+    /// Runs a seed, and panics with the command that replays it if it fails.
+    pub fn assert_passes(&self, seed: u64) -> T {
+        self.try_run(seed)
+            .unwrap_or_else(|violation| panic!("{}", self.describe_failure(seed, &violation)))
+    }
+
+    /// Asserts that a seed passes twice with the same trace.
+    pub fn assert_replays(&self, seed: u64) {
+        assert_eq!(
+            self.assert_passes(seed),
+            self.assert_passes(seed),
+            "seed {seed} is not deterministic"
+        );
+    }
+
+    /// Asserts that one of `seeds` fails with the bug, fails identically again, and passes without it.
+    pub fn assert_finds(&self, bug: PlantedBug, seeds: impl IntoIterator<Item = u64>) {
+        let run_with_bug = |seed| with_bug(bug, || self.try_run(seed));
+        let failure = seeds.into_iter().find_map(|seed| Some((seed, run_with_bug(seed).err()?)));
+        let (seed, violation) = failure.unwrap_or_else(|| panic!("no seed finds {bug:?}"));
+        println!("seed {seed} finds {bug:?}: {violation}");
+        assert_eq!(run_with_bug(seed), Err(violation), "seed {seed} is not deterministic");
+        self.assert_passes(seed);
+    }
+
+    /// Runs seeds from `KINFOLD_SEED` on, or from a random one, until `KINFOLD_RUNS` or
+    /// `KINFOLD_MINUTES` is reached. Without either, runs one. `KINFOLD_BROKEN` names a planted bug.
+    pub fn run_from_env(&self) {
+        let first_seed =
+            env_number("KINFOLD_SEED").unwrap_or_else(|| SeededRng::from_system().next_u64() >> 32);
+        let minutes = env_number("KINFOLD_MINUTES");
+        let max_runs = env_number("KINFOLD_RUNS").unwrap_or(minutes.map_or(1, |_| u64::MAX));
+        if let Ok(name) = std::env::var("KINFOLD_BROKEN") {
+            planted_bugs::enable_for_process(name);
+        }
+
+        let stopwatch = Stopwatch::start();
+        let (mut runs, mut failed_seeds) = (0, Vec::new());
+        while runs < max_runs
+            && minutes.is_none_or(|minutes| stopwatch.elapsed().as_secs() / 60 < minutes)
+        {
+            let seed = first_seed.wrapping_add(runs);
+            if let Err(violation) = self.try_run(seed) {
+                println!("{}", self.describe_failure(seed, &violation));
+                failed_seeds.push(seed);
+            }
+            runs += 1;
+        }
+        println!("ran {runs} seeds from {first_seed} in {} s", stopwatch.elapsed().as_secs());
+        assert!(failed_seeds.is_empty(), "these seeds fail: {failed_seeds:?}");
+    }
+}
+
+/// Returns the message of a failed check as an error.
+pub(crate) fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().map(ToString::to_string);
+        text.or(panic.downcast_ref::<String>().cloned()).unwrap_or_default()
+    })
+}
+
+/// Returns the value of an environment variable. Panics unless it is unset or a whole number.
+pub fn env_number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a whole number, not {text:?}")))
+}
