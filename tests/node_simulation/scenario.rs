@@ -1,0 +1,86 @@
+//! One random run: starts a cluster, and runs some of the activities concurrently, under faults.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+use crate::site::{Phase, Site};
+
+/// Creates its own tables, uses them while the site is active, and checks them once it has settled.
+type Activity = fn(Site) -> Pin<Box<dyn Future<Output = ()>>>;
+
+/// The activities, by their names in `KINFOLD_ONLY`.
+const ACTIVITIES: &[(&str, Activity)] = &[
+    // ("name", |site| Box::pin(crate::name::run(site))),
+];
+
+/// The time before the first fault, in which most activities create their tables.
+const WARM_UP: Duration = Duration::from_secs(2);
+/// The duration of the faults. It exceeds `reap_after`, so that tombstones are purged under load.
+const FAULT_PERIOD: Duration = Duration::from_secs(20);
+
+/// Runs the scenario that the cluster's seed selects.
+pub async fn run(cluster: Cluster) {
+    let has_faults = cluster.random(4) != 0;
+    let site = Site::new(cluster.clone(), has_faults);
+    start_nodes(&site).await;
+    let activities: Vec<_> =
+        draw_activities(&site).into_iter().map(|run| spawn_local(run(site.clone()))).collect();
+
+    sleep(WARM_UP).await;
+    let faults = has_faults.then(|| spawn_local(crate::faults::run(site.clone())));
+    sleep(FAULT_PERIOD).await;
+
+    site.enter(Phase::Healing);
+    if let Some(faults) = faults {
+        faults.await.expect("the faults are healed");
+    }
+    for node in site.nodes() {
+        let _lock = site.lock_node(node).await;
+        cluster.wait_until_ready(node).await;
+    }
+
+    site.enter(Phase::Settled);
+    for activity in activities {
+        activity.await.expect("the activity passes its checks");
+    }
+    let errors = cluster.error_logs();
+    assert!(has_faults || errors.is_empty(), "a run without faults logged errors: {errors:#?}");
+}
+
+/// Draws at least one activity, or returns the one that `KINFOLD_ONLY` names.
+fn draw_activities(site: &Site) -> Vec<Activity> {
+    if let Ok(only) = std::env::var("KINFOLD_ONLY") {
+        let found = ACTIVITIES.iter().find(|(name, _)| *name == only);
+        return vec![found.expect("KINFOLD_ONLY names an activity").1];
+    }
+    let (required, _) = site.choose(ACTIVITIES);
+    let (names, activities): (Vec<_>, _) =
+        ACTIVITIES.iter().copied().filter(|(name, _)| *name == required || site.one_in(4)).unzip();
+    site.cluster.trace(format_args!("activities: {names:?}, faults: {}", site.has_faults));
+    activities
+}
+
+async fn start_nodes(site: &Site) {
+    let cluster = &site.cluster;
+    let nodes: Vec<_> = (0..3).map(|_| cluster.add_host()).collect();
+    let seeds: Vec<_> = nodes.iter().map(|&node| cluster.address(node).to_string()).collect();
+    for &node in &nodes {
+        let text = format!(
+            "[node]\nname = \"n{node}\"\nlisten = \"{}\"\ndata_dir = {:?}\nseeds = {seeds:?}\n\
+             require_all_seeds = true\n\
+             [cluster]\npartitions = 4\nreap_after = \"10s\"\nexchange_interval = \"5s\"\n",
+            cluster.address(node),
+            cluster.data_dir(node),
+        );
+        cluster.write_file(node, "kinfold.toml", text.as_bytes());
+        cluster.start(node);
+        site.add_node(node);
+    }
+    for node in nodes {
+        cluster.wait_until_ready(node).await;
+    }
+}
