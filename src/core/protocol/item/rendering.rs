@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::expiry::{self, Expiry, NEVER_EXPIRES_US};
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
@@ -264,6 +265,9 @@ pub(crate) fn merged_response(
             });
         }
         ModuleResponse::Unresolved => "the reconciler declines to merge the siblings".to_owned(),
+        ModuleResponse::Missing if is_planted(PlantedBug::ReadyWithoutModule) => {
+            "the reconciler's module has not arrived".to_owned()
+        }
         ModuleResponse::Missing => {
             let reason = "the reconciler's module has not arrived or is still compiling; retry, \
                           or read the stored values with siblings=true";
