@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_base::clock::Stopwatch;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::NodeId;
 use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
@@ -21,7 +21,7 @@ use kinfold_protocol::effect::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
 };
 
-use crate::laws::{self, Samples, Settings};
+use crate::laws::{self, Samples};
 use crate::registry::describe_module;
 use crate::wasm::{
     CallContext, CallError, InvalidModule, LoadedModule, MergeOutcome, Sandbox, SandboxError,
@@ -41,17 +41,12 @@ pub enum DryRunError {
 pub struct DryRunSandbox {
     sandbox: Sandbox,
     modules: BTreeMap<Digest, Arc<LoadedModule>>,
-    clock: SystemClock,
 }
 
 impl DryRunSandbox {
     /// Creates an empty sandbox with the given limits. See [`Sandbox::new`] for `cache_dir`.
     pub fn new(limits: SandboxLimits, cache_dir: Option<PathBuf>) -> Result<Self, DryRunError> {
-        Ok(DryRunSandbox {
-            sandbox: Sandbox::new(limits, cache_dir)?,
-            modules: BTreeMap::new(),
-            clock: SystemClock::new(),
-        })
+        Ok(DryRunSandbox { sandbox: Sandbox::new(limits, cache_dir)?, modules: BTreeMap::new() })
     }
 
     /// Compiles a module and returns its metadata, without property-testing its merge function.
@@ -71,7 +66,7 @@ impl DryRunSandbox {
             &self.sandbox,
             module,
             &Samples::Module,
-            Settings::new(seed, laws::DEFAULT_CASES),
+            laws::node_settings(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
         info.law_check = laws::to_law_check_result(&report.verdict);
@@ -149,7 +144,7 @@ impl DryRunSandbox {
             return (ModuleResponse::Missing, ModuleCost::default());
         };
         let call = CallContext::new(&request.table, &request.key, request.max_read_bytes());
-        let (started_us, fuel_before) = (self.clock.now().wall_us, thread_fuel_consumed());
+        let (stopwatch, fuel_before) = (Stopwatch::start(), thread_fuel_consumed());
         let reply = match work(&call, module) {
             Ok(reply) => reply,
             Err(CallError::Busy) => ModuleResponse::Overloaded,
@@ -157,7 +152,7 @@ impl DryRunSandbox {
         };
         let cost = ModuleCost {
             fuel: thread_fuel_consumed().wrapping_sub(fuel_before),
-            time_us: self.clock.now().wall_us.saturating_sub(started_us),
+            time_us: stopwatch.elapsed_ns() / 1_000,
         };
         (reply, cost)
     }

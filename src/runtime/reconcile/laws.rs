@@ -15,6 +15,7 @@ pub use kinfold_laws::{
     Settings, Sibling, Verdict,
 };
 
+use kinfold_base::simulated;
 use kinfold_causality::dot::{self, Actor};
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::siblings::Version;
@@ -34,9 +35,16 @@ pub const DEFAULT_CASES: u64 = 1_000;
 const MAX_CHECK_FUEL: u64 = 20_000_000_000;
 /// The number of test cases with values of the module's tables. They get this share of the budget.
 const TABLE_VALUE_CASES: u64 = 250;
+/// The number of test cases on a simulated node, where every run uploads the same few modules.
+const SIMULATED_CASES: u64 = 5;
 /// Size limit of a module's output during the merge law check, equal to a table's default value
 /// size limit.
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+
+/// Returns the settings of a node's check of `cases` test cases, which a simulation shortens.
+pub(crate) fn node_settings(seed: u64, cases: u64) -> Settings {
+    Settings::new(seed, if simulated::is_active() { SIMULATED_CASES } else { cases })
+}
 
 /// Converts the verdict of a merge law check (commutativity, associativity, idempotence) to the
 /// form stored in the catalog.
@@ -101,7 +109,7 @@ pub fn check_table_values(
         max_fuel: MAX_CHECK_FUEL / DEFAULT_CASES * TABLE_VALUE_CASES,
     };
     let samples = Samples::from_stored_values(&module, values)?;
-    let settings = Settings::new(seed, TABLE_VALUE_CASES);
+    let settings = node_settings(seed, TABLE_VALUE_CASES);
     Some(kinfold_laws::check(&module, &samples, settings, &mut |_| ControlFlow::Continue(())))
 }
 

@@ -17,7 +17,7 @@ use kinfold_base::shared_file::sync_dir;
 use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
 use serde_json::{Value, json};
 
-use crate::laws::{self, Counterexample, Samples, Settings, Verdict};
+use crate::laws::{self, Counterexample, Samples, Verdict};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 
 /// Embeds the built-in modules from the given directory as `(name, bytes)` pairs. To add one, list
@@ -217,7 +217,7 @@ impl Registry {
             &self.sandbox,
             &loaded_module,
             &Samples::Module,
-            Settings::new(seed, laws::DEFAULT_CASES),
+            laws::node_settings(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
         for note in &report.notes {

@@ -31,6 +31,7 @@ mod result_cache;
 mod sandbox;
 mod scheduler;
 mod shared_memory;
+mod simulated;
 #[cfg(test)]
 mod tests;
 mod wit_metadata;
@@ -45,4 +46,5 @@ pub use limits::{MAX_WORKERS, SMALL_INPUT_BYTES, SandboxLimits, ScaledLimits};
 pub use module::{LoadedModule, MAX_MODULE_BYTES};
 pub use request::run_blocking;
 pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};
+pub use simulated::{WorkerStep, simulate_workers};
 pub use workers::WorkerPool;

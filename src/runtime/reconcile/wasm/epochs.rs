@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use kinfold_base::simulated;
 use wasmtime::{Engine, EngineWeak};
 
 /// The interval between wasmtime epoch ticks.
@@ -22,7 +23,8 @@ const PARK_AFTER_IDLE_EPOCHS: u32 = 100;
 /// Advances the engine's epoch on a background thread, which exits when this value is dropped.
 pub struct EpochTicker {
     state: Arc<TickerState>,
-    thread: Thread,
+    /// `None` in a simulation, where no epoch passes.
+    thread: Option<Thread>,
 }
 
 #[derive(Default)]
@@ -50,12 +52,15 @@ impl EpochTicker {
     /// Starts the ticker thread for `engine`.
     pub fn start(engine: &Engine) -> io::Result<Self> {
         let state = Arc::new(TickerState::default());
+        if simulated::is_active() {
+            return Ok(EpochTicker { state, thread: None });
+        }
         let engine = engine.weak();
         let thread_state = state.clone();
         let join_handle = thread::Builder::new()
             .name("guest-epochs".to_owned())
             .spawn(move || thread_state.run_ticker(&engine))?;
-        let thread = join_handle.thread().clone();
+        let thread = Some(join_handle.thread().clone());
         Ok(EpochTicker { state, thread })
     }
 
@@ -67,9 +72,15 @@ impl EpochTicker {
         // write.
         let concurrent_calls = self.state.active_calls.fetch_add(1, Ordering::SeqCst) + 1;
         if self.state.is_parked.load(Ordering::SeqCst) {
-            self.thread.unpark();
+            self.unpark();
         }
         ActiveCallGuard { state: &self.state, concurrent_calls }
+    }
+
+    fn unpark(&self) {
+        if let Some(thread) = &self.thread {
+            thread.unpark();
+        }
     }
 
     /// Returns true if the ticker thread has parked because it was idle.
@@ -82,7 +93,7 @@ impl EpochTicker {
 impl Drop for EpochTicker {
     fn drop(&mut self) {
         self.state.is_shut_down.store(true, Ordering::SeqCst);
-        self.thread.unpark();
+        self.unpark();
     }
 }
 

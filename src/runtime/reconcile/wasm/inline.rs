@@ -38,7 +38,7 @@ pub(super) const BACKOFF_REQUESTS: u32 = 32;
 const MAX_BURST_NS: u64 = 2_000_000;
 
 thread_local! {
-    static IS_ALLOWED: Cell<bool> = const { Cell::new(false) };
+    pub(super) static IS_ALLOWED: Cell<bool> = const { Cell::new(false) };
     /// What remains for the inline attempt that this thread is running, if any.
     pub(super) static ALLOWANCE: Cell<Option<Allowance>> = const { Cell::new(None) };
 }

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use kinfold_base::simulated;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView, SyncCall, ValidatedWrite};
-use wasmtime::component::{ComponentExportIndex, ComponentNamedList, Lift, Lower};
+use wasmtime::component::{Component, ComponentExportIndex, ComponentNamedList, Lift, Lower};
 use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
 
 use super::abi::{self, MergeOutcome, ModuleDescription};
@@ -27,6 +28,7 @@ use super::inline::{ALLOWANCE, Allowance};
 use super::limits::{CallLimits, SandboxLimits};
 use super::module::{LoadedModule, ModuleCallCounters, compile, encode_component, link};
 use super::shared_memory::{Reservation, SHARED_MEMORY};
+use super::simulated::SharedEngine;
 use super::workers::on_time_slice_expired;
 use crate::module_log::ModuleLog;
 use crate::{ModuleStats, built_in_updates};
@@ -75,6 +77,8 @@ pub struct Sandbox {
     engine: Engine,
     limits: SandboxLimits,
     cache: Option<CodeCache>,
+    /// Replaces `cache` in a simulation.
+    shared_engine: Option<Arc<SharedEngine>>,
     modules: RwLock<BTreeMap<Digest, Arc<LoadedModule>>>,
     pub(super) epoch_ticker: EpochTicker,
 }
@@ -171,8 +175,13 @@ impl Sandbox {
     /// Creates an empty sandbox. Compiled code is cached in `cache_dir`, if given. Cached code runs
     /// unverified, so other users must not be able to write to that directory.
     pub fn new(limits: SandboxLimits, cache_dir: Option<PathBuf>) -> Result<Self, SandboxError> {
-        let engine = build_engine(&limits).map_err(|error| SandboxError::Engine(error.into()))?;
-        Sandbox::with_engine(engine, limits, cache_dir)
+        let engine_error = |error: wasmtime::Error| SandboxError::Engine(error.into());
+        if simulated::is_active() {
+            let shared = SharedEngine::get(&limits).map_err(engine_error)?;
+            let sandbox = Sandbox::with_engine(shared.engine.clone(), limits, None)?;
+            return Ok(Sandbox { shared_engine: Some(shared), ..sandbox });
+        }
+        Sandbox::with_engine(build_engine(&limits).map_err(engine_error)?, limits, cache_dir)
     }
 
     /// Creates a sandbox on an existing engine, which must have been configured with the same
@@ -187,7 +196,8 @@ impl Sandbox {
             .transpose()
             .map_err(SandboxError::Cache)?;
         let epoch_ticker = EpochTicker::start(&engine).map_err(SandboxError::Thread)?;
-        Ok(Sandbox { engine, limits, cache, modules: RwLock::default(), epoch_ticker })
+        let modules = RwLock::default();
+        Ok(Sandbox { engine, limits, cache, shared_engine: None, modules, epoch_ticker })
     }
 
     /// Returns the resource limits applied to each call.
@@ -213,19 +223,9 @@ impl Sandbox {
             Some(latest_build) => (latest_build, Digest::of(latest_build)),
             None => (bytes, digest),
         };
-        let cached_component =
-            self.cache.as_ref().and_then(|cache| cache.get(&self.engine, code_digest));
-        let component = match cached_component {
-            Some(component) => component,
-            None => {
-                let component = compile(&self.engine, &encode_component(&self.engine, code)?)?;
-                // Link first, so that invalid modules are not cached.
-                link(&self.engine, &component)?;
-                if let Some(cache) = &self.cache {
-                    cache.put(code_digest, &component);
-                }
-                component
-            }
+        let component = match &self.shared_engine {
+            Some(shared) => shared.component(code_digest, code)?,
+            None => load_or_compile(&self.engine, self.cache.as_ref(), code_digest, code)?,
         };
         let (instance_pre, exports) = link(&self.engine, &component)?;
         let mut module = LoadedModule {
@@ -636,6 +636,25 @@ impl Sandbox {
         let result = self.call::<_, abi::DescribeResult>(module, index, (), self.query_limits(0));
         result.map(|(description,)| description)
     }
+}
+
+/// Loads the compiled form of `code` from the cache, or compiles and caches it.
+pub(super) fn load_or_compile(
+    engine: &Engine,
+    cache: Option<&CodeCache>,
+    digest: Digest,
+    code: &[u8],
+) -> Result<Component, InvalidModule> {
+    if let Some(component) = cache.and_then(|cache| cache.get(engine, digest)) {
+        return Ok(component);
+    }
+    let component = compile(engine, &encode_component(engine, code)?)?;
+    // Link first, so that invalid modules are not cached.
+    link(engine, &component)?;
+    if let Some(cache) = cache {
+        cache.put(digest, &component);
+    }
+    Ok(component)
 }
 
 fn missing_interface_error(name: &str) -> CallError {

@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_base::simulated::Environment;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use kinfold_causality::siblings::Version;
@@ -183,6 +184,18 @@ fn wall_clock_timeout_stops_call_with_unlimited_fuel() {
         merge_with_misbehaving_module(&workers, "spin"),
         failure_response("ran out of time (limit 1 ms)")
     );
+}
+
+#[test]
+fn simulated_call_stays_on_the_thread_and_is_limited_only_by_fuel() {
+    let _entered = Environment::new(0, Duration::default).enter();
+    let limits = SandboxLimits { fuel: 500_000_000, deadline_ms: 1, ..test_limits() };
+    let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
+    sandbox.load(MISBEHAVING_MODULE).expect("a module");
+    let workers = WorkerPool::start(sandbox).expect("a pool");
+    let response = merge_with_misbehaving_module(&workers, "spin");
+    assert_eq!(response, failure_response("ran out of fuel (limit 500000000)"));
+    assert!(thread_fuel_consumed() >= 500_000_000);
 }
 
 #[test]

@@ -21,6 +21,7 @@ use super::request::run_blocking;
 use super::result_cache::ResultCache;
 use super::sandbox::{Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
+use super::simulated;
 use crate::{ModuleCallback, ModuleRunner, cancellation, single_flight};
 
 /// How a pool treats the calls that exceed their time slice.
@@ -43,6 +44,8 @@ pub struct WorkerPool {
     /// Serves requests of up to [`SMALL_INPUT_BYTES`].
     small: Arc<PoolState>,
     large: Arc<PoolState>,
+    /// Whether a simulation runs the queued requests, instead of threads.
+    is_simulated: bool,
 }
 
 struct PoolState {
@@ -53,7 +56,7 @@ struct PoolState {
     results: ResultCache,
     work_available: Condvar,
     rejected_count: AtomicU64,
-    clock: SystemClock,
+    clock: Arc<dyn Clock>,
     /// Join handles of all worker threads that may still be running.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -152,7 +155,7 @@ impl SlowLane {
 }
 
 impl PoolState {
-    fn new(sandbox: Arc<Sandbox>, slow_lane: SlowLane) -> Arc<Self> {
+    fn new(sandbox: Arc<Sandbox>, slow_lane: SlowLane, clock: Arc<dyn Clock>) -> Arc<Self> {
         let scheduler = Scheduler::new(sandbox.limits().queue);
         Arc::new(PoolState {
             sandbox,
@@ -162,7 +165,7 @@ impl PoolState {
             results: ResultCache::default(),
             work_available: Condvar::new(),
             rejected_count: AtomicU64::new(0),
-            clock: SystemClock::new(),
+            clock,
             threads: Mutex::default(),
         })
     }
@@ -299,6 +302,16 @@ fn worker_loop(pool_state: &Arc<PoolState>) {
     }
 }
 
+/// Lets the simulation run the next queued request. Its result arrives in a later step, so requests
+/// can complete in any order.
+fn schedule_simulated_worker(pool_state: Arc<PoolState>) {
+    simulated::schedule(Box::new(move || {
+        let Some((_, job)) = pool_state.lock_queue().scheduler.pop() else { return };
+        let Execution { reply, fuel, .. } = pool_state.execute(job.key, &job.request);
+        simulated::schedule(Box::new(move || (job.callback)(reply, fuel)));
+    }));
+}
+
 /// Runs one request and sends the response, or requeues the request if too many long calls are
 /// running. Returns the worker's scheduling state afterwards.
 fn run_job(pool_state: &Arc<PoolState>, job: Job, is_low_priority: bool) -> WorkerState {
@@ -329,10 +342,20 @@ fn run_job(pool_state: &Arc<PoolState>, job: Job, is_low_priority: bool) -> Work
 impl WorkerPool {
     /// Starts the number of worker threads configured in the sandbox's limits.
     pub fn start(sandbox: Arc<Sandbox>) -> Result<Self, SandboxError> {
-        let worker_count = sandbox.limits().worker_count();
+        WorkerPool::start_with_clock(sandbox, Arc::new(SystemClock::new()))
+    }
+
+    /// Starts a pool that reads the times of queued requests and of log entries from `clock`.
+    pub fn start_with_clock(
+        sandbox: Arc<Sandbox>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, SandboxError> {
+        let is_simulated = kinfold_base::simulated::is_active();
+        let worker_count = if is_simulated { 0 } else { sandbox.limits().worker_count() };
         let workers = WorkerPool {
-            small: PoolState::new(sandbox.clone(), SMALL_SLOW_LANE),
-            large: PoolState::new(sandbox, LARGE_SLOW_LANE),
+            small: PoolState::new(sandbox.clone(), SMALL_SLOW_LANE, clock.clone()),
+            large: PoolState::new(sandbox, LARGE_SLOW_LANE, clock),
+            is_simulated,
         };
         for _ in 0..worker_count {
             start_thread(&workers.small)?;
@@ -389,6 +412,7 @@ impl ModuleRunner for WorkerPool {
         drop(queue);
         match rejected_job {
             Some(job) => pool.reject(job.callback),
+            None if self.is_simulated => schedule_simulated_worker(pool.clone()),
             None => pool.work_available.notify_one(),
         }
     }
