@@ -10,6 +10,7 @@ pub(crate) mod inbox;
 use std::cell::Cell;
 use std::sync::{Arc, OnceLock, Weak};
 
+use kinfold_base::simulated;
 use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::Catalog;
 use kinfold_protocol::effect::{
@@ -17,10 +18,10 @@ use kinfold_protocol::effect::{
 };
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_transport::Transport;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 use crate::driver::inbox::Inbox;
+use crate::host::{self, Delay, DelayCause};
 use crate::machine_lock::{MachineGuard, MachineLock};
 use crate::{AdminError, NodeServices, Readiness};
 
@@ -66,6 +67,8 @@ pub struct Driver {
     /// processed in batches, which saves about 10% CPU through cache locality. On a multi-threaded
     /// runtime, one thread's batch would block the other threads.
     is_single_threaded: bool,
+    /// Whether a simulation decides where threads are preempted.
+    is_simulated: bool,
 }
 
 impl Driver {
@@ -83,7 +86,8 @@ impl Driver {
             transport: OnceLock::new(),
             handler,
             readiness: readiness.clone(),
-            is_single_threaded: Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread,
+            is_single_threaded: !host::is_multi_threaded(),
+            is_simulated: simulated::is_active(),
         })
     }
 
@@ -159,10 +163,14 @@ impl Driver {
         // A node that was dropped has no further effects.
         let Some(handler) = self.handler.upgrade() else { return effects.clear() };
         loop {
+            let preemption = if effects.is_empty() { None } else { self.draw_preemption() };
             for effect in effects.extract_if(.., |effect| effect.is_ordered()) {
                 self.execute_ordered(&machine, effect, &*handler);
             }
             drop(machine);
+            if let Some(delay) = preemption {
+                return self.resume_after(delay, std::mem::take(effects));
+            }
             for effect in effects.drain(..) {
                 self.execute_unordered(effect, inline_replies, &*handler);
             }
@@ -176,6 +184,30 @@ impl Driver {
             let now = machine.now();
             machine.step_all(now, inline_replies.drain(..), effects);
         }
+    }
+
+    /// Returns a delay if a simulation preempts the calling thread.
+    pub(crate) fn draw_preemption(&self) -> Option<Delay> {
+        if self.is_simulated { host::draw_delay(DelayCause::Preemption) } else { None }
+    }
+
+    /// Finishes the step of a simulated thread that was preempted when it released the lock. Others
+    /// can step the state machine before and after each of the remaining effects.
+    #[cold]
+    fn resume_after(&self, delay: Delay, effects: Vec<Effect>) {
+        let driver = self.to_arc();
+        tokio::spawn(async move {
+            delay.await;
+            let Some(handler) = driver.handler.upgrade() else { return };
+            let mut inline_replies = Vec::new();
+            for effect in effects {
+                driver.execute_unordered(effect, &mut inline_replies, &*handler);
+                host::delay(DelayCause::Preemption).await;
+            }
+            if !inline_replies.is_empty() {
+                driver.step_all(inline_replies);
+            }
+        });
     }
 
     /// Queues an input for batch processing by the inbox task. This avoids blocking the calling

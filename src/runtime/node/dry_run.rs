@@ -30,6 +30,7 @@ use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinError;
 
 use self::comparison::{DryRunResults, ModuleComparator};
 use self::operations::OperationComparator;
@@ -201,7 +202,7 @@ impl DryRuns {
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
         let task_table = table.clone();
         let seed = is_upload.then(|| self.cluster.clock.now().wall_us);
-        let prepare_task = host::spawn_blocking(&self.runtime, move || {
+        let prepare_task = host::spawn_compilation(&self.runtime, move || {
             let mut prepared_run = prepare_dry_run(&*modules, task_table, candidate, seed, permit)?;
             prepared_run.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared_run)
@@ -332,43 +333,74 @@ fn elapsed_since(clock: &dyn Clock, start_us: u64) -> Duration {
     Duration::from_micros(clock.now().wall_us.saturating_sub(start_us))
 }
 
-/// Tests batches of items until the queue closes or the deadline passes. Must run on a blocking
-/// thread.
-fn merge_batches(
+/// Tests the items of a dry run on blocking threads, one batch at a time.
+struct BatchMerger {
     prepared_run: PreparedDryRun,
-    clock: &dyn Clock,
-    progress: &Arc<watch::Sender<DryRunProgress>>,
-    mut batches: mpsc::Receiver<RowBatch>,
+    clock: Arc<dyn Clock>,
+    progress: Arc<watch::Sender<DryRunProgress>>,
     deadline_ms: u64,
-) -> (DryRunResults, ModuleInfo) {
-    let PreparedDryRun { comparator, mut candidate, law_check_seed, permit } = prepared_run;
-    let mut throttle = DutyCycleThrottle::default();
-    let mut results = DryRunResults::default();
-    if let Some(seed) = law_check_seed {
-        let start_us = clock.now().wall_us;
-        progress.send_modify(|progress| progress.is_checking_merge_laws = true);
-        let progress_sender = progress.clone();
-        let is_client_connected = move || !progress_sender.is_closed();
-        cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
-            comparator.sandbox.check_laws(&mut candidate, seed);
-        });
-        progress.send_modify(|progress| progress.is_checking_merge_laws = false);
-        throttle.record_work(elapsed_since(clock, start_us).min(MAX_PAGE_DELAY));
+    throttle: DutyCycleThrottle,
+    results: DryRunResults,
+}
+
+impl BatchMerger {
+    /// Tests batches until the queue closes, the client disconnects or the deadline passes.
+    async fn run(
+        self,
+        mut batches: mpsc::Receiver<RowBatch>,
+    ) -> Result<(DryRunResults, ModuleInfo), JoinError> {
+        let runtime = Handle::current();
+        let mut merger = host::spawn_blocking(&runtime, || self.check_laws()).await?;
+        while let Some(batch) = batches.recv().await {
+            let is_complete;
+            (merger, is_complete) = host::spawn_blocking(&runtime, move || {
+                let is_complete = merger.merge(&batch);
+                (merger, is_complete)
+            })
+            .await?;
+            if !is_complete {
+                break;
+            }
+        }
+        host::spawn_blocking(&runtime, || merger.finish()).await
     }
-    let must_stop = || progress.is_closed() || clock.now().monotonic_ms >= deadline_ms;
-    'batches: while let Some(RowBatch { replica, rows }) = batches.blocking_recv() {
-        for (key, set) in &rows {
+
+    fn check_laws(mut self) -> Self {
+        let PreparedDryRun { comparator, candidate, law_check_seed, .. } = &mut self.prepared_run;
+        let Some(seed) = *law_check_seed else { return self };
+        let start_us = self.clock.now().wall_us;
+        self.progress.send_modify(|progress| progress.is_checking_merge_laws = true);
+        let progress = self.progress.clone();
+        let is_client_connected = move || !progress.is_closed();
+        cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
+            comparator.sandbox.check_laws(candidate, seed);
+        });
+        self.progress.send_modify(|progress| progress.is_checking_merge_laws = false);
+        self.throttle.record_work(elapsed_since(&*self.clock, start_us).min(MAX_PAGE_DELAY));
+        self
+    }
+
+    /// Tests the items of a batch. Returns false if the dry run had to stop before the last one.
+    fn merge(&mut self, batch: &RowBatch) -> bool {
+        let BatchMerger { prepared_run, clock, progress, deadline_ms, throttle, results } = self;
+        let must_stop = || progress.is_closed() || clock.now().monotonic_ms >= *deadline_ms;
+        for (key, set) in &batch.rows {
             if must_stop() {
-                break 'batches;
+                return false;
             }
             let start_us = clock.now().wall_us;
-            comparator.compare_item(key, set, replica, &must_stop, &mut results);
+            prepared_run.comparator.compare_item(key, set, batch.replica, &must_stop, results);
             progress.send_modify(|progress| progress.items_tested = results.items_tested());
-            throttle.record_work(elapsed_since(clock, start_us));
+            throttle.record_work(elapsed_since(&**clock, start_us));
         }
+        true
     }
-    drop(permit);
-    (results, candidate)
+
+    /// Admits the next dry run, and blocks while the sandbox's memory is unmapped.
+    fn finish(self) -> (DryRunResults, ModuleInfo) {
+        drop(self.prepared_run.permit);
+        (self.results, self.prepared_run.candidate)
+    }
 }
 
 /// Returns the sibling sets that a module would process: only items with conflicts, or all items if
@@ -401,12 +433,15 @@ impl DryRunScanner {
             prepared_run.candidate.kind.takes_operations() || self.table.is_data_type();
         // Buffer one batch while another is being merged.
         let (batch_sender, batches) = mpsc::channel(1);
-        let (clock, progress) = (self.runs.cluster.clock.clone(), self.progress.clone());
-        // This needs a real thread, because it waits for the scan. Simulated nodes have no sandbox,
-        // so they never get here.
-        let merge_task = self.runs.runtime.spawn_blocking(move || {
-            merge_batches(prepared_run, &*clock, &progress, batches, deadline_ms)
-        });
+        let merger = BatchMerger {
+            prepared_run,
+            clock: self.runs.cluster.clock.clone(),
+            progress: self.progress.clone(),
+            deadline_ms,
+            throttle: DutyCycleThrottle::default(),
+            results: DryRunResults::default(),
+        };
+        let merge_task = self.runs.runtime.spawn(merger.run(batches));
         let partition_count = self.runs.cluster.partition_count();
         let mut report = DryRunReport {
             table: self.table.clone(),
@@ -439,7 +474,7 @@ impl DryRunScanner {
             }
         }
         drop(batch_sender);
-        let (results, candidate) = map_join_error(merge_task.await)?;
+        let (results, candidate) = map_join_error(merge_task.await.and_then(|result| result))?;
         if results.items_tested() < items_selected {
             report.stop_reason = Some(StopReason::Timeout);
         }

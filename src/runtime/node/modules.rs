@@ -4,7 +4,7 @@ pub(crate) mod registry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, NodeId};
@@ -70,7 +70,8 @@ impl Modules {
     /// Stores and loads a module that has already passed the upload checks.
     pub(crate) async fn install(&self, digest: Digest, bytes: Bytes) -> Result<(), AdminError> {
         let modules = self.registry.clone();
-        let install = host::spawn_blocking(&self.runtime, move || modules.install(digest, &bytes));
+        let install =
+            host::spawn_compilation(&self.runtime, move || modules.install(digest, &bytes));
         map_join_error(install.await)??;
         self.announce_loaded(vec![digest]);
         Ok(())
@@ -89,7 +90,7 @@ impl Modules {
             return;
         }
         let modules = self.clone();
-        host::spawn_blocking(&self.runtime, move || {
+        host::spawn_compilation(&self.runtime, move || {
             for digest in missing_digests {
                 // Skip a module that is missing or corrupt on disk. The node fetches such a module
                 // from a peer instead.
@@ -115,7 +116,7 @@ impl Modules {
         // If the client disconnects, this future and the receiver are dropped, which cancels the
         // validation.
         let (cancel_sender, _cancel_guard) = oneshot::channel::<()>();
-        let validation_task = host::spawn_blocking(&self.runtime, move || {
+        let validation_task = host::spawn_compilation(&self.runtime, move || {
             let cancel_sender = Rc::new(cancel_sender);
             let cancellation = cancel_sender.clone();
             let is_client_connected = move || !cancellation.is_closed();
@@ -187,28 +188,24 @@ impl Modules {
         key: &ItemKey,
         set: SiblingSet,
     ) -> Result<ValueResponse, Rejection> {
-        let (table, key, module_runner) = (table.clone(), key.clone(), self.module_runner.clone());
-        let render_task = host::spawn_blocking(&self.runtime, move || {
-            let mut did_run = true;
-            let response = render_with_module(&table, &key, set, |request| {
-                let (sender, receiver) = mpsc::channel();
-                let on_complete = move |reply, _| drop(sender.send(reply));
-                module_runner.submit(request.clone(), Box::new(on_complete));
-                let reply = receiver.recv().unwrap_or(ModuleResponse::Overloaded);
-                did_run = !matches!(reply, ModuleResponse::Missing | ModuleResponse::Overloaded);
-                reply
-            });
-            did_run.then_some(response)
+        // Rendering is synchronous, so a first pass only finds the request, if one is needed.
+        let mut module_request = None;
+        let mut response = render_with_module(table, key, set.clone(), |request| {
+            module_request = Some(request.clone());
+            ModuleResponse::Overloaded
         });
-        let reason = match render_task.await {
-            Ok(Some(Response::Value(value))) => return Ok(value),
-            Ok(None) => {
+        if let Some(request) = module_request {
+            let reply = self.call(request).await;
+            if matches!(reply, ModuleResponse::Missing | ModuleResponse::Overloaded) {
                 let reason = "the table's module is busy or has not arrived yet";
                 return Err(Rejection::NotReady(reason.to_owned()));
             }
-            Ok(Some(Response::Siblings { reason, .. })) => reason.unwrap_or_default(),
-            Ok(Some(_)) => "the module rendered no value".to_owned(),
-            Err(error) => error.to_string(),
+            response = render_with_module(table, key, set, |_| reply);
+        }
+        let reason = match response {
+            Response::Value(value) => return Ok(value),
+            Response::Siblings { reason, .. } => reason.unwrap_or_default(),
+            _ => "the module rendered no value".to_owned(),
         };
         Err(Rejection::ReconcileFailed(reason))
     }
@@ -227,7 +224,7 @@ impl Modules {
     pub(crate) async fn load_all_stored(&self) -> Result<(), AdminError> {
         let modules = self.registry.clone();
         let digests = self.cluster.catalog().module_digests();
-        let load_task = host::spawn_blocking(&self.runtime, move || {
+        let load_task = host::spawn_compilation(&self.runtime, move || {
             let loaded_digests = modules.loaded_digests();
             for digest in digests.into_iter().filter(|digest| !loaded_digests.contains(digest)) {
                 if let Some(bytes) = modules.bytes(digest)? {
@@ -252,7 +249,7 @@ impl Modules {
     /// Installs a module that a peer has sent.
     pub(crate) fn save(self: &Arc<Self>, digest: Digest, bytes: Bytes) {
         let modules = self.clone();
-        host::spawn_blocking(&self.runtime, move || {
+        host::spawn_compilation(&self.runtime, move || {
             match modules.registry.install(digest, &bytes) {
                 Ok(()) => {
                     tracing::info!(%digest, "installed a module from a peer");

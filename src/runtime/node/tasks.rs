@@ -62,6 +62,9 @@ async fn process_inbox(inbox: Arc<Inbox>, node: Weak<Node>) {
     loop {
         inbox.input_signal.notified().await;
         let Some(node) = node.upgrade() else { return };
+        if let Some(delay) = node.driver.draw_preemption() {
+            delay.await;
+        }
         node.driver.step_with_inbox(&mut inputs);
     }
 }

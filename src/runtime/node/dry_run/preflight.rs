@@ -150,7 +150,7 @@ impl Preflight {
             samples.iter().all(|sample| sample.pages_read == 0 && !sample.is_complete);
 
         let (modules, clock) = (self.registry.clone(), self.cluster.clock.clone());
-        let task = host::spawn_blocking(&self.runtime, move || {
+        let task = host::spawn_compilation(&self.runtime, move || {
             let comparisons = compare_samples(&*modules, &changes, &samples, &*clock)?;
             let tables = comparisons.into_iter().zip(changes.iter().zip(&samples));
             let reports =

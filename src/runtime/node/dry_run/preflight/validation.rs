@@ -75,7 +75,7 @@ impl Preflight {
         }
 
         let (modules, clock) = (self.registry.clone(), self.cluster.clock.clone());
-        let task = host::spawn_blocking(&self.runtime, move || {
+        let task = host::spawn_compilation(&self.runtime, move || {
             SampleChecker::default().check_samples(&*modules, &changes, &samples, &*clock)
         });
         let findings = map_join_error(task.await)??;
