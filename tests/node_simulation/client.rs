@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::site::Site;
 
@@ -15,6 +15,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The first delay between attempts. It doubles, to save CPU time during long faults.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// The timeouts after which a client abandons an attempt: while it is processed, or during a fault.
+const EARLY_TIMEOUTS_MS: [u64; 4] = [3, 10, 30, 500];
 
 /// An HTTP request that can be sent repeatedly.
 #[derive(Clone)]
@@ -95,6 +97,11 @@ impl fmt::Display for Response {
 }
 
 impl Site {
+    /// Creates a write with a new idempotency key.
+    pub fn idempotent(&self, method: &'static str, path: impl Into<String>) -> Request {
+        Request::new(method, path).header("idempotency-key", self.cluster.random(u64::MAX))
+    }
+
     /// Sends a request to `node` once. After an error, the outcome is unknown.
     pub async fn send(&self, node: usize, request: &Request) -> anyhow::Result<Response> {
         let mut builder = hyper::Request::builder().method(request.method).uri(&request.path);
@@ -115,7 +122,15 @@ impl Site {
     }
 
     /// Sends a request to random nodes until the response is not [retryable](Response::is_retryable).
+    ///
+    /// The first attempt of an [idempotent](Self::idempotent) write may time out early or lose its
+    /// response, so that the retry finds it in progress or complete.
     pub async fn retry(&self, request: &Request) -> Response {
+        if request.headers.iter().any(|(name, _)| *name == "idempotency-key") && self.one_in(4) {
+            let (node, timeout_ms) = (self.any_node(), self.choose(&EARLY_TIMEOUTS_MS));
+            self.cluster.trace(format_args!("client of {node}: {request} will be abandoned"));
+            drop(timeout(Duration::from_millis(timeout_ms), self.send(node, request)).await);
+        }
         eventually(request, async || {
             let response = self.send(self.any_node(), request).await?;
             anyhow::ensure!(!response.is_retryable(), "{response}");
@@ -142,13 +157,18 @@ impl Site {
     pub async fn wait_for_table(&self, name: &str) {
         let request = Request::get(format!("/v1/tables/{name}"));
         for node in self.nodes() {
-            eventually(&request, async || {
-                let response = self.send(node, &request).await?;
-                anyhow::ensure!(response.is_success(), "node {node}: {response}");
-                Ok(())
-            })
-            .await;
+            self.wait_for_success(node, &request).await;
         }
+    }
+
+    /// Sends a request to `node` until it succeeds, and returns the JSON body.
+    pub async fn wait_for_success(&self, node: usize, request: &Request) -> Value {
+        eventually(request, async || {
+            let response = self.send(node, request).await?;
+            anyhow::ensure!(response.is_success(), "node {node}: {response}");
+            Ok(response.json())
+        })
+        .await
     }
 }
 

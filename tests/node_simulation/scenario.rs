@@ -14,9 +14,15 @@ type Activity = fn(Site) -> Pin<Box<dyn Future<Output = ()>>>;
 
 /// The activities, by their names in `KINFOLD_ONLY`.
 const ACTIVITIES: &[(&str, Activity)] = &[
-    // ("name", |site| Box::pin(crate::name::run(site))),
+    ("settings", |site| Box::pin(crate::settings::run(site))),
+    ("eventual", |site| Box::pin(crate::eventual::run(site))),
+    ("strict", |site| Box::pin(crate::strict::run(site))),
+    ("dynamodb", |site| Box::pin(crate::dynamodb::run(site))),
+    ("replication", |site| Box::pin(crate::replication::run(site))),
 ];
 
+/// The initial numbers of nodes. Larger clusters have fallback nodes, but cost more CPU time.
+const CLUSTER_SIZES: [usize; 6] = [3, 3, 3, 4, 4, 5];
 /// The time before the first fault, in which most activities create their tables.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// The duration of the faults. It exceeds `reap_after`, so that tombstones are purged under load.
@@ -26,7 +32,7 @@ const FAULT_PERIOD: Duration = Duration::from_secs(20);
 pub async fn run(cluster: Cluster) {
     let has_faults = cluster.random(4) != 0;
     let site = Site::new(cluster.clone(), has_faults);
-    start_nodes(&site).await;
+    crate::config_files::bootstrap(&site, site.choose(&CLUSTER_SIZES)).await;
     let activities: Vec<_> =
         draw_activities(&site).into_iter().map(|run| spawn_local(run(site.clone()))).collect();
 
@@ -62,25 +68,4 @@ fn draw_activities(site: &Site) -> Vec<Activity> {
         ACTIVITIES.iter().copied().filter(|(name, _)| *name == required || site.one_in(4)).unzip();
     site.cluster.trace(format_args!("activities: {names:?}, faults: {}", site.has_faults));
     activities
-}
-
-async fn start_nodes(site: &Site) {
-    let cluster = &site.cluster;
-    let nodes: Vec<_> = (0..3).map(|_| cluster.add_host()).collect();
-    let seeds: Vec<_> = nodes.iter().map(|&node| cluster.address(node).to_string()).collect();
-    for &node in &nodes {
-        let text = format!(
-            "[node]\nname = \"n{node}\"\nlisten = \"{}\"\ndata_dir = {:?}\nseeds = {seeds:?}\n\
-             require_all_seeds = true\n\
-             [cluster]\npartitions = 4\nreap_after = \"10s\"\nexchange_interval = \"5s\"\n",
-            cluster.address(node),
-            cluster.data_dir(node),
-        );
-        cluster.write_file(node, "kinfold.toml", text.as_bytes());
-        cluster.start(node);
-        site.add_node(node);
-    }
-    for node in nodes {
-        cluster.wait_until_ready(node).await;
-    }
 }

@@ -38,6 +38,11 @@ impl Site {
         Site { cluster, has_faults, node_locks: Rc::default(), phase }
     }
 
+    /// Creates another site without nodes, which shares this one's phase.
+    pub fn new_peer(&self) -> Self {
+        Site { node_locks: Rc::default(), ..self.clone() }
+    }
+
     /// Exposes a started host to clients and faults.
     pub fn add_node(&self, node: usize) {
         self.node_locks.borrow_mut().insert(node, Arc::default());
