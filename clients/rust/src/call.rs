@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 use crate::headers::{IDEMPOTENCY_KEY, PREFER};
 use crate::request::IdempotencyKeySource;
 use crate::table::parse_write_reply;
-use crate::{Client, ClientError, Context, Item, Reply, Request};
+use crate::{Client, ClientError, Context, Item, Reply, Request, simulated};
 
 /// Largest value size for which a conditional write asks the node to return the item, which saves a
 /// read if the precondition fails. Larger writes do not ask, because a successful response would
@@ -34,7 +34,7 @@ pub struct Call<T> {
 /// Generates a random 128-bit idempotency key.
 pub(crate) fn new_idempotency_key() -> String {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the system has entropy");
+    simulated::fill_random(&mut bytes).expect("the system has entropy");
     format!("{:032x}", u128::from_ne_bytes(bytes))
 }
 

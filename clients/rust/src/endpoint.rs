@@ -144,8 +144,9 @@ impl Endpoint {
             idle.iter().rposition(|connection| connection.runtime == current_runtime)
         {
             let IdleConnection { sender, idle_since, .. } = idle.remove(index);
-            // `elapsed` fails if the wall clock was set back. Discard the connection in that case.
-            let is_fresh = idle_since.elapsed().is_ok_and(|age| age < IDLE_TIMEOUT);
+            // This fails if the wall clock was set back. Discard the connection in that case.
+            let is_fresh =
+                wall_clock::now().duration_since(idle_since).is_ok_and(|age| age < IDLE_TIMEOUT);
             if is_fresh && sender.is_ready() {
                 return Some(sender);
             }

@@ -34,6 +34,8 @@ mod request;
 mod retry;
 mod retry_policy;
 mod ring;
+#[doc(hidden)]
+pub mod simulated;
 mod table;
 mod transactions;
 mod update;

@@ -13,7 +13,7 @@ use crate::cluster_time::AttemptCounter;
 use crate::headers::IDEMPOTENCY_KEY;
 use crate::request::IdempotencyKeySource;
 use crate::retry_policy::{AttemptFailure, AttemptKind, RequestProfile, RetryState};
-use crate::{Client, ClientError, Reply, Request, wall_clock};
+use crate::{Client, ClientError, Reply, Request, simulated, wall_clock};
 
 type AttemptFuture<'f> = Pin<Box<dyn Future<Output = Result<Reply, AttemptFailure>> + Send + 'f>>;
 
@@ -190,6 +190,6 @@ fn jitter() -> f64 {
 pub(crate) fn random() -> f64 {
     let mut bytes = [0; 4];
     // Ignore errors: without entropy, retries merely lose their jitter.
-    getrandom::fill(&mut bytes).ok();
+    simulated::fill_random(&mut bytes).ok();
     f64::from(u32::from_ne_bytes(bytes)) / f64::from(u32::MAX)
 }

@@ -144,7 +144,7 @@ impl Client {
         let inner = &*self.inner;
         if inner.endpoints.len() > 1 && inner.ring.claim_refresh(inner.health.is_any_suspected()) {
             let client = self.clone();
-            tokio::spawn(async move { client.refresh_ring().await });
+            tokio::spawn(crate::simulated::inherit(async move { client.refresh_ring().await }));
         }
     }
 

@@ -5,12 +5,13 @@ use std::time::SystemTime;
 use tokio::time::Instant;
 
 use crate::cluster_time::ClockReading;
+use crate::simulated;
 
 pub fn now() -> SystemTime {
     // Reading the clock directly is safe here: it only affects idle timeouts, update retries and
     // clock jump detection.
     #[allow(clippy::disallowed_methods)]
-    SystemTime::now()
+    simulated::host().map_or_else(SystemTime::now, |host| host.now())
 }
 
 /// Reads the monotonic clock and the wall clock.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
 use std::sync::Arc;
 
-use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::{ItemKey, RingPosition, TableId};
 use kinfold_causality::merkle::{MAX_WIDTH, bucket_of};
 use kinfold_client::{Changes, ClientError, Found as ItemContent};
@@ -74,10 +74,9 @@ pub fn changed_buckets_since(
     table_id: TableId,
     mut cursor: String,
 ) -> Result<Option<(ChangedBuckets, String)>, BackupError> {
-    let clock = SystemClock::new();
     let mut buckets: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
     loop {
-        let started_ms = clock.now().monotonic_ms;
+        let stopwatch = Stopwatch::start();
         let Some(changes) = fetch_changes(cluster_client, table, &cursor)? else {
             return Ok(None);
         };
@@ -96,10 +95,9 @@ pub fn changed_buckets_since(
             let changed_buckets = buckets.entry(partition.0).or_default();
             changed_buckets.insert(bucket_of(&key, MAX_WIDTH));
         }
-        let elapsed_ms = clock.now().monotonic_ms - started_ms;
         let is_last_page = changes.items.len() < PAGE_LIMIT
             && page_bytes < LAST_PAGE_MAX_BYTES
-            && elapsed_ms < LAST_PAGE_MAX_MS;
+            && stopwatch.elapsed_ms() < LAST_PAGE_MAX_MS;
         if is_last_page || changes.items.is_empty() {
             let to_bucket_selection = |buckets| (MAX_WIDTH, Arc::new(buckets));
             let changed_buckets = buckets.into_iter();

@@ -8,11 +8,11 @@ use std::sync::{Mutex, PoisonError};
 use kinfold_protocol::format::backup_stream::PartitionHashes;
 use serde_json::json;
 
-use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest};
 use crate::file::BackupFile;
 use crate::run::SCAN_SEGMENTS;
 use crate::scanner::TableScanPlan;
+use crate::{BackupError, host};
 
 /// Partition checksums, keyed by replication factor and partition.
 pub type ChecksumsByPartition = BTreeMap<(u32, u32), PartitionHashes>;
@@ -71,16 +71,8 @@ pub fn fetch_checksums(
                     .extend(segment_checksums);
             }
         };
-        std::thread::scope(|scope| {
-            let fetch_segments = &fetch_segments;
-            let workers = (0..cluster_clients.len())
-                .map(|first_client_index| scope.spawn(move || fetch_segments(first_client_index)));
-            let workers: Vec<_> = workers.collect();
-            workers.into_iter().try_for_each(|worker| match worker.join() {
-                Ok(result) => result,
-                Err(panic) => std::panic::resume_unwind(panic),
-            })
-        })?;
+        let ((), results) = host::with_workers(cluster_clients, fetch_segments, || ());
+        results.into_iter().collect::<Result<(), _>>()?;
     }
     let all_checksums = all_checksums.into_inner().unwrap_or_else(PoisonError::into_inner);
     staging_file.execute("BEGIN")?;

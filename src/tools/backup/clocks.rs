@@ -4,10 +4,11 @@
 //! one wrong clock must not cause data loss, so the median of the local clock and the nodes' clocks
 //! is used.
 
-use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_base::logging;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
+
+use crate::host::local_now_us;
 
 /// Clock offsets below this many microseconds are ignored. The `Date` header has one-second
 /// resolution, and responses take time to arrive.
@@ -18,11 +19,6 @@ const SKEW_TOLERANCE_US: i64 = 5_000_000;
 pub struct ClusterClock {
     /// How far the local clock is ahead of cluster time, in microseconds.
     local_offset_us: i64,
-}
-
-/// Returns the local time in microseconds since the Unix epoch.
-fn local_now_us() -> u64 {
-    SystemClock::new().now().wall_us
 }
 
 /// Returns how many microseconds the local clock is ahead of a response's `Date` header, or `None`

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,11 +23,12 @@ use kinfold_reconcile::registry::is_built_in;
 use kinfold_strict::request::{ChangeBatch, Version};
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
+use tokio::sync::mpsc::unbounded_channel;
 
-use crate::BackupError;
 use crate::clocks::{ClusterClock, offset_from_date_header};
 use crate::commit::NON_SETTING_KEYS;
 use crate::resolver::ReconcilerModule;
+use crate::{BackupError, host};
 
 /// Maximum number of attempts per request, chosen so that the retries outlast a node restart.
 const MAX_ATTEMPTS: u32 = 30;
@@ -134,7 +134,11 @@ impl ClusterClient {
 
     /// Blocks until the future completes.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.runtime.block_on(future)
+        host::block_on(&self.runtime, future)
+    }
+
+    fn sleep(&self, duration: Duration) {
+        self.block_on(async { tokio::time::sleep(duration).await });
     }
 
     /// Performs an ordinary client write, retrying while it is rate limited.
@@ -150,7 +154,7 @@ impl ClusterClient {
                         && rate_limit_wait < MAX_RATE_LIMIT_WAIT =>
                 {
                     rate_limit_wait += RETRY_DELAY;
-                    std::thread::sleep(RETRY_DELAY);
+                    self.sleep(RETRY_DELAY);
                 }
                 result => return Ok(result?),
             }
@@ -168,7 +172,7 @@ impl ClusterClient {
         let mut attempts = 1;
         let mut rate_limit_wait = Duration::ZERO;
         loop {
-            let result = self.runtime.block_on(self.client.send(request.clone()));
+            let result = self.block_on(self.client.send(request.clone()));
             let (error, retry_delay) = match result {
                 Ok(reply) if reply.status.is_success() => return Ok(reply),
                 Ok(reply) => {
@@ -199,11 +203,11 @@ impl ClusterClient {
                 if problem.status == TOO_MANY_REQUESTS);
             if is_rate_limited && rate_limit_wait < MAX_RATE_LIMIT_WAIT {
                 rate_limit_wait += retry_delay;
-                std::thread::sleep(retry_delay);
+                self.sleep(retry_delay);
                 continue;
             }
             attempts += 1;
-            std::thread::sleep(retry_delay.min(MAX_RETRY_DELAY));
+            self.sleep(retry_delay.min(MAX_RETRY_DELAY));
         }
     }
 
@@ -631,12 +635,12 @@ pub fn check_endpoints(
     cluster_id: &str,
     timeout: Duration,
 ) -> Result<ClusterClock, BackupError> {
-    let (sender, responses) = channel();
+    let (sender, mut responses) = unbounded_channel();
     for cluster_client in cluster_clients {
         let (cluster_client, sender) = (cluster_client.clone(), sender.clone());
         // The thread is detached, so that a hung endpoint cannot block past the timeout.
-        std::thread::spawn(move || {
-            sender.send(cluster_client.without_retries().fetch_cluster_info())
+        host::spawn(move || {
+            sender.send(cluster_client.without_retries().fetch_cluster_info()).ok();
         });
     }
     drop(sender);
@@ -644,14 +648,17 @@ pub fn check_endpoints(
     let mut skews_us = Vec::new();
     loop {
         let remaining_time = timeout.saturating_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
-        match responses.recv_timeout(remaining_time) {
-            Ok(Ok(cluster)) if cluster.id != cluster_id => {
+        let response = async { tokio::time::timeout(remaining_time, responses.recv()).await.ok()? };
+        match cluster_clients[0].block_on(response) {
+            Some(Ok(cluster)) if cluster.id != cluster_id => {
                 let message =
                     "the endpoints belong to several clusters; specify nodes of a single cluster";
                 return Err(BackupError::Unsupported(message.to_owned()));
             }
-            Ok(cluster) => skews_us.extend(cluster.ok().and_then(|cluster| cluster.clock_skew_us)),
-            Err(_) => return Ok(ClusterClock::from_offsets(skews_us)),
+            Some(cluster) => {
+                skews_us.extend(cluster.ok().and_then(|cluster| cluster.clock_skew_us))
+            }
+            None => return Ok(ClusterClock::from_offsets(skews_us)),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! - [`item`]: a backed-up item, in readable and in restorable form;
 //! - [`resolver`]: merges and renders items locally, as a node would;
 //! - [`cluster_client`]: requests to the cluster;
+//! - [`host`]: threads and the wall clock, which a simulation replaces;
 //! - [`run`]: an incremental backup run, whose worker threads find changed items and add them to
 //!   the file at the end;
 //! - [`verify`]: checks that a backup file is complete and readable;
@@ -36,6 +37,7 @@ mod cpu_yield;
 pub mod expiry;
 pub mod file;
 mod history;
+pub mod host;
 pub mod item;
 pub mod live_restore;
 mod loader;

@@ -8,13 +8,14 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
 use kinfold_client::Problem;
 use kinfold_protocol::format::backup_stream::{self, BackupRecord};
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::clocks::ClusterClock;
 use crate::cluster_client::{ClusterClient, ClusterInfo, parse_definition};
@@ -22,7 +23,7 @@ use crate::file::BackupFile;
 use crate::item::item_name;
 use crate::restore::{RestorePlan, RestoreTarget, TableRestoreReport};
 use crate::table_setup::{key_scan_request, majority_quorum};
-use crate::{BackupError, Progress, ProgressCallback, history};
+use crate::{BackupError, Progress, ProgressCallback, history, host};
 
 /// Maximum number of items in a write batch.
 const MAX_BATCH_ITEMS: usize = 500;
@@ -39,31 +40,24 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// limit is admitted when no other batch is pending.
 struct ByteSemaphore {
     max_bytes: usize,
-    used_bytes: Mutex<usize>,
-    capacity_released: Condvar,
+    free_bytes: Semaphore,
 }
 
 impl ByteSemaphore {
     /// Creates a semaphore with capacity for one full batch per sender.
     fn new(sender_count: usize) -> Self {
-        ByteSemaphore {
-            max_bytes: sender_count * MAX_BATCH_BYTES,
-            used_bytes: Mutex::default(),
-            capacity_released: Condvar::new(),
-        }
+        let max_bytes = (sender_count * MAX_BATCH_BYTES).min(u32::MAX as usize);
+        ByteSemaphore { max_bytes, free_bytes: Semaphore::new(max_bytes) }
     }
 
-    /// Blocks until `bytes` of capacity are available, then reserves them.
-    fn acquire(&self, bytes: usize) {
-        let is_full =
-            |used_bytes: &mut usize| *used_bytes > 0 && *used_bytes + bytes > self.max_bytes;
-        let used_bytes = self.capacity_released.wait_while(lock(&self.used_bytes), is_full);
-        *used_bytes.unwrap_or_else(PoisonError::into_inner) += bytes;
+    /// Waits until `bytes` of capacity are available, then reserves them.
+    async fn acquire(&self, bytes: usize) {
+        let permits = self.free_bytes.acquire_many(bytes.min(self.max_bytes) as u32).await;
+        permits.expect("the semaphore is never closed").forget();
     }
 
     fn release(&self, bytes: usize) {
-        *lock(&self.used_bytes) -= bytes;
-        self.capacity_released.notify_all();
+        self.free_bytes.add_permits(bytes.min(self.max_bytes));
     }
 }
 
@@ -93,7 +87,7 @@ struct BatchSender<'a> {
     table: &'a str,
     /// Write quorum.
     write_quorum: u32,
-    batch_receiver: Mutex<Receiver<ItemBatch>>,
+    batch_receiver: tokio::sync::Mutex<UnboundedReceiver<ItemBatch>>,
     semaphore: ByteSemaphore,
     aborted: AtomicBool,
     /// Names of the items that the cluster rejected, with the reasons.
@@ -106,8 +100,8 @@ impl BatchSender<'_> {
     fn run_worker(&self, cluster_client: &ClusterClient) -> Result<(), BackupError> {
         let mut result = Ok(());
         loop {
-            let next_batch = lock(&self.batch_receiver).recv();
-            let Ok(ItemBatch { body, end_offsets }) = next_batch else {
+            let next_batch = async { self.batch_receiver.lock().await.recv().await };
+            let Some(ItemBatch { body, end_offsets }) = cluster_client.block_on(next_batch) else {
                 return result;
             };
             let batch_bytes = body.len();
@@ -211,30 +205,22 @@ impl TableLoader<'_> {
                 existing_keys.insert(key_hash(key));
             })?;
         }
-        let (batch_queue, batches) = channel();
+        let (batch_queue, batches) = unbounded_channel();
         let batch_sender = BatchSender {
             table: &target.target_name,
             write_quorum: majority_quorum(replication_factor, self.cluster),
-            batch_receiver: Mutex::new(batches),
+            batch_receiver: batches.into(),
             semaphore: ByteSemaphore::new(self.cluster_clients.len()),
             aborted: AtomicBool::new(false),
             rejected_items: Mutex::default(),
         };
-        let LoadSummary { mut report, expiry_times } = std::thread::scope(|scope| {
-            let batch_sender = &batch_sender;
-            let spawn_worker =
-                |cluster_client| scope.spawn(move || batch_sender.run_worker(cluster_client));
-            let sender_threads: Vec<_> = self.cluster_clients.iter().map(spawn_worker).collect();
-            let summary =
-                self.queue_batches(target, &existing_keys, batch_sender, batch_queue, on_progress);
-            for sender in sender_threads {
-                match sender.join() {
-                    Ok(result) => result?,
-                    Err(panic) => std::panic::resume_unwind(panic),
-                }
-            }
-            summary
-        })?;
+        let (summary, send_results) = host::with_workers(
+            self.cluster_clients,
+            |index| batch_sender.run_worker(&self.cluster_clients[index]),
+            || self.queue_batches(target, &existing_keys, &batch_sender, batch_queue, on_progress),
+        );
+        send_results.into_iter().collect::<Result<(), _>>()?;
+        let LoadSummary { mut report, expiry_times } = summary?;
         report.rejected_items =
             batch_sender.rejected_items.into_inner().unwrap_or_else(PoisonError::into_inner);
         report.items -= report.rejected_items.len() as u64;
@@ -285,7 +271,7 @@ impl TableLoader<'_> {
         target: &RestoreTarget,
         existing_keys: &HashSet<u64>,
         batch_sender: &BatchSender<'_>,
-        queue: Sender<ItemBatch>,
+        queue: UnboundedSender<ItemBatch>,
         on_progress: ProgressCallback<'_>,
     ) -> Result<LoadSummary, BackupError> {
         let mut report = target.empty_report(self.cluster)?;
@@ -294,7 +280,7 @@ impl TableLoader<'_> {
         let (mut batch, mut encoded_item) = (ItemBatch::default(), Vec::new());
         let flush_batch = |batch: &mut ItemBatch| {
             let batch = std::mem::take(batch);
-            batch_sender.semaphore.acquire(batch.body.len());
+            self.cluster_clients[0].block_on(batch_sender.semaphore.acquire(batch.body.len()));
             let result = queue.send(batch);
             if result.is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
                 Err(BackupError::Unsupported("the restore was aborted".to_owned()))
@@ -350,8 +336,8 @@ pub fn key_hash(key: &ItemKey) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
-    use std::time::Duration;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
 
     use super::*;
 
@@ -369,20 +355,15 @@ mod tests {
     #[test]
     fn oversized_acquire_waits_until_semaphore_is_idle() {
         let semaphore = ByteSemaphore::new(1);
-        semaphore.acquire(1);
-        std::thread::scope(|scope| {
-            let (sender, acquired_rx) = channel();
-            let semaphore = &semaphore;
-            scope.spawn(move || {
-                semaphore.acquire(2 * MAX_BATCH_BYTES);
-                sender.send(()).expect("receiver is alive");
-            });
-            let early_result = acquired_rx.recv_timeout(Duration::from_millis(20));
-            assert!(early_result.is_err(), "must block while another batch is pending");
-            semaphore.release(1);
-            acquired_rx.recv().expect("acquire succeeds");
-        });
+        let try_acquire = |bytes| {
+            pin!(semaphore.acquire(bytes)).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        };
+        assert!(try_acquire(1));
+        assert!(!try_acquire(2 * MAX_BATCH_BYTES), "must wait while another batch is pending");
+        semaphore.release(1);
+        assert!(try_acquire(2 * MAX_BATCH_BYTES));
         semaphore.release(2 * MAX_BATCH_BYTES);
-        semaphore.acquire(MAX_BATCH_BYTES);
+        assert!(try_acquire(MAX_BATCH_BYTES));
+        assert!(!try_acquire(1));
     }
 }

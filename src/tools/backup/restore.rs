@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_attributes::schema::Schema;
-use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::format::backup_stream::BackupRecord;
@@ -34,8 +33,8 @@ use crate::table_setup::{
 use crate::validation::RestoreValidator;
 use crate::verify::{self, CheckedRow, for_each_row};
 use crate::{
-    BackupError, Progress, ProgressCallback, access_keys, expiry, history, restore_point, standby,
-    versions,
+    BackupError, Progress, ProgressCallback, access_keys, expiry, history, host, restore_point,
+    standby, versions,
 };
 
 /// Number of items between progress reports while the backup file is verified.
@@ -649,7 +648,7 @@ impl RestorePlanner<'_> {
         table_backup: TableBackup,
     ) -> Result<Option<RestoreTarget>, BackupError> {
         existing_table.map_or(Ok(()), standby::reject_as_target)?;
-        let new_run_id = || format!("{}{}", self.run_id_prefix, SystemClock::new().now().wall_us);
+        let new_run_id = || format!("{}{}", self.run_id_prefix, host::local_now_us());
         let restores_all_tables = self.plan.table.is_none();
         let (run_id, resumed) = match existing_table {
             None => (new_run_id(), false),

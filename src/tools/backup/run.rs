@@ -12,15 +12,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::sync_channel;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_base::clock::Stopwatch;
 use kinfold_base::logging;
 use kinfold_causality::id::{ItemKey, TableId};
 use rusqlite::OptionalExtension;
 use serde_json::json;
+use tokio::sync::mpsc;
 
 use crate::bucket_check::{self, BucketCheck};
 use crate::checksums::{ChecksumsByPartition, fetch_checksums, load_checksums};
@@ -33,8 +33,8 @@ use crate::resolver::{ModuleCache, ValueResolver};
 use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
 use crate::table_setup::majority_quorum;
 use crate::{
-    BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history, modules,
-    standby, versions, windows,
+    BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history, host,
+    modules, standby, versions, windows,
 };
 
 /// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
@@ -514,29 +514,17 @@ fn run_scan_jobs(
     on_progress: ProgressCallback<'_>,
 ) -> Result<u64, BackupError> {
     let backup_path = plan.file.exists().then_some(plan.file.as_path());
-    let (next_job_index, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (sender, receiver) = sync_channel::<Result<PageDiff, BackupError>>(MAX_QUEUED_PAGES);
-    std::thread::scope(|scope| {
-        for cluster_client in cluster_clients {
-            let (sender, next_job_index, aborted) = (sender.clone(), &next_job_index, &aborted);
-            scope.spawn(move || {
-                let scanner = SegmentScanner {
-                    cluster_client,
-                    cluster,
-                    backup_path,
-                    aborted,
-                    diff_sender: sender,
-                };
-                scanner.run_jobs(jobs, next_job_index);
-            });
-        }
-        drop(sender);
-        let result = stage_diffs(staging_file, receiver.iter(), on_progress);
-        aborted.store(true, Ordering::Relaxed);
-        // Drain the channel so that blocked workers wake up and see the abort flag.
-        receiver.iter().for_each(drop);
-        result
-    })
+    let next_job_index = &AtomicUsize::new(0);
+    let (diff_sender, mut receiver) = mpsc::channel(MAX_QUEUED_PAGES);
+    let scan = move |index: usize| {
+        let cluster_client = &cluster_clients[index];
+        let scanner = SegmentScanner { cluster_client, cluster, backup_path, diff_sender };
+        scanner.run_jobs(jobs, next_job_index);
+    };
+    // After an error, dropping the receiver stops the workers.
+    let page_diffs = std::iter::from_fn(move || cluster_clients[0].block_on(receiver.recv()));
+    host::with_workers(cluster_clients, scan, || stage_diffs(staging_file, page_diffs, on_progress))
+        .0
 }
 
 /// Returns a scan job for the unread part of a table segment, or `None` if the segment has been
@@ -582,8 +570,7 @@ fn stage_diffs(
     let max_id: Option<i64> = staging_file.with_path_context(max_id)?;
     let mut next_row_id = max_id.map_or(read_metadata_i64("first_id")?, |max_id| max_id + 1);
     let mut progress = Progress::default();
-    let clock = SystemClock::new();
-    let mut last_commit_ms = clock.now().monotonic_ms;
+    let mut since_commit = Stopwatch::start();
     staging_file.execute("BEGIN")?;
     for page_diff in page_diffs {
         let page_diff = match page_diff {
@@ -603,10 +590,9 @@ fn stage_diffs(
             run_number,
             &mut next_row_id,
         ))?;
-        let now_ms = clock.now().monotonic_ms;
-        if now_ms >= last_commit_ms + CHECKPOINT_INTERVAL_MS {
+        if since_commit.elapsed_ms() >= CHECKPOINT_INTERVAL_MS {
+            since_commit = Stopwatch::start();
             staging_file.execute("COMMIT; BEGIN")?;
-            last_commit_ms = now_ms;
         }
         on_progress(&progress);
     }

@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::SyncSender;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kinfold_causality::id::{ItemKey, RingPosition, TableId};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::format::backup_stream::BackupRecord;
 use kinfold_protocol::scan::BucketFilter;
 use rusqlite::OptionalExtension;
+use tokio::sync::mpsc::Sender;
 
 use crate::BackupError;
 use crate::change_feed::ChangedBuckets;
@@ -130,8 +130,8 @@ pub struct SegmentScanner<'a> {
     pub cluster: &'a ClusterInfo,
     /// Path of the existing backup file, or `None` on the first run.
     pub backup_path: Option<&'a Path>,
-    pub aborted: &'a AtomicBool,
-    pub diff_sender: SyncSender<Result<PageDiff, BackupError>>,
+    /// Closed when the backup is aborted.
+    pub diff_sender: Sender<Result<PageDiff, BackupError>>,
 }
 
 impl SegmentScanner<'_> {
@@ -140,17 +140,21 @@ impl SegmentScanner<'_> {
         let backup_file = self.backup_path.map(|path| BackupFile::open(path, false)).transpose();
         let backup_file = match backup_file {
             Ok(backup_file) => backup_file,
-            // Ignore send errors: the receiver may have been dropped.
-            Err(error) => return drop(self.diff_sender.send(Err(error))),
+            Err(error) => return self.send(Err(error)),
         };
         while let Some(job) = jobs.get(next_job.fetch_add(1, Ordering::Relaxed)) {
             if let Err(error) = self.scan_segment(job, backup_file.as_ref()) {
-                return drop(self.diff_sender.send(Err(error)));
+                return self.send(Err(error));
             }
-            if self.aborted.load(Ordering::Relaxed) {
+            if self.diff_sender.is_closed() {
                 return;
             }
         }
+    }
+
+    /// Queues a result for the staging file, unless the backup was aborted.
+    fn send(&self, result: Result<PageDiff, BackupError>) {
+        self.cluster_client.block_on(self.diff_sender.send(result)).ok();
     }
 
     fn scan_segment(
@@ -208,7 +212,8 @@ impl SegmentScanner<'_> {
             diff_page(table, cluster_items, index_entries, &mut diff);
             last_key = page_last_key.or(last_key);
             diff.last_key.clone_from(&last_key);
-            if self.diff_sender.send(Ok(diff)).is_err() || self.aborted.load(Ordering::Relaxed) {
+            self.send(Ok(diff));
+            if self.diff_sender.is_closed() {
                 return Ok(());
             }
             if is_last_page {
