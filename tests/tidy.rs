@@ -63,8 +63,11 @@ const IMPURE_CRATES: &[&str] = &["hyper", "rand", "rusqlite", "tokio", "tracing"
 const SIMULATED_DIRS: &[&str] = &[
     "src/api/",
     "src/runtime/jobs/",
+    "src/runtime/net/",
     "src/runtime/node/",
     "src/runtime/replication/",
+    "src/runtime/transport/",
+    "src/server/",
     "src/tools/memory_cluster/",
     "src/tools/site_simulation/",
 ];
@@ -89,6 +92,9 @@ const MAY_BE_NONDETERMINISTIC: &[(&str, &[&str])] = &[
     // The merge thread needs a sandbox, which simulated nodes lack.
     ("src/runtime/node/dry_run.rs", &["spawn_blocking", "thread"]),
     ("src/runtime/node/host.rs", &["available_parallelism", "spawn_blocking", "thread"]),
+    // A simulation uses neither `ServerRuntime` nor `SystemHost`.
+    ("src/server/connections.rs", &["thread"]),
+    ("src/server/host.rs", &["SystemClock", "spawn_blocking"]),
 ];
 
 /// Crates and types that may be used only under the given paths.
@@ -343,7 +349,7 @@ fn public_item_name(line: &str) -> Option<&str> {
 
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
 const FOR_TESTS_OF_OTHER_CRATES: &[&str] =
-    &["revoke_in_legacy_format", "set_partitioned", "set_scheduler", "wait_for_job"];
+    &["revoke_in_legacy_format", "set_network", "set_partitioned", "set_scheduler", "wait_for_job"];
 
 /// An item that only tests use must be marked `#[cfg(test)]` or removed.
 #[test]

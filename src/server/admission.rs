@@ -37,7 +37,7 @@ use super::connections::ConnectionRouter;
 use super::peer_gate::AdmissionStatus;
 use super::placeholder::StartupPlaceholder;
 use super::secrets::NodeSecrets;
-use super::{abandoned_stores, sole_replicas};
+use super::{abandoned_stores, host, sole_replicas};
 use crate::config::Config;
 
 /// Store metadata key for the path and inode at which the data directory was created.
@@ -285,7 +285,7 @@ impl AdmissionController {
         placeholder: &mut StartupPlaceholder<'_>,
     ) -> anyhow::Result<Option<StartupState>> {
         let dir = self.config.node.data_dir.clone();
-        let mut dir_state = tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??;
+        let mut dir_state = host::spawn_blocking(move || read_data_dir(&dir)).await??;
         let was_dir_moved = dir_state
             .original_dir_location
             .as_ref()
@@ -466,14 +466,13 @@ impl AdmissionController {
                     "data directory predates tombstones that may have been purged. Its items are set aside and the node is rebuilding from peers; delete them when the rebuild has finished"
                 );
                 if plan.keeps_strict_tables {
-                    tokio::task::spawn_blocking(move || sqlite::restore_strict_store(&dir, &aside))
+                    host::spawn_blocking(move || sqlite::restore_strict_store(&dir, &aside))
                         .await??;
                 }
             }
             ItemsAction::Import => {
                 let cluster = cluster.context("the data directory has no cluster to leave")?;
-                let task =
-                    tokio::task::spawn_blocking(move || abandoned_stores::abandon(&dir, cluster));
+                let task = host::spawn_blocking(move || abandoned_stores::abandon(&dir, cluster));
                 let aside = task.await??;
                 tracing::warn!(
                     %node, ?decision, ours = %cluster, aside = %aside.display(),
@@ -486,7 +485,7 @@ impl AdmissionController {
 
     async fn quarantine_data(&self, name: &str) -> anyhow::Result<PathBuf> {
         let (dir, name) = (self.config.node.data_dir.clone(), name.to_owned());
-        Ok(tokio::task::spawn_blocking(move || sqlite::archive_store(&dir, &name)).await??)
+        Ok(host::spawn_blocking(move || sqlite::archive_store(&dir, &name)).await??)
     }
 
     /// Moves the strict-table data into a subdirectory, so that the node rejoins its Raft groups as
@@ -496,7 +495,7 @@ impl AdmissionController {
         let dir = self.config.node.data_dir.clone();
         let name = format!("outdated-strict-{:016x}", self.incarnation.id);
         let quarantine_dir =
-            tokio::task::spawn_blocking(move || sqlite::archive_strict_store(&dir, &name));
+            host::spawn_blocking(move || sqlite::archive_strict_store(&dir, &name));
         if let Some(quarantine_dir) = quarantine_dir.await?? {
             tracing::warn!(
                 node = %self.identity.name, aside = %quarantine_dir.display(),

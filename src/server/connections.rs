@@ -176,8 +176,9 @@ async fn accept_connections(
     let mut detector_task = pin!(pause_detector.run());
     loop {
         let accepted = tokio::select! {
-            accepted = acceptor.accept() => accepted,
+            biased;
             () = &mut detector_task => unreachable!("the pause detector never returns"),
+            accepted = acceptor.accept() => accepted,
         };
         let (stream, remote_addr) = match accepted {
             Ok(accepted) => accepted,

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use kinfold_node::Node;
 
+use super::host;
+
 /// Interval between checks of the data directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,7 +52,7 @@ fn first_lost_path(identities: &[FileIdentity]) -> Option<&Path> {
 /// Polls the data directory and returns the first path that is deleted or replaced. Returns `None`
 /// if the node stops first.
 pub async fn watch_data_dir(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
-    let result = tokio::task::spawn_blocking(move || identities(&dir)).await;
+    let result = host::spawn_blocking(move || identities(&dir)).await;
     let Ok(Ok(identities)) = result else {
         return None;
     };
@@ -60,8 +62,7 @@ pub async fn watch_data_dir(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
         node.upgrade()?;
         let identities = identities.clone();
         let result =
-            tokio::task::spawn_blocking(move || first_lost_path(&identities).map(Path::to_owned))
-                .await;
+            host::spawn_blocking(move || first_lost_path(&identities).map(Path::to_owned)).await;
         if let Ok(Some(path)) = result {
             // Report the loss only if the node is still running: a node that is stopping may have
             // moved the files itself.

@@ -11,6 +11,7 @@ mod admission;
 pub mod connections;
 mod directory;
 mod health_warnings;
+mod host;
 mod module_files;
 mod peer_gate;
 mod placeholder;
@@ -29,7 +30,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use kinfold_api::Api;
-use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_base::clock::Clock;
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_jobs::{Runner, maintenance};
 use kinfold_net::Listener;
@@ -43,6 +44,8 @@ use tokio::sync::watch;
 use self::admission::{AdmissionController, StartupState};
 use self::connections::{ConnectionRouter, ServerRuntime};
 pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
+pub use self::host::Host;
+use self::host::SystemHost;
 pub use self::module_files::check_module_files;
 use self::peer_gate::PeerGate;
 pub use self::reload::config_file;
@@ -95,7 +98,7 @@ pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
 /// certificate is acceptable or none is configured.
 pub fn certificate_problem(config: &Config) -> Option<String> {
     let secrets = NodeSecrets::open(config, config.node.listen).ok()?;
-    secrets.certificate_problem((SystemClock::new().now().wall_us / 1_000_000) as i64)
+    secrets.certificate_problem((SystemHost::default().clock().now().wall_us / 1_000_000) as i64)
 }
 
 /// Runs a node on `listener` until `shutdown` completes, then drains the node's requests. Each
@@ -113,17 +116,24 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let runtime =
         ServerRuntime::new(&config.serving).context("failed to start the server threads")?;
-    let task = runtime.handle().spawn(serve(config, listener, shutdown, reloads));
+    let host = Arc::new(SystemHost::default());
+    let task = runtime.handle().spawn(serve(host, config, listener, shutdown, reloads));
     task.await.context("the server task failed")?
 }
 
-async fn serve(
+/// Runs a node like [`run`], but on `host` and on the current runtime.
+///
+/// # Errors
+///
+/// Fails like [`run`].
+pub async fn serve(
+    host: Arc<dyn Host>,
     config: Config,
     listener: Listener,
     shutdown: impl Future<Output = ()> + Send,
     reloads: watch::Receiver<Config>,
 ) -> anyhow::Result<()> {
-    let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+    let clock = host.clock();
     let secrets = Arc::new(NodeSecrets::open(&config, listener.address())?);
     secrets.warn_if_insecure();
     let acceptor = listener.acceptor(secrets.certificate());
@@ -136,13 +146,14 @@ async fn serve(
     let mut placeholder = admission.open_placeholder(&router);
     loop {
         let startup_state = tokio::select! {
-            startup_state = admission.wait_for_admission(&mut placeholder) => startup_state?,
+            biased;
             () = &mut shutdown => return Ok(()),
+            startup_state = admission.wait_for_admission(&mut placeholder) => startup_state?,
             () = supervisor::notify_waiting() => unreachable!("the notification loop never returns"),
         };
         let peer_gate = placeholder.into_peer_gate().await;
         let config = reloads.borrow().clone();
-        let components = start::start(&config, &admission, &startup_state, &clock).await?;
+        let components = start::start(&config, &admission, &startup_state, &host).await?;
         let node = &components.node;
         peer_gate.serve_queries(node, admission.admission_status(&startup_state));
         peer_gate.accept_connections(components.transport.clone());
@@ -219,6 +230,7 @@ async fn run_admitted_node(
         config_applier.clone(),
     ));
     let is_shutdown_requested = tokio::select! {
+        biased;
         () = shutdown => true,
         () = admission.monitor_admission(node, startup_state) => false,
     };
@@ -262,7 +274,7 @@ impl NodeComponents {
         tokio::time::sleep(connections::SHUTDOWN_LINGER).await;
         self.transport.close().await;
         let (workers, store) = (self.workers, self.store);
-        let close_task = tokio::task::spawn_blocking(move || {
+        let close_task = host::spawn_blocking(move || {
             workers.close();
             store.close();
         });

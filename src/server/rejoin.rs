@@ -27,6 +27,7 @@ use kinfold_store::sqlite::{SqliteStore, StoreOptions};
 use serde::{Deserialize, Serialize};
 
 use super::abandoned_stores::AbandonedStore;
+use super::host;
 
 /// Name of the old store's metadata record for the import's [`Checkpoint`].
 const CHECKPOINT_RECORD: &str = "import";
@@ -68,9 +69,9 @@ async fn import_store(node: &Node, abandoned: &AbandonedStore) -> anyhow::Result
         return Ok(());
     }
     let options = StoreOptions::new(&abandoned.path, SeededRng::from_system().next_u64());
-    let store = tokio::task::spawn_blocking(move || SqliteStore::open(options)).await??;
+    let store = host::spawn_blocking(move || SqliteStore::open(options)).await??;
     let result = Import::run(node, &store, abandoned.cluster).await;
-    tokio::task::spawn_blocking(move || store.close()).await?;
+    host::spawn_blocking(move || store.close()).await?;
     let is_complete = result?;
 
     let path = abandoned.mark_imported()?;

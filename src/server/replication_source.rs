@@ -213,6 +213,7 @@ impl SourceClient {
         call: &SourceCall,
     ) -> Result<Response<Bytes>, SourceError> {
         let response = tokio::select! {
+            biased;
             result = timeout(REQUEST_TIMEOUT, self.round_trip(server, call)) => {
                 result.map_err(|_| server.on_timeout())??
             }

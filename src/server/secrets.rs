@@ -21,6 +21,7 @@ use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, MetricSamples};
 use kinfold_transport::http::{self, PeerAuthenticator, PeerTls};
 
+use super::host;
 use crate::config::Config;
 
 /// Appended to the log message when a secret or certificate fails to reload.
@@ -244,7 +245,7 @@ impl NodeSecrets {
         loop {
             let node_secrets = self.clone();
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
-            let result = tokio::task::spawn_blocking(move || node_secrets.reload(now_s)).await;
+            let result = host::spawn_blocking(move || node_secrets.reload(now_s)).await;
             let errors = result.unwrap_or_default();
             for error_message in
                 errors.iter().filter(|error_message| !logged_errors.contains(*error_message))

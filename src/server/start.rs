@@ -13,10 +13,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use kinfold_base::clock::{Clock, SeededRng};
-use kinfold_base::logging;
 use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo};
 use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
 use kinfold_node::config_file::ConfigApplier;
+use kinfold_node::host::spawn_compilation;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
 use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
@@ -35,8 +35,10 @@ use kinfold_store::Store;
 use kinfold_store::sqlite::{self, SqliteStore, StoreOptions};
 use kinfold_transport::DeliverFn;
 use kinfold_transport::http::HttpTransport;
+use tokio::runtime::Handle;
 
 use super::admission::{self, AdmissionController, StartupState};
+use super::host::{self, Host};
 use super::{
     EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload, sole_replicas,
 };
@@ -116,23 +118,23 @@ impl ModuleRegistry for RegistryModules {
 /// Logs a failed commit and exits the process, because the page cache cannot be trusted after a
 /// failed fsync. The failed write was never acknowledged. After a restart, the node recovers
 /// missing data from its peers.
-fn exit_after_failed_commit(node: &str, error: &StoreError) {
-    logging::print_to_stderr(&format!(
+fn exit_after_failed_commit(host: &dyn Host, node: &str, error: &StoreError) {
+    let message = format!(
         "kinfold: node {node} is exiting because its disk failed to persist a write ({error}); \
          check the disk, then restart the node"
-    ));
-    std::process::exit(EXIT_FAILED_SYNC);
+    );
+    host.exit(EXIT_FAILED_SYNC, &message);
 }
 
 /// Exits the process if the data directory is deleted or replaced.
-async fn exit_if_data_dir_lost(name: String, dir: PathBuf, node: Weak<Node>) {
+async fn exit_if_data_dir_lost(host: Arc<dyn Host>, name: String, dir: PathBuf, node: Weak<Node>) {
     if let Some(lost_path) = directory::watch_data_dir(dir, node).await {
-        logging::print_to_stderr(&format!(
+        let message = format!(
             "kinfold: node {name} is exiting because {} was deleted or replaced while it ran; \
              data stored since then is lost; restart the node to rebuild it from its peers",
             lost_path.display()
-        ));
-        std::process::exit(EXIT_FAILED_SYNC);
+        );
+        host.exit(EXIT_FAILED_SYNC, &message);
     }
 }
 
@@ -173,7 +175,7 @@ async fn record_rebuild_completion(node: Arc<Node>, store: Arc<SqliteStore>) {
         tokio::time::sleep(REBUILD_POLL_INTERVAL).await;
     }
     let clear_flags = move || store.mark_rebuilt().and_then(|()| store.clear_strict_loss());
-    let result = tokio::task::spawn_blocking(clear_flags).await;
+    let result = host::spawn_blocking(clear_flags).await;
     match result {
         Ok(Ok(())) => tracing::info!("rebuild finished"),
         Ok(Err(error)) => {
@@ -183,20 +185,20 @@ async fn record_rebuild_completion(node: Arc<Node>, store: Arc<SqliteStore>) {
     }
 }
 
-/// Writes a node metadata record and blocks until it is durable.
-fn put_metadata_record(
+/// Writes a node metadata record and waits until it is durable.
+async fn put_metadata_record(
     store: &SqliteStore,
     name: &'static str,
     bytes: Vec<u8>,
 ) -> anyhow::Result<()> {
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     let bytes = bytes.into();
     let callback = Box::new(move |reply| {
-        // The send cannot fail, because this function blocks on the receiver.
+        // The receiver is gone only if the startup was cancelled.
         let _send_result = sender.send(reply);
     });
     store.submit(StoreRequest::PutMeta { name, bytes }, callback);
-    let reply = receiver.recv().context("the store was closed")?;
+    let reply = receiver.await.context("the store was closed")?;
     match reply {
         Err(StoreError::Full) => anyhow::bail!(
             "failed to start because the disk of the data directory is full; free disk space, \
@@ -247,20 +249,27 @@ fn load_membership(
     Ok(persisted_membership)
 }
 
-async fn open_store(config: &Config, rng: &mut SeededRng) -> anyhow::Result<Arc<SqliteStore>> {
+async fn open_store(
+    host: Arc<dyn Host>,
+    config: &Config,
+    rng: &mut SeededRng,
+) -> anyhow::Result<Arc<SqliteStore>> {
     let durability = match config.node.durability {
         Durability::Commit => sqlite::Durability::Commit,
         Durability::Os => sqlite::Durability::Os,
     };
     let name = config.node.name.clone();
+    let exiting_host = host.clone();
     let options = StoreOptions {
         durability,
-        on_failed_commit: Some(Arc::new(move |error| exit_after_failed_commit(&name, error))),
+        on_failed_commit: Some(Arc::new(move |error| {
+            exit_after_failed_commit(&*exiting_host, &name, error)
+        })),
         ..StoreOptions::new(config.node.data_dir.clone(), rng.next_u64())
     };
     let data_dir = config.node.data_dir.clone();
-    let task = tokio::task::spawn_blocking(move || {
-        let store = SqliteStore::open(options)?;
+    let task = host::spawn_blocking(move || {
+        let store = host.open_store(options)?;
         sole_replicas::copy_back(&data_dir, &store)?;
         Ok(store)
     });
@@ -271,17 +280,17 @@ async fn open_store(config: &Config, rng: &mut SeededRng) -> anyhow::Result<Arc<
 type SandboxComponents = (Arc<Registry>, Arc<WorkerPool>, Vec<(&'static str, ModuleInfo)>);
 
 /// Opens the WASM sandbox and the module registry, and compiles the built-in modules.
-async fn open_sandbox(config: &Config) -> anyhow::Result<SandboxComponents> {
+async fn open_sandbox(config: &Config, clock: Arc<dyn Clock>) -> anyhow::Result<SandboxComponents> {
     let limits = config.sandbox_limits();
     let modules_dir = config.node.data_dir.join("modules");
     let compiled_dir = config.node.data_dir.join("compiled");
     let has_built_ins = config.node.has_built_ins;
-    let task = tokio::task::spawn_blocking(move || {
+    let task = spawn_compilation(&Handle::current(), move || {
         let sandbox = Arc::new(Sandbox::new(limits, Some(compiled_dir))?);
         let registry = Arc::new(Registry::open(modules_dir, sandbox.clone())?);
         let modules = has_built_ins.then(|| registry.load_built_ins()).transpose();
         let modules = modules.context("a built-in reconciler")?.unwrap_or_default();
-        let workers = Arc::new(WorkerPool::start(sandbox)?);
+        let workers = Arc::new(WorkerPool::start_with_clock(sandbox, clock)?);
         anyhow::Ok((registry, workers, modules))
     });
     task.await?
@@ -309,17 +318,16 @@ async fn persist_startup_records(
     if is_new_node {
         records.push((admission::INITIAL_FORMAT_RECORD, format::NEWEST.to_string().into_bytes()));
     }
-    let write_task = tokio::task::spawn_blocking(move || {
-        let mut records = records.into_iter();
-        records.try_for_each(|(name, bytes)| put_metadata_record(&store, name, bytes))
-    });
-    write_task.await?
+    for (name, bytes) in records {
+        put_metadata_record(&store, name, bytes).await?;
+    }
+    Ok(())
 }
 
 /// Precompiles the tables' modules so that the first request does not wait for compilation. The
 /// compiled code cache usually makes this fast.
 async fn load_modules(registry: Arc<Registry>, digests: Vec<Digest>) -> anyhow::Result<()> {
-    let task = tokio::task::spawn_blocking(move || {
+    let task = spawn_compilation(&Handle::current(), move || {
         for digest in digests {
             match registry.load(digest) {
                 Ok(_) | Err(LoadError::NotFound(_)) => {}
@@ -336,7 +344,7 @@ async fn load_raft_state(
     mut machine: Machine,
     store: Arc<SqliteStore>,
 ) -> anyhow::Result<(Machine, Vec<Effect>)> {
-    let task = tokio::task::spawn_blocking(move || {
+    let task = host::spawn_blocking(move || {
         let state =
             store.load_strict_state().context("failed to load the state of strict tables")?;
         // Without the cursors, background work only starts over.
@@ -359,13 +367,14 @@ pub(super) async fn start(
     config: &Config,
     admission: &AdmissionController,
     startup_state: &StartupState,
-    clock: &Arc<dyn Clock>,
+    host: &Arc<dyn Host>,
 ) -> anyhow::Result<NodeComponents> {
+    let clock = host.clock();
     let mut rng = SeededRng::from_system();
     let metrics = Arc::new(Metrics::new());
     let data_dir = config.node.data_dir.clone();
-    let store = open_store(config, &mut rng).await?;
-    let (registry, workers, built_in_modules) = open_sandbox(config).await?;
+    let store = open_store(host.clone(), config, &mut rng).await?;
+    let (registry, workers, built_in_modules) = open_sandbox(config, clock.clone()).await?;
     let persisted_membership = load_membership(&store, startup_state, &data_dir)?;
     let is_new_node = persisted_membership.is_none();
     let catalog =
@@ -398,7 +407,7 @@ pub(super) async fn start(
     let services = NodeServices {
         clock: clock.clone(),
         store: store.clone(),
-        module_runner: build_module_runner(workers.clone(), clock),
+        module_runner: build_module_runner(workers.clone(), &clock),
         modules: Arc::new(RegistryModules {
             registry,
             rng: std::sync::Mutex::new(SeededRng::from_seed(seed)),
@@ -415,7 +424,7 @@ pub(super) async fn start(
         tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));
     }
     let (name, weak_node) = (config.node.name.to_string(), Arc::downgrade(&node));
-    tokio::spawn(exit_if_data_dir_lost(name, data_dir.clone(), weak_node));
+    tokio::spawn(exit_if_data_dir_lost(host.clone(), name, data_dir.clone(), weak_node));
     tokio::spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
     node.storage.set_importing(!stores_to_import.is_empty());

@@ -31,6 +31,7 @@ pub async fn notify_when_ready(node: Weak<Node>) {
         }
     };
     tokio::select! {
+        biased;
         () = wait_until_ready => notify_systemd(&[NotifyState::Ready, NotifyState::Status("serving")]),
         () = notify_waiting() => unreachable!("notify_waiting never returns"),
     }

@@ -8,7 +8,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::tls::{InvalidHostName, TlsClient};
-use crate::{Stream, TrustStore};
+use crate::{Stream, TrustStore, simulated};
 
 /// An address to connect to, with optional TLS verification settings.
 #[derive(Clone, Debug)]
@@ -54,6 +54,10 @@ impl DialTarget {
     /// and with [`io::ErrorKind::HostUnreachable`] if the address cannot be resolved.
     pub async fn dial(&self, connect_timeout: Duration) -> io::Result<Stream> {
         let connect = async {
+            if let Some(network) = simulated::network() {
+                assert!(self.tls_client.is_none(), "TLS is not simulated");
+                return network.connect(&self.address).await.map(Stream::simulated);
+            }
             let addresses: Vec<SocketAddr> = lookup_host(&self.address)
                 .await
                 .map_err(|error| io::Error::new(io::ErrorKind::HostUnreachable, error))?

@@ -13,6 +13,8 @@ pub mod headers;
 mod listen;
 pub mod path;
 mod pem;
+#[doc(hidden)]
+pub mod simulated;
 mod stream;
 mod tls;
 mod trust_store;

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::ChannelBinding;
+use crate::{ChannelBinding, simulated};
 
 /// An inbound or outbound connection, over plain TCP or TLS.
 #[derive(Debug)]
@@ -20,11 +20,16 @@ enum StreamKind {
     /// Boxed, because a TLS stream is twenty times the size of a plain one and a node may have
     /// thousands of plain connections.
     Tls(Box<(TlsStream<TcpStream>, ChannelBinding)>),
+    Simulated(Box<dyn simulated::Socket>),
 }
 
 impl Stream {
     pub(crate) fn plain(stream: TcpStream) -> Self {
         Stream(StreamKind::Plain(stream))
+    }
+
+    pub(crate) fn simulated(socket: Box<dyn simulated::Socket>) -> Self {
+        Stream(StreamKind::Simulated(socket))
     }
 
     pub(crate) fn tls(
@@ -37,7 +42,7 @@ impl Stream {
     /// Returns the TLS channel binding, or `None` for a plaintext connection.
     pub fn channel_binding(&self) -> Option<ChannelBinding> {
         match &self.0 {
-            StreamKind::Plain(_) => None,
+            StreamKind::Plain(_) | StreamKind::Simulated(_) => None,
             StreamKind::Tls(session) => Some(session.1),
         }
     }
@@ -55,6 +60,7 @@ impl ReceiveAge for Stream {
         last_receive_age_ms(match &self.0 {
             StreamKind::Plain(stream) => stream,
             StreamKind::Tls(session) => session.0.get_ref().0,
+            StreamKind::Simulated(socket) => return socket.last_receive_age_ms(),
         })
     }
 }
@@ -91,6 +97,7 @@ macro_rules! with_layer {
     ($stream:expr, $layer:ident => $done:expr) => {
         match &mut $stream.get_mut().0 {
             StreamKind::Plain($layer) => $done,
+            StreamKind::Simulated($layer) => $done,
             StreamKind::Tls(session) => {
                 let $layer = &mut session.0;
                 $done
@@ -134,6 +141,7 @@ impl AsyncWrite for Stream {
         match &self.0 {
             StreamKind::Plain(layer) => layer.is_write_vectored(),
             StreamKind::Tls(session) => session.0.is_write_vectored(),
+            StreamKind::Simulated(layer) => layer.is_write_vectored(),
         }
     }
 

@@ -8,7 +8,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
 
-use kinfold_base::logging;
+use kinfold_base::{logging, simulated};
 use kinfold_protocol::machine::Machine;
 
 /// The process exit code after a panic in the state machine: `EX_SOFTWARE` of `sysexits.h`.
@@ -55,7 +55,8 @@ impl DerefMut for MachineGuard<'_> {
 
 impl Drop for MachineGuard<'_> {
     fn drop(&mut self) {
-        if self.was_mutably_borrowed && std::thread::panicking() {
+        // A simulation reports the panic itself, with its seed.
+        if self.was_mutably_borrowed && std::thread::panicking() && !simulated::is_active() {
             // Exit while still holding the lock, so that no other thread sees the inconsistent
             // state machine.
             tracing::error!(

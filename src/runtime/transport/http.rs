@@ -426,8 +426,9 @@ fn undelivered_input(envelope: QueuedMessage, overloaded: bool) -> Input {
 async fn report_rejected_messages(shared: Arc<TransportState>) {
     loop {
         tokio::select! {
-            () = shared.rejection_signal.notified() => {}
+            biased;
             () = shared.wait_for_close() => return,
+            () = shared.rejection_signal.notified() => {}
         }
         let mut rejected_messages = std::mem::take(&mut *lock(&shared.rejected_messages));
         (shared.deliver_inputs)(&mut rejected_messages);

@@ -156,6 +156,7 @@ async fn serve_peer_connection(
 ) {
     let node = peer.node;
     let upgraded = tokio::select! {
+        biased;
         upgraded = timeout(Duration::from_millis(DIAL_TIMEOUT_MS), upgrade) => upgraded,
         () = peer.shared.wait_for_close() => return,
     };
@@ -179,6 +180,7 @@ async fn serve_peer_connection(
     let received_bytes = reader.received_bytes.clone();
     let mut reader_task = peer.shared.runtime.spawn(reader.run());
     let ack_result = tokio::select! {
+        biased;
         read_result = &mut reader_task => return log_disconnect(node, read_result),
         error = write_acks(write_half, &received_bytes) => Err(error.into()),
         () = peer.shared.wait_for_close() => Ok(()),

@@ -112,6 +112,7 @@ enum CloseReason {
 pub(super) async fn run(shared: Arc<TransportState>, link: Arc<Link>) {
     loop {
         let dial_result = tokio::select! {
+            biased;
             dial_result = timeout(HANDSHAKE_TIMEOUT, dial(&shared, link.address())) => {
                 dial_result.unwrap_or(Err(DialError::TimedOut))
             }
