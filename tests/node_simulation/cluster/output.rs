@@ -1,0 +1,100 @@
+//! Collects the logs and the panics of the simulation on this thread.
+
+use std::cell::{Cell, RefCell};
+use std::fmt::{self, Write};
+use std::panic;
+use std::sync::{LazyLock, Once};
+
+use kinfold_simulated_host::env_number;
+use tracing::field::Field;
+use tracing::{Event, Level, Metadata, Subscriber, span};
+
+/// 1 prints the scenario's events and the nodes' logs, 2 adds debug logs, and 3 adds packets.
+pub static TRACE_LEVEL: LazyLock<u64> = LazyLock::new(|| env_number("KINFOLD_TRACE").unwrap_or(0));
+
+thread_local! {
+    static NOW_MS: Cell<u64> = const { Cell::new(0) };
+    static ERRORS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static FIRST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Starts collecting, and discards the output of the previous run.
+pub fn reset() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        tracing::subscriber::set_global_default(Collector).expect("no other subscriber is set");
+        let print_panic = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            let message = info.payload_as_str().unwrap_or_default().to_owned();
+            FIRST_PANIC.set(first_panic().or(Some(message)));
+            print_panic(info);
+        }));
+    });
+    ERRORS.take();
+    FIRST_PANIC.take();
+}
+
+/// Sets the timestamp of the following lines.
+pub fn set_time(now_ms: u64) {
+    NOW_MS.set(now_ms);
+}
+
+/// Prints a line if the run is traced.
+pub fn trace(line: fmt::Arguments) {
+    if *TRACE_LEVEL > 0 {
+        println!("{:>7.3} {line}", NOW_MS.get() as f64 / 1000.0);
+    }
+}
+
+/// Returns the errors that nodes have logged.
+pub fn errors() -> Vec<String> {
+    ERRORS.with_borrow(Clone::clone)
+}
+
+/// Returns the message of the run's first panic, even if Tokio has caught it.
+pub fn first_panic() -> Option<String> {
+    FIRST_PANIC.with_borrow(Clone::clone)
+}
+
+struct Collector;
+
+impl Subscriber for Collector {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let max_level = match *TRACE_LEVEL {
+            0 => Level::ERROR,
+            1 => Level::INFO,
+            _ => Level::DEBUG,
+        };
+        metadata.is_event() && *metadata.level() <= max_level
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let Some(host) = super::server::current_host().filter(|host| !host.disk.is_halted()) else {
+            return;
+        };
+        let level = *event.metadata().level();
+        let mut line = format!("host {} {level}", host.index);
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let result = match field.name() {
+                "message" => write!(line, " {value:?}"),
+                name => write!(line, " {name}={value:?}"),
+            };
+            result.expect("a string accepts any text");
+        });
+        // The directory's name differs between runs.
+        let line = line.replace(&*host.disk.path().to_string_lossy(), "");
+        trace(format_args!("{line}"));
+        if level == Level::ERROR {
+            ERRORS.with_borrow_mut(|errors| errors.push(line));
+        }
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        unreachable!("spans are disabled")
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}

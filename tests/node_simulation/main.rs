@@ -1,0 +1,33 @@
+//! Simulates whole nodes, from their config files to their clients.
+//!
+//! `cluster` runs the production server on simulated machines. `scenario` draws the config files, the
+//! clients and the faults from a seed.
+
+#![cfg(target_os = "linux")]
+
+mod client;
+mod cluster;
+mod config_files;
+mod dynamodb;
+mod eventual;
+mod faults;
+mod items;
+mod replication;
+mod scenario;
+mod scheduler;
+mod settings;
+mod site;
+mod strict;
+
+use kinfold_simulated_host::Seeds;
+
+const SEEDS: Seeds<u64> = Seeds {
+    run: |seed| cluster::simulate(seed, scenario::run),
+    command: "cargo test --test node_simulation random_seeds -- --ignored --nocapture",
+};
+
+#[test]
+#[ignore = "long tier"]
+fn random_seeds() {
+    SEEDS.run_from_env();
+}
