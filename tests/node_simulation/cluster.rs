@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -281,6 +281,16 @@ impl Cluster {
     /// Sets the error of a host's wall clock.
     pub fn set_clock_offset_ms(&self, index: usize, offset_ms: i64) {
         self.host(index).clock_offset_ms.set(offset_ms);
+    }
+
+    /// Returns the time on a correct wall clock.
+    pub fn wall_time(&self) -> SystemTime {
+        UNIX_EPOCH + START_TIME + Duration::from_millis(self.0.clients.network().now_ms)
+    }
+
+    /// Returns the clients' access to the network, for another thread.
+    pub fn client_network(&self) -> Arc<dyn kinfold_net::simulated::Network> {
+        Arc::new(self.0.clients.clone())
     }
 
     /// Opens a client connection.

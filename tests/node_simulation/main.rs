@@ -5,13 +5,18 @@
 
 #![cfg(target_os = "linux")]
 
+mod backup_tool;
+mod backups;
 mod client;
 mod cluster;
 mod config_files;
+mod documents;
 mod dynamodb;
 mod eventual;
 mod faults;
 mod items;
+mod lockstep;
+mod modules;
 mod replication;
 mod scenario;
 mod scheduler;

@@ -17,6 +17,8 @@ const ACTIVITIES: &[(&str, Activity)] = &[
     ("settings", |site| Box::pin(crate::settings::run(site))),
     ("eventual", |site| Box::pin(crate::eventual::run(site))),
     ("strict", |site| Box::pin(crate::strict::run(site))),
+    ("backups", |site| Box::pin(crate::backups::run(site))),
+    ("documents", |site| Box::pin(crate::documents::run(site))),
     ("dynamodb", |site| Box::pin(crate::dynamodb::run(site))),
     ("replication", |site| Box::pin(crate::replication::run(site))),
 ];
