@@ -15,6 +15,7 @@ mod dynamodb;
 mod eventual;
 mod faults;
 mod items;
+mod modules;
 mod lockstep;
 mod modules;
 mod replication;

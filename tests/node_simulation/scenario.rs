@@ -17,6 +17,7 @@ const ACTIVITIES: &[(&str, Activity)] = &[
     ("settings", |site| Box::pin(crate::settings::run(site))),
     ("eventual", |site| Box::pin(crate::eventual::run(site))),
     ("strict", |site| Box::pin(crate::strict::run(site))),
+    ("modules", |site| Box::pin(crate::modules::run(site))),
     ("backups", |site| Box::pin(crate::backups::run(site))),
     ("documents", |site| Box::pin(crate::documents::run(site))),
     ("dynamodb", |site| Box::pin(crate::dynamodb::run(site))),
