@@ -261,9 +261,10 @@ impl Driver {
                 None => self.submit_to_store(job, request),
             },
             Effect::RunModule { job, request } => {
-                let driver = self.to_arc();
+                let driver = self.weak_self.clone();
                 let start_us = self.services.clock.now().wall_us;
                 let on_complete = move |reply, fuel| {
+                    let Some(driver) = driver.upgrade() else { return };
                     let time_us = driver.services.clock.now().wall_us.saturating_sub(start_us);
                     driver.services.metrics.record_module_latency(time_us as f64 / 1e6);
                     let cost = ModuleCost { fuel, time_us };
@@ -276,8 +277,13 @@ impl Driver {
     }
 
     fn submit_to_store(&self, job: JobId, request: StoreRequest) {
-        let driver = self.to_arc();
-        let on_complete = move |reply| driver.enqueue_input(driver.store_result(job, reply));
+        // The driver owns the store, so a queued request must not own the driver.
+        let driver = self.weak_self.clone();
+        let on_complete = move |reply| {
+            if let Some(driver) = driver.upgrade() {
+                driver.enqueue_input(driver.store_result(job, reply));
+            }
+        };
         self.services.store.submit(request, Box::new(on_complete));
     }
 
