@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 use kinfold_cluster::catalog::Digest;
 
-use crate::registry::{LATEST_BUILT_INS, built_ins};
+use crate::registry::{LATEST_BUILT_INS, built_ins, digest_of};
 
 /// The latest build of each changed built-in module, keyed by its released digest.
 static UPDATES_BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
@@ -22,7 +22,7 @@ static UPDATES_BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
         changed_builds.find(|(candidate, _)| *candidate == name)
     };
     released_builds
-        .filter_map(|(name, bytes)| Some((Digest::of(bytes), latest_build(name, bytes)?.1)))
+        .filter_map(|(name, bytes)| Some((digest_of(bytes), latest_build(name, bytes)?.1)))
         .collect()
 });
 
@@ -36,7 +36,7 @@ pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
 static CLEARABLE_DIGESTS: LazyLock<Vec<Digest>> = LazyLock::new(|| {
     let builds = built_ins().iter().chain(LATEST_BUILT_INS);
     let clearable = builds.filter(|(name, _)| matches!(*name, "or-cart" | "or-set" | "lww-map"));
-    clearable.map(|(_, bytes)| Digest::of(bytes)).collect()
+    clearable.map(|(_, bytes)| digest_of(bytes)).collect()
 });
 
 /// Returns whether `digest` is a built-in data type with the operation `clear`.

@@ -10,7 +10,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use kinfold_base::shared_file::sync_dir;
@@ -45,7 +45,19 @@ pub const YJS: &str = "yjs";
 
 /// The digests of `BUILT_INS`, in the same order.
 static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
-    LazyLock::new(|| BUILT_INS.iter().map(|(_, bytes)| Digest::of(bytes)).collect());
+    LazyLock::new(|| BUILT_INS.iter().map(|(_, bytes)| digest_of(bytes)).collect());
+
+/// Returns the digest of a module. A built-in module is hashed only once per process.
+pub(crate) fn digest_of(bytes: &[u8]) -> Digest {
+    static DIGESTS: LazyLock<Vec<(&[u8], OnceLock<Digest>)>> = LazyLock::new(|| {
+        let builds = BUILT_INS.iter().chain(LATEST_BUILT_INS);
+        builds.map(|(_, build)| (*build, OnceLock::new())).collect()
+    });
+    match DIGESTS.iter().find(|(build, _)| *build == bytes) {
+        Some((_, digest)) => *digest.get_or_init(|| Digest::of(bytes)),
+        None => Digest::of(bytes),
+    }
+}
 
 /// Returns the name and released binary of each built-in module.
 pub fn built_ins() -> &'static [(&'static str, &'static [u8])] {
@@ -254,7 +266,7 @@ impl Registry {
             if *name == YJS {
                 return Ok((*name, describe_yjs(bytes)));
             }
-            let module = self.load(Digest::of(bytes))?;
+            let module = self.load(digest_of(bytes))?;
             Ok((*name, describe_module(&module, LawCheckResult::BuiltIn)))
         };
         BUILT_INS.iter().map(load).collect()
@@ -268,7 +280,7 @@ fn describe_yjs(bytes: &[u8]) -> ModuleInfo {
         summary: "A Yjs document, which several people edit".into(),
         law_check: LawCheckResult::BuiltIn,
         built_in: true,
-        ..ModuleInfo::new(Digest::of(bytes), bytes.len() as u64, ModuleKind::DataType, "0.1.0")
+        ..ModuleInfo::new(digest_of(bytes), bytes.len() as u64, ModuleKind::DataType, "0.1.0")
     }
 }
 

@@ -31,6 +31,7 @@ use super::shared_memory::{Reservation, SHARED_MEMORY};
 use super::simulated::SharedEngine;
 use super::workers::on_time_slice_expired;
 use crate::module_log::ModuleLog;
+use crate::registry::digest_of;
 use crate::{ModuleStats, built_in_updates};
 
 /// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
@@ -213,14 +214,14 @@ impl Sandbox {
 
     /// Compiles a module without registering it for requests. Blocks for tens of milliseconds.
     pub fn prepare(&self, bytes: &[u8]) -> Result<Arc<LoadedModule>, InvalidModule> {
-        let digest = Digest::of(bytes);
+        let digest = digest_of(bytes);
         if let Some(module) = self.get_module(digest) {
             return Ok(module);
         }
         // For a built-in module, compile the latest build, but keep identifying the module by the
         // digest of its first release.
         let (code, code_digest) = match built_in_updates::latest_build(digest) {
-            Some(latest_build) => (latest_build, Digest::of(latest_build)),
+            Some(latest_build) => (latest_build, digest_of(latest_build)),
             None => (bytes, digest),
         };
         let component = match &self.shared_engine {
