@@ -47,7 +47,8 @@ pub struct Rooms {
     node: Arc<Node>,
     node_id: NodeId,
     subscriptions: Mutex<Subscriptions>,
-    rooms: Mutex<BTreeMap<ItemKey, Arc<RoomDriver>>>,
+    /// A room refers back to this value, so it is owned by its task, and freed with the runtime.
+    rooms: Mutex<BTreeMap<ItemKey, Weak<RoomDriver>>>,
     next_client_id: AtomicU64,
     socket_permits: Arc<Semaphore>,
     is_shutting_down: AtomicBool,
@@ -95,7 +96,7 @@ impl Rooms {
     }
 
     fn all(&self) -> Vec<Arc<RoomDriver>> {
-        lock(&self.rooms).values().cloned().collect()
+        lock(&self.rooms).values().filter_map(Weak::upgrade).collect()
     }
 
     /// Sends a message to the nodes that satisfy `is_recipient`, which may include this one.
@@ -136,7 +137,7 @@ impl Rooms {
         }
         // A room is not its own peer.
         if from != self.node_id || matches!(message, PeerMessage::Changed { .. }) {
-            let room = lock(&self.rooms).get(key).cloned();
+            let room = lock(&self.rooms).get(key).and_then(Weak::upgrade);
             if let Some(room) = room {
                 room.update(|room, now| room.on_peer_message(from, message, now));
             }
@@ -191,7 +192,8 @@ impl Rooms {
                 "the node is shutting down; use another",
             ));
         }
-        let is_full = match rooms.get(&document.key) {
+        let open_room = rooms.get(&document.key).and_then(Weak::upgrade);
+        let is_full = match &open_room {
             Some(room) => room.inspect(Room::client_count) >= MAX_ROOM_SOCKETS,
             None => rooms.len() >= MAX_ROOMS,
         };
@@ -200,8 +202,9 @@ impl Rooms {
             let detail = "this node has as many sockets or rooms as it can serve; use another node";
             return Err(Problem::new(ErrorCode::Overloaded, detail));
         };
-        let room = rooms.entry(document.key.clone()).or_insert_with(|| {
+        let room = open_room.unwrap_or_else(|| {
             let room = Arc::new(RoomDriver::new(document, self.clone()));
+            rooms.insert(room.document.key.clone(), Arc::downgrade(&room));
             self.metrics.rooms.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(self.clone().run(room.clone()));
             room
@@ -210,7 +213,7 @@ impl Rooms {
         let client = Arc::new(Client { id, grant, outbox: Outbox::default(), _permit });
         room.join(client.clone());
         self.metrics.sockets.fetch_add(1, Ordering::Relaxed);
-        Ok(Membership { room: room.clone(), client })
+        Ok(Membership { room, client })
     }
 
     async fn run(self: Arc<Self>, room: Arc<RoomDriver>) {
