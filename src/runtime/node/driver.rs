@@ -11,6 +11,7 @@ use std::cell::Cell;
 use std::sync::{Arc, OnceLock, Weak};
 
 use kinfold_base::simulated;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::Catalog;
 use kinfold_protocol::effect::{
@@ -164,8 +165,10 @@ impl Driver {
         let Some(handler) = self.handler.upgrade() else { return effects.clear() };
         loop {
             let preemption = if effects.is_empty() { None } else { self.draw_preemption() };
-            for effect in effects.extract_if(.., |effect| effect.is_ordered()) {
-                self.execute_ordered(&machine, effect, &*handler);
+            if preemption.is_none() || !is_planted(PlantedBug::EffectsOutOfOrder) {
+                for effect in effects.extract_if(.., |effect| effect.is_ordered()) {
+                    self.execute_ordered(&machine, effect, &*handler);
+                }
             }
             drop(machine);
             if let Some(delay) = preemption {
@@ -201,7 +204,11 @@ impl Driver {
             let Some(handler) = driver.handler.upgrade() else { return };
             let mut inline_replies = Vec::new();
             for effect in effects {
-                driver.execute_unordered(effect, &mut inline_replies, &*handler);
+                if is_planted(PlantedBug::EffectsOutOfOrder) && effect.is_ordered() {
+                    driver.execute_ordered(&driver.lock(), effect, &*handler);
+                } else {
+                    driver.execute_unordered(effect, &mut inline_replies, &*handler);
+                }
                 host::delay(DelayCause::Preemption).await;
             }
             if !inline_replies.is_empty() {
