@@ -17,6 +17,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::{Catalog, CatalogChange, CatalogChangeError, Digest};
 use kinfold_cluster::config_file::{SectionName, TableSections};
 use kinfold_reconcile::registry::is_built_in;
@@ -73,6 +74,12 @@ impl ConfigApplier {
     pub(crate) async fn start(node: ConfigTarget, file: ConfigFile) -> Result<Self, AdminError> {
         let cluster = node.cluster.clone();
         file.check(&cluster.catalog())?;
+        if is_planted(PlantedBug::ConfigAppliedBeforeJoin) && node.readiness.check_joined().is_err()
+        {
+            for (name, section) in &file.tables {
+                node.admin.set_table_locally(name, section.definition().clone()).await?;
+            }
+        }
         let file = Arc::new(file);
         let worker = Worker::open(&node, file.clone()).await?;
         let (files, reloads) = watch::channel(file);

@@ -50,4 +50,13 @@ impl CatalogAdmin {
         self.driver.update_local_catalog(|local| local.propose_table(name, definition)).await?;
         Ok(true)
     }
+
+    /// Defines a table without consulting the cluster, which only a planted bug does.
+    pub(crate) async fn set_table_locally(
+        &self,
+        name: &str,
+        definition: TableDefinition,
+    ) -> Result<(), AdminError> {
+        self.driver.update_local_catalog(|local| local.set_table(name, definition)).await
+    }
 }
