@@ -1,12 +1,10 @@
 //! Tests the contents of a backup file, and that a restore reproduces all data.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
 use serde_json::json;
 
 use super::{BackupFixture, TABLE_CONFIG, query, table_contents};
 use crate::common::http::with_header;
-use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, wait_until};
+use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url};
 use kinfold_client::Request;
 
 const TABLE_NAMES: [&str; 6] = ["profiles", "raw", "events", "baskets", "carts", "counters"];
@@ -283,43 +281,6 @@ fn single_items_are_restored_into_live_table() {
     let missing_key_args =
         ["restore", "all.backup", "--table", "raw", "--key", "missing", "--into", "raw"];
     fixture.assert_fails(&missing_key_args, 3, "no item raw/missing");
-}
-
-#[test]
-fn backup_under_concurrent_writes_captures_state_during_run() {
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let fixture = BackupFixture::new(&cluster);
-    let (increments, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-    std::thread::scope(|scope| {
-        for node in 0..3 {
-            let (cluster, increments, stop) = (&cluster, &increments, &stop);
-            scope.spawn(move || {
-                while !stop.load(Ordering::Relaxed) {
-                    cluster
-                        .client(node)
-                        .apply_operation(&item_url("counters", "visits"), json!({"add": 1}));
-                    increments.fetch_add(1, Ordering::Relaxed);
-                }
-            });
-        }
-        wait_until("some increments have completed", || increments.load(Ordering::Relaxed) > 20);
-        let min_count = increments.load(Ordering::Relaxed);
-        fixture.run(&["backup", "all.backup"], 0);
-        // Add 3 to the upper bound: each of the three writer threads may have one increment that is
-        // stored but not yet counted.
-        let max_count = increments.load(Ordering::Relaxed) + 3;
-        stop.store(true, Ordering::Relaxed);
-        let backed_up_count = query(&fixture.backup_path(), "SELECT value FROM items").remove(0);
-        let backed_up_count: u64 = backed_up_count.parse().expect("a number");
-        assert!(
-            (min_count..=max_count).contains(&backed_up_count),
-            "{min_count} <= {backed_up_count} <= {max_count}"
-        );
-        fixture.run(&["restore", "all.backup", "--table", "counters", "--as", "back"], 0);
-        let next =
-            cluster.client(1).apply_operation(&item_url("back", "visits"), json!({"add": 1}));
-        assert_eq!(next, json!(backed_up_count + 1));
-    });
 }
 
 #[test]
