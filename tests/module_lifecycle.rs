@@ -96,42 +96,6 @@ fn catalog_changes_require_majority() {
 }
 
 #[test]
-fn restarted_node_fetches_missed_module_version() {
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let first_upload = cluster.client(0).upload_module("mine", "test/misbehave.wasm");
-    create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
-    let path = item_url("wishes", "k");
-    write_siblings(&cluster, 0, &path, "x");
-    assert_eq!(wait_for_merged_value(&cluster, 2, &path).0, "xx");
-    cluster.nodes[2].kill9();
-    let second_upload = cluster.client(0).upload_module("mine", "test/misbehave.core.wasm");
-    assert_ne!(first_upload["digest"], second_upload["digest"]);
-    cluster.restart(2);
-    // While catching up, the node may merge with the old or the new module version, or reject
-    // the read.
-    let second_reconciler = format!("mine@{}", second_upload["digest"].as_str().expect("text"));
-    let first_reconciler = format!("mine@{}", first_upload["digest"].as_str().expect("text"));
-    wait_until("the node merges with the new version", || {
-        let reply = cluster.client(2).get(&path);
-        match reply.status.as_u16() {
-            200 => {
-                let reconciler = reply.header("kinfold-reconciler").expect("reconciler header");
-                assert!(
-                    reconciler == second_reconciler || reconciler == first_reconciler,
-                    "{reconciler}"
-                );
-                assert_eq!(reply.text(), "xx");
-                reconciler == second_reconciler
-            }
-            _ => {
-                reply.assert_status(503);
-                false
-            }
-        }
-    });
-}
-
-#[test]
 fn rollback_skips_pinned_tables_and_is_reversible() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let digest = |response: &Value| response["digest"].as_str().expect("a digest").to_owned();

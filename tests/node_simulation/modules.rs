@@ -55,11 +55,16 @@ struct Versions {
 
 /// Runs the activity.
 pub async fn run(site: Site) {
-    let (name, kind) = site.choose(&[
-        ("uploaded-merge", Kind::MergeFunction),
-        ("uploaded-type", Kind::DataType),
-        ("uploaded-strict", Kind::StrictDataType),
-    ]);
+    let kind = site.choose(&[Kind::MergeFunction, Kind::DataType, Kind::StrictDataType]);
+    run_with(site, kind).await;
+}
+
+async fn run_with(site: Site, kind: Kind) {
+    let name = match kind {
+        Kind::MergeFunction => "uploaded-merge",
+        Kind::DataType => "uploaded-type",
+        Kind::StrictDataType => "uploaded-strict",
+    };
     let deployment = Deployment { site: site.clone(), name, kind, items: Default::default() };
     site.expect_success(&deployment.upload(0)).await;
     deployment.wait_for_agreement().await;
@@ -257,5 +262,30 @@ impl Deployment {
         let is_known = elements.is_subset(&self.items[item].borrow().attempted);
         assert!(is_known, "{request} on node {node} has elements that no client added: {response}");
         Ok(response)
+    }
+}
+
+mod tests {
+    use kinfold_causality::planted_bugs::PlantedBug;
+    use kinfold_simulated_host::Seeds;
+
+    use super::{Kind, run_with};
+    use crate::cluster::simulate;
+    use crate::scenario::{Activity, run_only};
+
+    const COMMAND: &str = "cargo test --test node_simulation modules::tests -- --nocapture";
+
+    #[test]
+    fn finds_unmerged_reads_on_a_ready_node() {
+        const ACTIVITY: Activity = |site| Box::pin(run_with(site, Kind::MergeFunction));
+        let run = |seed| simulate(seed, |cluster| run_only(cluster, ACTIVITY));
+        Seeds { run, command: COMMAND }.assert_finds(PlantedBug::ReadyWithoutModule, 0..40);
+    }
+
+    #[test]
+    fn finds_effects_out_of_order() {
+        const ACTIVITY: Activity = |site| Box::pin(run_with(site, Kind::StrictDataType));
+        let run = |seed| simulate(seed, |cluster| run_only(cluster, ACTIVITY));
+        Seeds { run, command: COMMAND }.assert_finds(PlantedBug::EffectsOutOfOrder, 0..40);
     }
 }

@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::site::{Phase, Site};
 
 /// Creates its own tables, uses them while the site is active, and checks them once it has settled.
-type Activity = fn(Site) -> Pin<Box<dyn Future<Output = ()>>>;
+pub type Activity = fn(Site) -> Pin<Box<dyn Future<Output = ()>>>;
 
 /// The activities, by their names in `KINFOLD_ONLY`.
 const ACTIVITIES: &[(&str, Activity)] = &[
@@ -36,8 +36,20 @@ pub async fn run(cluster: Cluster) {
     let has_faults = cluster.random(4) != 0;
     let site = Site::new(cluster.clone(), has_faults);
     crate::config_files::bootstrap(&site, site.choose(&CLUSTER_SIZES)).await;
-    let activities: Vec<_> =
-        draw_activities(&site).into_iter().map(|run| spawn_local(run(site.clone()))).collect();
+    run_activities(&site, draw_activities(&site)).await;
+}
+
+/// Runs one activity on three nodes without faults, where a test finds a planted bug in few seeds.
+pub async fn run_only(cluster: Cluster, activity: Activity) {
+    let site = Site::new(cluster, false);
+    crate::config_files::bootstrap(&site, 3).await;
+    run_activities(&site, vec![activity]).await;
+}
+
+async fn run_activities(site: &Site, activities: Vec<Activity>) {
+    let Site { cluster, has_faults, .. } = site.clone();
+    let activities =
+        Vec::from_iter(activities.into_iter().map(|run| spawn_local(run(site.clone()))));
 
     sleep(WARM_UP).await;
     let faults = has_faults.then(|| spawn_local(crate::faults::run(site.clone())));
