@@ -1,7 +1,5 @@
 //! Copies rows from one store to another, outside the node's state machine.
 
-use std::sync::mpsc;
-
 use kinfold_causality::id::{Partition, TableId};
 use kinfold_cluster::membership::admission::SoleReplicas;
 use kinfold_protocol::anti_entropy::{MAX_BATCH_BYTES, MAX_BATCH_ROWS};
@@ -10,6 +8,7 @@ use kinfold_protocol::replica::Mutation;
 use kinfold_protocol::scan::{KeyRange, StoreScan};
 
 use crate::Store;
+use crate::sqlite::scheduling::{block_on, oneshot};
 
 /// Merges the intact rows of `replicas` into `target`, and blocks until they are stored. Repeating it
 /// changes nothing. No node may be using `target`, because it would miss the changes.
@@ -59,7 +58,7 @@ fn copy_table(
 }
 
 fn execute(store: &dyn Store, request: StoreRequest) -> StoreResult {
-    let (sender, receiver) = mpsc::sync_channel(1);
-    store.submit(request, Box::new(move |reply| drop(sender.send(reply))));
-    receiver.recv().expect("a store replies to each request")
+    let (sender, receiver) = oneshot();
+    store.submit(request, Box::new(move |reply| sender.send(reply)));
+    block_on(receiver.receive()).expect("a store replies to each request")
 }

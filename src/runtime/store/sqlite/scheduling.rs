@@ -70,7 +70,7 @@ pub(super) async fn sleep(duration: Duration) {
 
 /// Runs `future` to completion. In a simulation, other threads meanwhile run on the caller's stack,
 /// so a thread must not block on one that may itself be in this function.
-pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     loop {
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -179,10 +179,10 @@ type Slot<T> = Monitor<(Option<T>, bool)>;
 pub(crate) struct Sender<T>(Arc<Slot<T>>);
 
 /// The receiving half of a [`oneshot`] channel.
-pub(super) struct Receiver<T>(Arc<Slot<T>>);
+pub(crate) struct Receiver<T>(Arc<Slot<T>>);
 
 /// Creates a channel for one value.
-pub(super) fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
+pub(crate) fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
     let slot = Arc::new(Slot::default());
     (Sender(slot.clone()), Receiver(slot))
 }
