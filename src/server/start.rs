@@ -19,10 +19,9 @@ use kinfold_node::config_file::ConfigApplier;
 use kinfold_node::host::spawn_compilation;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
-use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
-use kinfold_protocol::machine::{CURSORS_RECORD, MEMBERSHIP_RECORD, Machine};
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -33,6 +32,7 @@ use kinfold_reconcile::version_fallback::VersionFallbackRunner;
 use kinfold_reconcile::wasm::{Sandbox, WorkerPool};
 use kinfold_store::Store;
 use kinfold_store::sqlite::{self, SqliteStore, StoreOptions};
+use kinfold_store::startup::Startup;
 use kinfold_transport::DeliverFn;
 use kinfold_transport::http::HttpTransport;
 use tokio::runtime::Handle;
@@ -338,30 +338,6 @@ async fn load_modules(registry: Arc<Registry>, digests: Vec<Digest>) -> anyhow::
     Ok(task.await?)
 }
 
-/// Loads the Raft groups into the state machine. Long logs take seconds to read, so this runs off
-/// the thread that serves health checks.
-async fn load_raft_state(
-    mut machine: Machine,
-    store: Arc<SqliteStore>,
-) -> anyhow::Result<(Machine, Vec<Effect>)> {
-    let task = host::spawn_blocking(move || {
-        let state =
-            store.load_strict_state().context("failed to load the state of strict tables")?;
-        // Without the cursors, background work only starts over.
-        let cursors = store.read_metadata(CURSORS_RECORD).ok().flatten();
-        machine.load_cursors(&cursors.unwrap_or_default());
-        let data_loss = store
-            .read_metadata(DATA_LOSS_RECORD)
-            .context("the record of lost data cannot be read")?;
-        if let Some(record) = data_loss {
-            machine.load_data_loss(&record);
-        }
-        let effects = machine.load_raft_state(state);
-        anyhow::Ok((machine, effects))
-    });
-    task.await?
-}
-
 /// Opens the store, loads the modules, and starts the node.
 pub(super) async fn start(
     config: &Config,
@@ -384,18 +360,18 @@ pub(super) async fn start(
     let identity = admission.identity(&startup_state.seeds);
     let address = identity.address.clone();
     let timing = GossipTiming::new(config.cluster.gossip_interval.as_millis() as u64);
-    let (mut machine, mut initial_effects) = Machine::new(
+    let startup = Startup {
         identity,
-        if startup_state.has_found_cluster { timing.expecting_cluster() } else { timing },
-        persisted_membership,
-        store.incarnation(),
-        clock.now(),
-        Box::new(move || rng.next_u64()),
-    );
-    machine.set_bootstrap_options(startup_state.bootstrap_options.clone());
-    machine.set_repair_settings(reload::repair_settings(config));
-    let (machine, raft_effects) = load_raft_state(machine, store.clone()).await?;
-    initial_effects.extend(raft_effects);
+        timing: if startup_state.has_found_cluster { timing.expecting_cluster() } else { timing },
+        membership: persisted_membership,
+        bootstrap_options: startup_state.bootstrap_options.clone(),
+        repair_settings: reload::repair_settings(config),
+        rng,
+    };
+    // Long Raft logs take seconds to read, so keep that off the thread that serves health checks.
+    let (stored_state, now) = (store.clone(), clock.now());
+    let (machine, initial_effects) =
+        host::spawn_blocking(move || startup.recover(&*stored_state, now)).await??;
     persist_startup_records(
         store.clone(),
         machine.encode_membership_record(),

@@ -25,6 +25,7 @@ mod copy;
 mod leaf_index;
 pub mod memory;
 pub mod sqlite;
+pub mod startup;
 mod strict;
 
 use kinfold_causality::id::{ItemKey, TableId};

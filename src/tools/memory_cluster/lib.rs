@@ -27,6 +27,7 @@ use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_protocol::message::Message;
 use kinfold_store::Store;
 use kinfold_store::memory::{MemoryStore, STRICT_FILE_INDEX, StoreSnapshot};
+use kinfold_store::startup::Startup;
 use kinfold_transport::Transport;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -346,17 +347,15 @@ impl MemoryCluster {
             is_killed: false.into(),
             message_trace: self.setup.message_trace.clone(),
         });
-        let mut rng = SeededRng::from_seed(self.rng.next_u64());
-        let (mut machine, mut effects) = Machine::new(
+        let startup = Startup {
             identity,
-            GossipTiming::default(),
+            timing: GossipTiming::default(),
             membership,
-            store.incarnation(),
-            clock.now(),
-            Box::new(move || rng.next_u64()),
-        );
-        effects
-            .extend(machine.load_raft_state(store.load_strict_state().expect("a readable store")));
+            bootstrap_options: Default::default(),
+            repair_settings: Default::default(),
+            rng: SeededRng::from_seed(self.rng.next_u64()),
+        };
+        let (machine, effects) = startup.recover(&*store, clock.now()).expect("a readable store");
         let bytes = machine.encode_membership_record().into();
         store.submit(StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes }, Box::new(drop));
         let services = NodeServices {

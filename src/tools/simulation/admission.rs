@@ -18,7 +18,8 @@ use kinfold_cluster::membership::{
 };
 use kinfold_protocol::effect::{Address, StoreRequest, StoreResult};
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use kinfold_store::{Store, copy_rows};
+use kinfold_store::copy_rows;
+use kinfold_store::startup::StoredState;
 
 use crate::members::NodeRole;
 use crate::{SimEvent, Simulation, address};
@@ -115,11 +116,7 @@ impl Simulation {
     }
 
     pub(super) fn read_record(&self, node: usize, name: &str) -> Option<Vec<u8>> {
-        let disk = &self.nodes[node].disk;
-        match disk.storage() {
-            Some(storage) => storage.record(name),
-            None => disk.memory().read_metadata(name).expect("the in-memory store cannot fail"),
-        }
+        self.nodes[node].disk.record(name).expect("records are read from memory")
     }
 
     fn write_record(&mut self, node: usize, name: &'static str, bytes: Vec<u8>) -> StoreResult<()> {

@@ -29,6 +29,7 @@ use kinfold_store::Store;
 use kinfold_store::memory::{
     FILE_COUNT, MemoryStore, STRICT_FILE_INDEX, StoreSnapshot, file_for_partition,
 };
+use kinfold_store::startup::StoredState;
 use kinfold_strict::storage::{StoredNode, StrictStoreReply, StrictStoreRequest};
 
 use crate::coverage::Check;
@@ -142,6 +143,23 @@ pub(super) struct SimDisk {
     last_written_rows: BTreeMap<u32, (Partition, ItemKey)>,
     /// Old disk images, oldest first.
     saved_images: VecDeque<StoreSnapshot>,
+}
+
+impl StoredState for SimDisk {
+    fn store_incarnation(&self) -> u64 {
+        self.incarnation()
+    }
+
+    fn record(&self, name: &str) -> StoreResult<Option<Vec<u8>>> {
+        match &self.backend {
+            Backend::Memory(store) => store.read_metadata(name),
+            Backend::Storage(storage) => Ok(storage.record(name)),
+        }
+    }
+
+    fn raft_state(&self) -> StoreResult<StoredNode> {
+        load_strict_state(|request| self.call(request))
+    }
 }
 
 impl SimDisk {

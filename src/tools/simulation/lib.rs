@@ -74,7 +74,7 @@ use self::clocks::NodeClock;
 use self::coverage::Coverage;
 use self::detection::{CrashRecord, FailureDetectorStats};
 pub use self::disk::Durability;
-use self::disk::{SimDisk, load_strict_state, read_sibling_set};
+use self::disk::{SimDisk, read_sibling_set};
 use self::event_loop::ScheduledCrash;
 use self::members::NodeRole;
 use self::module_runner::{ModuleBehavior, Scenario};
@@ -94,14 +94,15 @@ use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::{ChangeOutcome, Digest};
 use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_protocol::changes::ChangeFeedPage;
-use kinfold_protocol::data_loss::{DATA_LOSS_RECORD, DataLoss};
+use kinfold_protocol::data_loss::DataLoss;
 use kinfold_protocol::effect::{
     Address, Effect, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage,
     StoreRequest, StoreResult,
 };
-use kinfold_protocol::machine::{CURSORS_RECORD, Machine, PublishError};
+use kinfold_protocol::machine::{Machine, PublishError};
 use kinfold_protocol::message::{ItemRequest, Rejection, Response};
 use kinfold_reconcile::native::NativeModuleRunner;
+use kinfold_store::startup::Startup;
 use kinfold_strict::request::Response as StrictResponse;
 
 /// An event for one incarnation of a node. It is dropped if the node has restarted since.
@@ -439,22 +440,17 @@ impl Simulation {
         } else {
             kinfold_protocol::format::NEWEST
         };
-        let mut rng = SeededRng::from_seed(seed);
-        let (mut machine, mut effects) = Machine::new(
-            sim_node.identity.clone(),
-            gossip_timing,
-            persisted_membership,
-            sim_node.disk.incarnation(),
-            now,
-            Box::new(move || rng.next_u64()),
-        );
-        machine.set_repair_settings(self.settings.repair);
-        machine.load_cursors(&self.read_record(node, CURSORS_RECORD).unwrap_or_default());
-        if let Some(record) = self.read_record(node, DATA_LOSS_RECORD) {
-            machine.load_data_loss(&record);
-        }
-        let strict_state = load_strict_state(|request| self.nodes[node].disk.call(request))?;
-        effects.extend(machine.load_raft_state(strict_state));
+        let startup = Startup {
+            identity: sim_node.identity.clone(),
+            timing: gossip_timing,
+            // `persist_incarnation` loads the stored ones.
+            bootstrap_options: Default::default(),
+            membership: persisted_membership,
+            repair_settings: self.settings.repair,
+            rng: SeededRng::from_seed(seed),
+        };
+        let (mut machine, mut effects) =
+            startup.recover(&self.nodes[node].disk, now).map_err(|error| error.source)?;
         if self.declares_tables(node) {
             let define_tables = self.scenario.define_tables.clone();
             effects.extend(machine.change_catalog(now, |catalog| define_tables(catalog)).1);
