@@ -2,22 +2,20 @@
 //!
 //! No fault destroys a synced write, so the checks need not allow for data loss.
 
-use std::time::Duration;
-
 use kinfold_simulated_host::{Crash, Fault};
 use kinfold_simulation::faults::FaultKind::{self, *};
 use kinfold_simulation::plan::{SimulationPlan, Tempo};
-use tokio::time::sleep;
 
-use crate::cluster::Cluster;
 use crate::site::Site;
 
 /// The faults that can be injected from outside a process that uses TCP.
-const SUPPORTED_KINDS: [FaultKind; 8] =
-    [Partition, Pause, Kill, PowerLoss, TornWrites, DiskFull, ReadErrors, ClockStep];
-/// Maximum number of concurrent faults. Two break the quorums of three replicas.
-const MAX_ACTIVE_FAULTS: u64 = 2;
-/// Maximum duration of a fault, and of the gap before it. Long enough for failure detection.
+const SUPPORTED_KINDS: [FaultKind; 9] =
+    [Loss, Partition, Pause, Kill, PowerLoss, TornWrites, DiskFull, ReadErrors, ClockStep];
+/// Maximum number of concurrent faults. Three can affect all replicas of an item.
+const MAX_ACTIVE_FAULTS: u64 = 3;
+/// Maximum time before the next fault. It is short, so that faults overlap.
+const MAX_GAP_MS: u64 = 2_000;
+/// Maximum duration of a fault: long enough for failure detection, but below `reap_after`.
 const MAX_DURATION_MS: u64 = 5_000;
 /// Maximum error of a wall clock. It stays below the scenarios' `reap_after`.
 const MAX_CLOCK_OFFSET_MS: u64 = 2_000;
@@ -26,7 +24,7 @@ const MAX_CLOCK_OFFSET_MS: u64 = 2_000;
 pub async fn run(site: Site) {
     let faults = SimulationPlan::from_seed(site.cluster.random(u64::MAX), Tempo::Calm).faults;
     let kinds = Vec::from_iter(SUPPORTED_KINDS.into_iter().filter(|kind| faults.contains(*kind)));
-    if !site.has_faults || kinds.is_empty() {
+    if kinds.is_empty() {
         return;
     }
     let spawn = |_| tokio::task::spawn_local(inject_in_turn(site.clone(), kinds.clone()));
@@ -38,7 +36,7 @@ pub async fn run(site: Site) {
 async fn inject_in_turn(site: Site, kinds: Vec<FaultKind>) {
     let cluster = &site.cluster;
     loop {
-        random_pause(cluster).await;
+        site.sleep_up_to_ms(MAX_GAP_MS).await;
         let (node, kind) = (site.any_node(), kinds[cluster.random(kinds.len() as u64) as usize]);
         let _guard = site.lock_node(node).await;
         if !site.is_active() {
@@ -62,6 +60,7 @@ async fn inject(site: &Site, node: usize, kind: FaultKind) {
             cut_peers.retain(|peer| *peer != node && cluster.random(4) > 0);
             cut_peers.iter().for_each(|peer| cluster.set_partitioned(node, *peer, true));
         }
+        Loss => cluster.reset_connections(node),
         Pause => cluster.set_paused(node, true),
         Kill => cluster.crash(node, Crash::Process),
         PowerLoss => cluster.crash(node, Crash::PowerLoss),
@@ -75,7 +74,7 @@ async fn inject(site: &Site, node: usize, kind: FaultKind) {
         }
         _ => unreachable!("{kind:?} is not supported"),
     }
-    random_pause(cluster).await;
+    site.sleep_up_to_ms(MAX_DURATION_MS).await;
 
     cut_peers.iter().for_each(|peer| cluster.set_partitioned(node, *peer, false));
     cluster.set_paused(node, false);
@@ -85,8 +84,4 @@ async fn inject(site: &Site, node: usize, kind: FaultKind) {
     if !cluster.is_running(node) {
         cluster.start(node);
     }
-}
-
-async fn random_pause(cluster: &Cluster) {
-    sleep(Duration::from_millis(cluster.random(MAX_DURATION_MS))).await;
 }

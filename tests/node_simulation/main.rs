@@ -15,7 +15,6 @@ mod dynamodb;
 mod eventual;
 mod faults;
 mod items;
-mod modules;
 mod lockstep;
 mod modules;
 mod replication;
@@ -29,8 +28,20 @@ use kinfold_simulated_host::Seeds;
 
 const SEEDS: Seeds<u64> = Seeds {
     run: |seed| cluster::simulate(seed, scenario::run),
-    command: "cargo test --test node_simulation random_seeds -- --ignored --nocapture",
+    command: "cargo test --test node_simulation -- --ignored --nocapture",
 };
+
+#[test]
+fn seeds_replay_identically() {
+    (0..4).for_each(|seed| SEEDS.assert_replays(seed));
+}
+
+#[test]
+fn fixed_seeds_pass() {
+    for seed in 4..24 {
+        SEEDS.assert_passes(seed);
+    }
+}
 
 #[test]
 #[ignore = "long tier"]
