@@ -79,6 +79,7 @@ use self::event_loop::ScheduledCrash;
 use self::members::NodeRole;
 use self::module_runner::{ModuleBehavior, Scenario};
 use self::network::{Frame, Network};
+pub use self::operator::Procedure;
 use self::rebuild_check::LostRow;
 pub use self::settings::{FAST_REPAIR, NO_REPAIR, NORMAL_REPAIR, SimSettings};
 use self::storage::StorageFactory;

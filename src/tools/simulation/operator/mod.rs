@@ -23,7 +23,7 @@ use kinfold_cluster::catalog::{
 };
 
 use self::clients::Clients;
-use self::procedures::Procedure;
+pub use self::procedures::Procedure;
 use self::progress::{Progress, STALL_TIMEOUT_MS};
 use crate::Simulation;
 use crate::coverage::Check;

@@ -15,9 +15,9 @@ const CLOCK_RECOVERY_MS: u64 = 60_000;
 /// Age of a restored disk snapshot, in gossip rounds. Peers cannot detect a much younger one.
 const SNAPSHOT_AGE_ROUNDS: u64 = 15;
 
-/// A task of the operator.
+/// A task of the operator, in this simulator and in that of whole nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Procedure {
+pub enum Procedure {
     RollingRestart,
     ReplaceEachDisk,
     ReplaceEachMachine,
@@ -35,6 +35,7 @@ pub(super) enum Procedure {
 }
 
 impl Procedure {
+    /// All procedures.
     pub const ALL: [Procedure; 10] = [
         Procedure::RollingRestart,
         Procedure::ReplaceEachDisk,
