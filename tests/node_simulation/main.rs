@@ -1,7 +1,7 @@
 //! Simulates whole nodes, from their config files to their clients.
 //!
 //! `cluster` runs the production server on simulated machines. `scenario` draws the config files, the
-//! clients and the faults from a seed.
+//! clients and the faults from a seed. In every fifth seed, an `operator` follows the manual instead.
 
 #![cfg(target_os = "linux")]
 
@@ -17,6 +17,7 @@ mod faults;
 mod items;
 mod lockstep;
 mod modules;
+mod operator;
 mod replication;
 mod scenario;
 mod scheduler;
@@ -26,10 +27,20 @@ mod strict;
 
 use kinfold_simulated_host::Seeds;
 
-const SEEDS: Seeds<u64> = Seeds {
-    run: |seed| cluster::simulate(seed, scenario::run),
-    command: "cargo test --test node_simulation -- --ignored --nocapture",
-};
+const SEEDS: Seeds<u64> =
+    Seeds { run: run_seed, command: "cargo test --test node_simulation -- --ignored --nocapture" };
+
+fn has_operator(seed: u64) -> bool {
+    std::env::var("KINFOLD_ONLY").map_or(seed % 5 == 3, |only| only == "operator")
+}
+
+fn run_seed(seed: u64) -> u64 {
+    if has_operator(seed) {
+        cluster::simulate(seed, operator::run)
+    } else {
+        cluster::simulate(seed, scenario::run)
+    }
+}
 
 #[test]
 fn seeds_replay_identically() {

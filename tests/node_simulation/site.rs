@@ -48,6 +48,11 @@ impl Site {
         self.node_locks.borrow_mut().insert(node, Arc::default());
     }
 
+    /// Hides a host from clients.
+    pub fn remove_node(&self, node: usize) {
+        self.node_locks.borrow_mut().remove(&node);
+    }
+
     /// Returns all nodes, including those that are down. The list can grow during a run.
     pub fn nodes(&self) -> Vec<usize> {
         self.node_locks.borrow().keys().copied().collect()
