@@ -24,7 +24,7 @@ const MAX_CLOCK_OFFSET_MS: u64 = 2_000;
 pub async fn run(site: Site) {
     let faults = SimulationPlan::from_seed(site.cluster.random(u64::MAX), Tempo::Calm).faults;
     let kinds = Vec::from_iter(SUPPORTED_KINDS.into_iter().filter(|kind| faults.contains(*kind)));
-    if kinds.is_empty() {
+    if !site.has_faults || kinds.is_empty() {
         return;
     }
     let spawn = |_| tokio::task::spawn_local(inject_in_turn(site.clone(), kinds.clone()));

@@ -167,6 +167,8 @@ impl Deployment {
                 versions.current = version;
             }
             Ok(Response { status: 429 | 503, .. }) => {}
+            // The rollback of a strict table needs a confirmation if a partition is unavailable.
+            Ok(response) if is_rollback && self.site.has_faults && is_inconclusive(&response) => {}
             Ok(response) if !response.is_retryable() => {
                 panic!("deploying version {version} of {} failed: {response}", self.name)
             }
@@ -178,10 +180,7 @@ impl Deployment {
         let request = Request::new("POST", format!("/v1/tables/{}/dry-run", self.name))
             .body(WASM, self.binary(self.site.cluster.random(VERSIONS)));
         let Ok(response) = self.site.send(node, &request).await else { return };
-        let report = response.json();
-        let is_same = ["different", "failed", "unresolved", "unreadable"]
-            .iter()
-            .all(|count| report[count] == 0);
+        let is_same = has_no_findings(&response.json());
         assert!(response.is_retryable() || is_same, "equivalent versions differ: {response}");
     }
 
@@ -263,6 +262,17 @@ impl Deployment {
         assert!(is_known, "{request} on node {node} has elements that no client added: {response}");
         Ok(response)
     }
+}
+
+/// Returns whether a dry run's report shows the same result for every item that it tested.
+fn has_no_findings(report: &Value) -> bool {
+    ["different", "failed", "unresolved", "unreadable"].iter().all(|count| report[count] == 0)
+}
+
+/// Returns whether a change was rejected only because some items could not be tested.
+fn is_inconclusive(response: &Response) -> bool {
+    let (body, status) = (response.json(), response.status);
+    status == 409 && body["trials"][0]["complete"] == false && has_no_findings(&body["trials"][0])
 }
 
 mod tests {
