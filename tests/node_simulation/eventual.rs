@@ -70,7 +70,7 @@ async fn add_products(site: &Site, products: &RefCell<Products>, reads_own_write
         let acknowledged = products.borrow().acknowledged.clone();
         let read = site.retry(&Request::get(CART)).await;
         let mut cart = products_in(&read);
-        assert!(cart.is_subset(&products.borrow().sent), "nobody wrote a product of {cart:?}");
+        assert!(cart.is_subset(&products.borrow().sent), "no client wrote a product of {cart:?}");
         let missed = &acknowledged - &cart;
         assert!(!reads_own_writes || missed.is_empty(), "a read of the cart missed {missed:?}");
 

@@ -151,7 +151,7 @@ impl Operator {
         self.site.wait_for_success(node, &Request::new("POST", "/v1/cluster/leave")).await;
         eventually("the node has left", async || {
             let response = self.site.send(node, &Request::get("/readyz")).await?;
-            // The manual tells operators to wait for this text.
+            // Operators wait for this text, as in the manual.
             ensure!(response.to_string().contains("may be stopped"), "{response}");
             Ok(())
         })

@@ -150,7 +150,7 @@ impl Operator {
                     }
                     assert_eq!(
                         actual[setting], *expected,
-                        "nobody changed {table}.{setting}, but it differs on node {node}"
+                        "no operator changed {table}.{setting}, but it differs on node {node}"
                     );
                 }
             }
