@@ -115,3 +115,45 @@ impl BackupTool {
 fn is_disk_failure(error: &BackupError) -> bool {
     matches!(error, BackupError::Rejected { problem, .. } if problem.code == "storage_failed" || problem.status == 507)
 }
+
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::client::Request;
+    use crate::cluster::{Cluster, simulate};
+
+    #[test]
+    fn restore_waits_for_a_node_that_missed_the_new_table() {
+        // The seed decides which worker loads the item.
+        for seed in 0..4 {
+            simulate(seed, restore_during_a_partition);
+        }
+    }
+
+    async fn restore_during_a_partition(cluster: Cluster) {
+        let site = Site::new(cluster.clone(), true);
+        crate::config_files::bootstrap(&site, 3).await;
+        site.create_table("old", json!({})).await;
+        site.expect_success(&Request::new("PUT", "/v1/tables/old/items/k").json(json!(1))).await;
+        let tool = BackupTool::new(&site);
+        tool.back_up(&["old"], true).await;
+
+        let clients = [0, 2, 2, 2].map(|node| {
+            let client = Client::new(&cluster.address(node).to_string()).expect("a valid endpoint");
+            ClusterClient::new(client, Handle::current())
+        });
+        let table = Some(("old".to_owned(), "new".to_owned()));
+        let plan = RestorePlan { file: tool.file(), table, ..RestorePlan::default() };
+        let isolate = |is_cut| (0..2).for_each(|peer| cluster.set_partitioned(2, peer, is_cut));
+        isolate(true);
+        tokio::join!(tool.run("restore", move |_| restore(&plan, &clients, &mut |_| {})), async {
+            tokio::time::sleep(Duration::from_secs(8)).await;
+            isolate(false);
+        });
+        site.wait_for_table("new").await;
+        assert_eq!(site.expect_success(&Request::get("/v1/tables/new/items/k")).await, 1);
+    }
+}

@@ -169,6 +169,20 @@ impl ClusterClient {
     /// Sends a request and retries transient failures. A non-2xx response becomes an error that
     /// names `operation`.
     fn send(&self, operation: &str, request: Request) -> Result<Reply, BackupError> {
+        // The caller has listed or created the table, but this request may reach a node that has
+        // yet to learn of it.
+        self.send_with_retries(operation, request, |error| {
+            error.is_unavailable()
+                || matches!(error, BackupError::Rejected { problem, .. } if problem.code == "no_such_table")
+        })
+    }
+
+    fn send_with_retries(
+        &self,
+        operation: &str,
+        request: Request,
+        is_transient: fn(&BackupError) -> bool,
+    ) -> Result<Reply, BackupError> {
         let mut attempts = 1;
         let mut rate_limit_wait = Duration::ZERO;
         loop {
@@ -188,7 +202,7 @@ impl ClusterClient {
             // waiting.
             let is_quorum_failure = matches!(&error, BackupError::Rejected { problem, .. }
                 if problem.code == "quorum_unmet");
-            if !error.is_unavailable()
+            if !is_transient(&error)
                 || attempts >= self.max_attempts
                 || is_quorum_failure && attempts >= 3
             {
@@ -353,9 +367,10 @@ impl ClusterClient {
     /// Fetches the recent changes of a table's settings. Returns `None` from a node of release 0.3.
     pub fn settings_log(&self, table: &str) -> Result<Option<SettingsLog>, BackupError> {
         let request = Request::get(format!("{}/settings-log", table_path(table)));
-        match self.send_for_json(&format!("reading the settings log of {table}"), request) {
+        let operation = format!("reading the settings log of {table}");
+        match self.send_with_retries(&operation, request, BackupError::is_unavailable) {
             Err(BackupError::Rejected { problem, .. }) if problem.status == 404 => Ok(None),
-            response => Ok(serde_json::from_value(response?).ok()),
+            reply => Ok(serde_json::from_value(reply?.json()?).ok()),
         }
     }
 
