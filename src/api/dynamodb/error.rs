@@ -404,6 +404,7 @@ errors! {
     bad_iterator() Validation "Invalid ShardIterator";
     iterator_expired() ExpiredIterator "Iterator expired. It was created more than 15 minutes ago; get another one with GetShardIterator";
     stream_busy() Internal "Other nodes keep changing the stream; try again";
+    stream_rebuilt() TrimmedData "The stream was rebuilt after data loss; read its new shards from TRIM_HORIZON";
     trimmed() TrimmedData "The operation attempted to read past the oldest stream record in a shard";
 
     // PartiQL errors.

@@ -6,13 +6,16 @@
 //!
 //! Guarantees: each item's records are delivered once and in order. A write that changes nothing
 //! produces no record. Iterators and sequence numbers are the same on every node. A reader gets
-//! `TrimmedDataAccessException` if a record after its position was trimmed.
+//! `TrimmedDataAccessException` if a record after its position was trimmed. After a recovery or the
+//! loss of a part of the log, its iterators fail, and new shards repeat all records that the history retains.
 
 mod history;
 pub mod job;
 pub mod lifecycle;
 mod log;
+mod log_maintenance;
 mod log_shards;
+mod log_spans;
 mod log_writer;
 #[cfg(test)]
 mod model;

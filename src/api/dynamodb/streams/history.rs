@@ -2,6 +2,7 @@
 
 use kinfold_causality::id::Partition;
 use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::history::TrimState;
 use kinfold_strict::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, Rejection, RequestKind, Response,
     Version,
@@ -75,13 +76,7 @@ impl PartitionHistory<'_> {
                 return Ok(page);
             }
             let ChangeQueryStart::After(cursor) = query.start else { break };
-            let states = self
-                .stream
-                .node
-                .strict()
-                .history_trim_states(&self.stream.table, &[Partition(self.partition)])
-                .await;
-            let state = states.map_err(error::internal)?[0];
+            let state = self.trim_state().await?;
             let has_lost_records =
                 cursor < state.last_trimmed_change && state.trimmed_until_us >= self.start_us();
             if has_lost_records || state.last_trimmed <= cursor {
@@ -90,6 +85,20 @@ impl PartitionHistory<'_> {
             query.start = ChangeQueryStart::After(state.last_trimmed);
         }
         Err(error::trimmed())
+    }
+
+    /// Reads history rows, and skips those that were trimmed.
+    pub async fn read_retained(&self, query: ChangeQuery) -> Result<ChangeBatch> {
+        match self.try_read(query).await? {
+            Some(page) => Ok(page),
+            None => self.read(ChangeQuery { start: ChangeQueryStart::Oldest, ..query }).await,
+        }
+    }
+
+    /// Returns which rows have been trimmed.
+    pub async fn trim_state(&self) -> Result<TrimState> {
+        let (Stream { node, table, .. }, groups) = (self.stream, [Partition(self.partition)]);
+        Ok(node.strict().history_trim_states(table, &groups).await.map_err(error::internal)?[0])
     }
 
     /// Returns the position after the newest row.

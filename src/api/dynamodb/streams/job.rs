@@ -95,10 +95,7 @@ async fn update_log(stream: &Stream<'_>, state: &mut State) -> Result<Step> {
     let is_current =
         |head: &Head| overdue.iter().all(|(group, until)| *until <= head.covered(group.0));
     if state.has_polled
-        && state
-            .head
-            .as_ref()
-            .is_some_and(|head| is_current(head) && !log.has_outdated_shards(head))
+        && state.head.as_ref().is_some_and(|head| is_current(head) && !log.needs_maintenance(head))
     {
         return Ok(Step::Idle(CHECK_INTERVAL));
     }
@@ -110,8 +107,6 @@ async fn update_log(stream: &Stream<'_>, state: &mut State) -> Result<Step> {
     }
     poll_result?;
     state.has_polled = true;
-    if state.head.insert(log.update_shards(stored).await?.head).is_closed() {
-        return Ok(Step::Done);
-    }
+    state.head = Some(log.maintain(stored).await?.head);
     Ok(Step::Idle(CHECK_INTERVAL))
 }

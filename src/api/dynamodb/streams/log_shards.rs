@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::history::{MAX_PAGE_BYTES, PartitionHistory};
 use super::log::{Epoch, EpochId, Head, Position, Span};
+use super::log_spans::{MAX_CLOCK_SKEW_US, SpanReader};
 use super::log_writer::{Log, MAX_CONCURRENT_READS};
 use super::records::{Record, RecordPage};
 use super::{HORIZON_GRACE_US, ShardInfo, Start, Stream, shard_id};
@@ -18,8 +19,6 @@ use crate::error::{self, ErrorKind, Result};
 /// Maximum number of sequential requests in one read, which bounds its latency when few rows are
 /// stream records.
 const MAX_ROUNDS: usize = 64;
-/// How far the clock of the node that appends a span may be behind that of the rows' leader.
-const MAX_CLOCK_SKEW_US: u64 = 5_000_000;
 
 /// A reader's position.
 #[derive(Clone, Serialize, Deserialize)]
@@ -62,47 +61,6 @@ fn span_range(head: &Head, epoch: &Epoch) -> Range<u64> {
     epoch.start..epoch.end.unwrap_or(head.span_count())
 }
 
-/// Reads spans, and caches one page.
-struct SpanReader<'a> {
-    log: &'a Log<'a>,
-    head: &'a Head,
-    page: Option<(u64, Option<Vec<Span>>)>,
-}
-
-impl<'a> SpanReader<'a> {
-    fn new(log: &'a Log<'a>, head: &'a Head) -> Self {
-        SpanReader { log, head, page: None }
-    }
-
-    /// Returns the spans from an existing one to the end of its page, or `None` if that has expired.
-    async fn spans_from(&mut self, index: u64) -> Result<Option<&[Span]>> {
-        if let Some(offset) = index.checked_sub(self.head.paged_count) {
-            return Ok(Some(&self.head.spans[offset as usize..]));
-        }
-        let (number, offset) = (index / self.head.page_len, index % self.head.page_len);
-        if self.page.as_ref().is_none_or(|(cached, _)| *cached != number) {
-            self.page = Some((number, self.log.read_page(number).await?));
-        }
-        Ok(self.page.as_ref().and_then(|(_, spans)| spans.as_ref()?.get(offset as usize..)))
-    }
-
-    async fn get(&mut self, index: u64) -> Result<Option<Span>> {
-        Ok(self.spans_from(index).await?.and_then(|spans| spans.first().copied()))
-    }
-
-    /// Returns the index of the first span in `range` that was appended at or after `time_us`.
-    async fn find_time(&mut self, mut range: Range<u64>, time_us: u64) -> Result<u64> {
-        while !range.is_empty() {
-            let middle = range.start.midpoint(range.end);
-            match self.get(middle).await? {
-                Some(span) if span.at_us >= time_us => range.end = middle,
-                _ => range.start = middle + 1,
-            }
-        }
-        Ok(range.start)
-    }
-}
-
 /// Returns the position of `start` in a shard.
 pub async fn seek(stream: &Stream<'_>, id: &str, start: Start<'_>) -> Result<Cursor> {
     let (log, now_us) = (Log::new(stream)?, stream.node.cluster.cluster_time_us());
@@ -115,8 +73,11 @@ pub async fn seek(stream: &Stream<'_>, id: &str, start: Start<'_>) -> Result<Cur
         found.map(|(epoch, shard)| (epoch.clone(), shard)).ok_or_else(|| error::no_shard(id))
     };
     let mut stored = log.read_head().await?;
-    if find_shard(&stored.head)?.0.end.is_none() && !matches!(start, Start::Number { .. }) {
-        // The log then has every write that the client has made before.
+    let (epoch, _) = find_shard(&stored.head)?;
+    let is_resuming = matches!(start, Start::Number { text, .. }
+        if Position::from_sequence_number(text) != Some(Position::before(epoch.start)));
+    if epoch.end.is_none() && !is_resuming {
+        // The log then has every write that the client has made before, even if it was just rebuilt.
         log.poll_groups(&stored.head).await?;
         stored = log.flush(stored).await?;
     }
@@ -133,7 +94,10 @@ pub async fn seek(stream: &Stream<'_>, id: &str, start: Start<'_>) -> Result<Cur
             Some(position) if position == Position::before(range.start) => {}
             Some(position) if position == cursor.position => return Ok(cursor),
             Some(Position { span: index, version }) if range.contains(&index) => {
-                let span = spans.get(index).await?.ok_or_else(error::trimmed)?;
+                let Some(span) = spans.get(index).await? else {
+                    spans.skip_expired(&epoch, index).await?;
+                    return Err(error::trimmed());
+                };
                 if !cursor.includes(&span) || version <= span.after || span.until < version {
                     return Err(error::bad_sequence_number());
                 }
@@ -146,9 +110,9 @@ pub async fn seek(stream: &Stream<'_>, id: &str, start: Start<'_>) -> Result<Cur
             _ => return Err(error::bad_sequence_number()),
         },
     }
-    let horizon_us = now_us.saturating_sub(log.policy().retention_ms * 1_000);
+    let horizon_us = log.horizon_us(&stored.head);
     let time_us = cursor.not_before_us.max(horizon_us).saturating_sub(MAX_CLOCK_SKEW_US);
-    cursor.position = Position::before(spans.find_time(range, time_us).await?);
+    cursor.position = Position::before(spans.find_time(&epoch, range, time_us).await?);
     cursor.follows_horizon_until_us = now_us + HORIZON_GRACE_US;
     Ok(cursor)
 }
@@ -176,6 +140,8 @@ pub async fn read(stream: &Stream<'_>, cursor: &mut Cursor, limit: u32) -> Resul
 struct ShardReader<'a> {
     stream: &'a Stream<'a>,
     follows_horizon: bool,
+    horizon_us: u64,
+    log_created_us: u64,
     limit: usize,
     records: Vec<Record>,
     bytes: usize,
@@ -183,10 +149,12 @@ struct ShardReader<'a> {
 }
 
 impl<'a> ShardReader<'a> {
-    fn new(stream: &'a Stream<'a>, follows_horizon: bool, limit: u32) -> Self {
+    fn new(log: &Log<'a>, head: &Head, follows_horizon: bool, limit: u32) -> Self {
         ShardReader {
-            stream,
+            stream: log.stream,
             follows_horizon,
+            horizon_us: log.horizon_us(head),
+            log_created_us: head.generation().unwrap_or(0) * 1_000,
             limit: limit as usize,
             records: Vec::new(),
             bytes: 0,
@@ -209,9 +177,20 @@ impl<'a> ShardReader<'a> {
             return Ok(ChangeBatch::empty_at(after));
         }
         let history = PartitionHistory { stream: self.stream, partition: span.partition };
+        if self.follows_horizon {
+            return history.read_retained(query).await;
+        }
         match history.read(query).await {
-            Err(error) if self.follows_horizon && error.kind == ErrorKind::TrimmedData => {
-                history.read(ChangeQuery { start: ChangeQueryStart::Oldest, ..query }).await
+            // In a rebuilt log, one span has a partition's whole history, whose start keeps expiring.
+            // A reader that failed for that would never get past these spans.
+            Err(error)
+                if error.kind == ErrorKind::TrimmedData
+                    && after == Version(0)
+                    && span.at_us > self.horizon_us
+                    && history.trim_state().await?.trimmed_until_us + MAX_CLOCK_SKEW_US
+                        < self.log_created_us =>
+            {
+                history.read_retained(query).await
             }
             batch => batch,
         }
@@ -266,9 +245,9 @@ async fn read_shard(
     if !(range.start..=range.end).contains(&cursor.position.span) {
         return Err(error::bad_iterator());
     }
-    let follows_horizon =
-        log.stream.node.cluster.cluster_time_us() < cursor.follows_horizon_until_us;
-    let mut reader = ShardReader::new(log.stream, follows_horizon, limit);
+    let now_us = log.stream.node.cluster.cluster_time_us();
+    let follows_horizon = now_us < cursor.follows_horizon_until_us;
+    let mut reader = ShardReader::new(log, head, follows_horizon, limit);
     let mut span_reader = SpanReader::new(log, head);
     'rounds: while cursor.position.span < range.end
         && !reader.is_full()
@@ -276,15 +255,13 @@ async fn read_shard(
     {
         reader.rounds += 1;
         let first = cursor.position;
-        let spans = match span_reader.spans_from(first.span).await? {
-            Some(spans) => spans,
-            None if follows_horizon => {
-                cursor.position = Position::before(
-                    (first.span + 1).next_multiple_of(head.page_len).min(range.end),
-                );
-                continue;
+        let Some(spans) = span_reader.spans_from(first.span).await? else {
+            let next = span_reader.skip_expired(epoch, first.span).await?;
+            if !follows_horizon {
+                return Err(error::trimmed());
             }
-            None => return Err(error::trimmed()),
+            cursor.position = Position::before(next.min(range.end));
+            continue;
         };
         let page_end = range.end.min(first.span + spans.len() as u64);
         let mut own_spans = (first.span..page_end)
@@ -304,6 +281,10 @@ async fn read_shard(
             }
         }
         cursor.position = Position::before(wave_end);
+    }
+    if follows_horizon && reader.records.is_empty() && cursor.position.span < range.end {
+        // After the retention period was raised, hours of spans can precede the oldest record.
+        cursor.follows_horizon_until_us = now_us + HORIZON_GRACE_US;
     }
     Ok(RecordPage { records: reader.records, has_ended: epoch.end == Some(cursor.position.span) })
 }
@@ -340,7 +321,7 @@ async fn find_last_record(
             if rounds.next().is_none() {
                 return Ok(end);
             }
-            let mut reader = ShardReader::new(log.stream, true, super::MAX_RECORDS as u32);
+            let mut reader = ShardReader::new(log, head, true, super::MAX_RECORDS as u32);
             let batch = reader.fetch(span, cursor.position.version, 1).await?;
             is_finished = reader.take_span(&mut cursor, span, batch).await?;
             last = reader.records.pop().or(last);

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kinfold_causality::id::Partition;
 use kinfold_cluster::catalog::STREAM_RETENTION_MS;
@@ -12,12 +13,10 @@ use kinfold_node::HistoryTail;
 use kinfold_node::strict_client::{SystemRecord, SystemTable};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, Version};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::Stream;
 use super::history::{PartitionHistory, query};
-use super::log::{Head, ShardPolicy, Span};
+use super::log::{Head, HistoryState, Retention, ShardPolicy, Span};
 use super::log_shards;
 use crate::error::{self, ErrorKind, Result};
 
@@ -32,12 +31,12 @@ const HEAD_TTL_US: u64 = 40 * 86_400 * 1_000_000;
 /// Maximum number of Raft groups that are read at once. Each can return a large row.
 pub const MAX_CONCURRENT_READS: usize = 32;
 /// How often a writer retries after another one has replaced the head.
-const MAX_ATTEMPTS: usize = 16;
+pub const MAX_ATTEMPTS: usize = 16;
 
 /// A committed head.
 pub struct StoredHead {
     pub head: Head,
-    version: Version,
+    pub version: Version,
 }
 
 /// The log of one stream.
@@ -47,13 +46,8 @@ pub struct Log<'a> {
     pub tail: Arc<HistoryTail>,
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    postcard::from_bytes(bytes)
-        .map_err(|_| error::internal("the log of the stream cannot be decoded"))
-}
-
-fn encode(value: &impl Serialize) -> bytes::Bytes {
-    postcard::to_stdvec(value).expect("a log encodes into memory").into()
+fn decode_error(_: postcard::Error) -> error::Error {
+    error::internal("the log of the stream cannot be decoded")
 }
 
 impl<'a> Log<'a> {
@@ -76,7 +70,22 @@ impl<'a> Log<'a> {
         }
     }
 
-    fn now_ms(&self) -> u64 {
+    /// Returns this node's view of the history. Its timeline is current after a read of the head.
+    pub fn history_state(&self) -> HistoryState {
+        let Stream { node, table, .. } = self.stream;
+        let revision =
+            table.creation_versions.as_ref().map_or(0, |versions| versions.entry_version);
+        let retention = Retention { revision, duration_ms: self.policy().retention_ms };
+        HistoryState { timeline: node.cluster.timeline().id, retention }
+    }
+
+    /// Returns the time before which records have expired.
+    pub fn horizon_us(&self, head: &Head) -> u64 {
+        self.now_ms().saturating_sub(head.retention_ms(self.policy())) * 1_000
+    }
+
+    /// Returns the cluster time.
+    pub fn now_ms(&self) -> u64 {
         self.stream.node.cluster.cluster_time_us() / 1_000
     }
 
@@ -85,25 +94,68 @@ impl<'a> Log<'a> {
         let Stream { node, table, settings } = self.stream;
         let name = page.map_or_else(|| "head".to_owned(), |page| page.to_string());
         let key = format!("{:016x}/{}/{name}", table.id.0, settings.begun_us);
-        let ShardPolicy { rollover_ms, retention_ms, .. } = self.policy();
-        let ttl_us =
-            page.map_or(HEAD_TTL_US, |_| (retention_ms + rollover_ms + PAGE_GRACE_MS) * 1_000);
-        node.strict().record(SystemTable::StreamLogs, key).with_ttl_us(ttl_us)
+        node.strict().record(SystemTable::StreamLogs, key)
     }
 
-    /// Reads a page. Returns `None` if it has expired.
+    /// Reads a page. Returns `None` if it has expired or is lost.
     pub async fn read_page(&self, page: u64) -> Result<Option<Vec<Span>>> {
-        self.record(Some(page)).get().await?.map(|item| decode(&item.value)).transpose()
+        let item = self.record(Some(page)).get().await?;
+        item.map(|item| postcard::from_bytes(&item.value).map_err(decode_error)).transpose()
     }
 
-    /// Reads the head. Creates it if the stream is new.
-    pub async fn read_head(&self) -> Result<StoredHead> {
+    /// Stores a page so that it outlasts the shards that were open at `since_us`. Never shortens its
+    /// TTL, because the retention period may have been raised since `head` was read.
+    pub async fn store_page(
+        &self,
+        head: &Head,
+        page: u64,
+        spans: &[Span],
+        since_us: u64,
+    ) -> Result<()> {
+        let policy = self.policy();
+        let lifetime_ms = head.retention_ms(policy) + policy.rollover_ms + PAGE_GRACE_MS;
+        let expires_at_us = since_us + lifetime_ms * 1_000;
+        let record = self.record(Some(page)).with_expiry_us(expires_at_us);
+        let value = Bytes::from(postcard::to_stdvec(spans).expect("a page encodes into memory"));
+        let mut expected = None;
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(item) = self.record(None).get().await? {
-                return Ok(self.on_committed(decode(&item.value)?, item.version));
+            if record.compare_and_set(expected, value.clone()).await?.is_some() {
+                return Ok(());
             }
-            let head = Head::new(PAGE_LEN, self.policy().shard_count, self.now_ms());
-            if let Some(stored) = self.commit(None, head).await? {
+            match record.get().await? {
+                Some(item) if item.value == value && item.expires_at_us >= Some(expires_at_us) => {
+                    return Ok(());
+                }
+                item => expected = item.map(|item| item.version),
+            }
+        }
+        Err(error::stream_busy())
+    }
+
+    /// Reads the head. Creates it if the stream is new, and rebuilds the log if the head is lost or
+    /// predates a recovery.
+    pub async fn read_head(&self) -> Result<StoredHead> {
+        self.read_or_rebuild(|_| false).await
+    }
+
+    /// Like [`Log::read_head`], but also rebuilds a log whose head satisfies `is_damaged`.
+    pub async fn read_or_rebuild(&self, is_damaged: impl Fn(&Head) -> bool) -> Result<StoredHead> {
+        for _ in 0..MAX_ATTEMPTS {
+            let (item, history) = (self.record(None).get().await?, self.history_state());
+            let mut previous = None;
+            if let Some(item) = &item {
+                let head = Head::decode(&item.value).map_err(decode_error)?;
+                if !head.predates_recovery(history) && !is_damaged(&head) {
+                    return Ok(self.on_committed(head, item.version));
+                }
+                previous = Some(head);
+            }
+            let mut head = Head::new(PAGE_LEN, self.policy().shard_count, self.now_ms());
+            head.succeed(previous.as_ref(), self.stream.settings.begun_us / 1_000, history);
+            if let Some(stored) = self.commit(item.map(|item| item.version), head).await? {
+                if previous.is_some() {
+                    tracing::warn!(table = %self.stream.table.name, "rebuilt a stream from the history after a recovery or data loss; restart its consumers at TRIM_HORIZON");
+                }
                 return Ok(stored);
             }
         }
@@ -111,8 +163,14 @@ impl<'a> Log<'a> {
     }
 
     /// Replaces the head. Returns `None` if its version is no longer `expected`.
-    async fn commit(&self, expected: Option<Version>, head: Head) -> Result<Option<StoredHead>> {
-        let version = self.record(None).compare_and_set(expected, encode(&head)).await?;
+    pub async fn commit(
+        &self,
+        expected: Option<Version>,
+        mut head: Head,
+    ) -> Result<Option<StoredHead>> {
+        head.record_history(self.history_state());
+        let record = self.record(None).with_ttl_us(HEAD_TTL_US);
+        let version = record.compare_and_set(expected, head.encode().into()).await?;
         Ok(version.map(|version| self.on_committed(head, version)))
     }
 
@@ -132,8 +190,11 @@ impl<'a> Log<'a> {
                 return Ok(());
             }
             // The group's version also counts the writes to other tables.
-            let probe =
-                ChangeQuery { until: Some(latest), ..query(ChangeQueryStart::After(covered), 1) };
+            // A read after version 0 would not report trimmed rows.
+            let probe = ChangeQuery {
+                until: Some(latest),
+                ..query(ChangeQueryStart::After(covered.max(Version(1))), 1)
+            };
             match history.read(probe).await {
                 Ok(page) if page.changes.is_empty() && page.cursor == latest => {}
                 Err(error) if error.kind != ErrorKind::TrimmedData => return Err(error),
@@ -149,7 +210,7 @@ impl<'a> Log<'a> {
     /// Returns the successor of a committed head that includes the tail.
     async fn with_tail(&self, mut head: Head) -> Result<Head> {
         for (page, spans) in head.take_full_pages() {
-            self.record(Some(page)).put(encode(&spans)).await?;
+            self.store_page(&head, page, &spans, self.now_ms() * 1_000).await?;
         }
         let range = |(Partition(partition), until): (Partition, Version)| {
             let has_older_rows =

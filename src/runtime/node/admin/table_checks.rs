@@ -38,6 +38,7 @@ impl CatalogAdmin {
         check_reconciler(&self.cluster.catalog(), definition)?;
 
         let mut warnings = self.definition_warnings(definition);
+        warnings.extend(ignored_stream_settings_warning(definition));
         warnings
             .extend(definition.json_schema.iter().flat_map(|schema| schema.warnings()).cloned());
         if let Some(table) = &table {
@@ -147,6 +148,18 @@ impl CatalogAdmin {
         };
         vec![warning.to_owned()]
     }
+}
+
+/// Returns a warning if the table has shard settings that its DynamoDB stream cannot follow.
+fn ignored_stream_settings_warning(definition: &TableDefinition) -> Option<String> {
+    let stream = definition.schema.as_ref()?.stream.as_ref()?;
+    let has_settings = definition.stream_shards.is_some() || definition.stream_rollover.is_some();
+    (has_settings && stream.is_on && !stream.has_log).then(|| {
+        "the stream ignores stream_shards and stream_rollover, because it was enabled before release \
+         0.5. They apply to the table's next stream; to switch without losing a record, see \
+         \"Converting an older stream\" in docs/dynamodb.md"
+            .to_owned()
+    })
 }
 
 /// Checks that the table's reconciler exists, and can work for the table.

@@ -41,6 +41,11 @@ impl SystemRecord<'_> {
         SystemRecord { expiry: ExpiryPolicy::After(ttl_us), ..self }
     }
 
+    /// Makes the record expire at this time, in microseconds since the Unix epoch.
+    pub fn with_expiry_us(self, expires_at_us: u64) -> Self {
+        SystemRecord { expiry: ExpiryPolicy::At(expires_at_us), ..self }
+    }
+
     /// Builds a request for the record, to send in a batch.
     pub fn request(&self, kind: RequestKind) -> StrictItemRequest {
         let SystemRecord { partition, timeout_ms, .. } = *self;
