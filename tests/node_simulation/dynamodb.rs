@@ -57,7 +57,8 @@ pub async fn run(site: Site) {
     .await;
 }
 
-fn request(operation: &str, body: Value) -> Request {
+/// Creates a request to the DynamoDB API or its Streams API.
+pub fn request(operation: &str, body: Value) -> Request {
     let service = match operation {
         "DescribeStream" | "GetShardIterator" | "GetRecords" => "DynamoDBStreams",
         _ => "DynamoDB",

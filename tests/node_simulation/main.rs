@@ -2,6 +2,7 @@
 //!
 //! `cluster` runs the production server on simulated machines. `scenario` draws the config files, the
 //! clients and the faults from a seed. In every fifth seed, an `operator` follows the manual instead.
+//! One seed in 25 runs the `stream_procedures`.
 
 #![cfg(target_os = "linux")]
 
@@ -23,6 +24,7 @@ mod scenario;
 mod scheduler;
 mod settings;
 mod site;
+mod stream_procedures;
 mod strict;
 
 use kinfold_simulated_host::Seeds;
@@ -37,6 +39,8 @@ fn has_operator(seed: u64) -> bool {
 fn run_seed(seed: u64) -> u64 {
     if has_operator(seed) {
         cluster::simulate(seed, operator::run)
+    } else if std::env::var("KINFOLD_ONLY").map_or(seed % 25 == 24, |only| only == "streams") {
+        cluster::simulate(seed, stream_procedures::run)
     } else {
         cluster::simulate(seed, scenario::run)
     }
@@ -49,7 +53,7 @@ fn seeds_replay_identically() {
 
 #[test]
 fn fixed_seeds_pass() {
-    for seed in 4..24 {
+    for seed in 4..25 {
         SEEDS.assert_passes(seed);
     }
 }

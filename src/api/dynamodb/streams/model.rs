@@ -3,6 +3,8 @@
 //! In every state, a reader must find each partition's rows once and in order, and whatever it has
 //! read earlier must be unchanged.
 
+mod procedures;
+
 use std::collections::{BTreeMap, HashSet};
 
 use kinfold_strict::request::Version;

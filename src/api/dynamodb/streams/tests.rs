@@ -1,17 +1,19 @@
 //! Reads streams on an in-memory cluster, in virtual time.
 
+mod repair;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_attributes::json;
 use kinfold_causality::id::ItemKey;
-use kinfold_cluster::catalog::TableDefinition;
+use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
 use kinfold_memory_cluster::{MemoryCluster, Setup, VirtualClock, enter_simulation, wait_until};
 use kinfold_strict::request::{ChangeQueryStart, Condition, ExpiryPolicy, RequestKind, Version};
 use tokio::time::{Instant, sleep};
 
-use super::log::{Head, MAX_RETAINED_SHARDS, Position, ShardPolicy};
+use super::log::{Head, HistoryState, MAX_RETAINED_SHARDS, Position, Retention, ShardPolicy};
 use super::*;
 use crate::error::ErrorKind;
 
@@ -60,6 +62,17 @@ impl Harness {
         let mut definition = self.stream(0).table.definition.clone();
         change(&mut definition);
         self.cluster.set_table("events", definition).await;
+    }
+
+    async fn disable_stream(&self) {
+        let ended_us = Some(self.stream(0).node.cluster.cluster_time_us());
+        let disable = |table: &mut TableDefinition| {
+            let stream = Arc::make_mut(table.schema.as_mut().expect("a schema")).stream.as_mut();
+            stream
+                .into_iter()
+                .for_each(|stream| (stream.is_on, stream.ended_us) = (false, ended_us));
+        };
+        self.configure(disable).await;
     }
 
     /// Moves the clock forward, and waits until the cluster time has followed.
@@ -187,14 +200,7 @@ async fn records_arrive_once_and_in_order_through_crashes_rollovers_and_splits()
                 _ => {}
             }
         }
-        let ended_us = Some(harness.stream(0).node.cluster.cluster_time_us());
-        let disable = |table: &mut TableDefinition| {
-            let stream = Arc::make_mut(table.schema.as_mut().expect("a schema")).stream.as_mut();
-            stream
-                .into_iter()
-                .for_each(|stream| (stream.is_on, stream.ended_us) = (false, ended_us));
-        };
-        harness.configure(disable).await;
+        harness.disable_stream().await;
         harness.put("after the end", 0).await;
         consumer.poll(&harness.stream(1), 100).await;
         assert_eq!(consumer.received, harness.written, "seed {seed}");
@@ -279,6 +285,30 @@ async fn stream_of_an_earlier_release_keeps_a_shard_per_partition() {
     assert_eq!(count, 30);
 }
 
+#[tokio::test(start_paused = true)]
+async fn shard_settings_cause_a_warning_if_the_stream_ignores_them() {
+    let _simulation = enter_simulation(0);
+    for has_log in [false, true] {
+        let harness = Harness::start(Setup::default(), has_log).await;
+        let Stream { node, table, .. } = harness.stream(0);
+        for (stream_shards, stream_rollover) in [(None, None), (Some(2), None), (None, Some(5_000))]
+        {
+            let definition =
+                TableDefinition { stream_shards, stream_rollover, ..table.definition.clone() };
+            let is_ignored = !has_log && definition != table.definition;
+            let change = CatalogChange::SetTable {
+                name: "events".into(),
+                definition,
+                base: None,
+                file_edit: None,
+            };
+            let (warnings, _) =
+                node.admin.check_table_change(&change, true).await.expect("a valid change");
+            assert_eq!(warnings.len(), usize::from(is_ignored), "{warnings:?}");
+        }
+    }
+}
+
 #[test]
 fn iterator_of_release_0_3_is_accepted() {
     let json = r#"{"stream":"arn","partition":3,"begin":{"After":7},"made_us":9}"#;
@@ -324,4 +354,15 @@ fn stored_format_and_sequence_numbers_are_unchanged() {
     let epochs = [2, 5, 1, 0, 0, 1, 1, 9, 1, 0, 7, 9, 2, 1, 5, 1, 1, 0, 0, 0];
     assert_eq!(postcard::to_stdvec(&head).expect("bytes"), [&spans[..], &epochs].concat());
     assert_eq!(last.sequence_number(), "100000000000000000000000000007");
+
+    let old_bytes = [&spans[..], &epochs].concat();
+    assert_eq!(Head::decode(&old_bytes), Ok(head.clone()));
+    let mut new = head.clone();
+    new.record_history(HistoryState {
+        timeline: 2,
+        retention: Retention { revision: 3, duration_ms: 4 },
+    });
+    assert_eq!(new.encode(), [&old_bytes[..], &[1, 0, 2, 3, 4, 0, 0]].concat());
+    assert_eq!(postcard::from_bytes(&new.encode()), Ok(head), "as release 0.5 decodes it");
+    assert_eq!(Head::decode(&new.encode()), Ok(new));
 }
