@@ -46,7 +46,7 @@ struct Operator {
 /// Runs all procedures, in the order that the cluster's seed selects.
 pub async fn run(cluster: Cluster) {
     let site = Site::new(cluster, false);
-    config_files::bootstrap(&site, site.choose(&[3, 4])).await;
+    config_files::bootstrap(&site, site.choose(&[4, 3])).await;
     let definition = json!({
         "TableName": TABLE,
         "BillingMode": "PAY_PER_REQUEST",
@@ -80,6 +80,8 @@ impl Operator {
                 self.shut_down_for(site.choose(&[31, 70])).await;
             }
             Procedure::LongShutdown => {
+                // The history is trimmed first, and the head of the log expires afterwards.
+                self.shut_down_for(36 * 24).await;
                 self.shut_down_for(site.choose(&[41, 400]) * 24).await;
                 self.retained.clear();
                 self.consumer = Consumer::new(&self.consumer.arn);
