@@ -1,4 +1,4 @@
-//! Reads the spans of a [log](super::log), and tells a lost page from an expired one.
+//! Reads the spans of a [log](super::log), and distinguishes a lost page from an expired one.
 //!
 //! Guarantees: a missing page counts as expired only if the history retains no record that precedes the
 //! next page. Otherwise the log is rebuilt.

@@ -6,6 +6,7 @@
 mod procedures;
 
 use std::collections::{BTreeMap, HashSet};
+use std::hash::Hash;
 
 use kinfold_strict::request::Version;
 
@@ -130,10 +131,19 @@ fn explore(bug: Option<Bug>) -> Option<usize> {
         pages: BTreeMap::new(),
         writers: Default::default(),
     };
+    count_states(initial, |world| world.successors(bug), World::is_valid_after)
+}
+
+/// Visits every reachable state. Returns `None` if one is invalid after its predecessor.
+fn count_states<W: Clone + Eq + Hash>(
+    initial: W,
+    successors: impl Fn(&W) -> Vec<W>,
+    is_valid_after: impl Fn(&W, &W) -> bool,
+) -> Option<usize> {
     let (mut seen, mut pending) = (HashSet::from([initial.clone()]), vec![initial]);
     while let Some(world) = pending.pop() {
-        for next in world.successors(bug) {
-            next.is_valid_after(&world).then_some(())?;
+        for next in successors(&world) {
+            is_valid_after(&next, &world).then_some(())?;
             if seen.insert(next.clone()) {
                 pending.push(next);
             }

@@ -3,7 +3,7 @@
 //! A head that readers may use has all its pages. They last for the longest retention period that a
 //! writer has committed, or await their extension. A span index never names two different spans.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use kinfold_strict::request::Version;
@@ -148,12 +148,7 @@ fn explore(bug: Option<Bug>) -> Option<usize> {
         extension: None,
         observed: BTreeMap::new(),
     };
-    let (mut seen, mut pending) = (HashSet::from([initial.clone()]), vec![initial]);
-    while let Some(world) = pending.pop() {
-        world.is_valid(bug).then_some(())?;
-        pending.extend(world.successors(bug).into_iter().filter(|next| seen.insert(next.clone())));
-    }
-    Some(seen.len())
+    super::count_states(initial, |world| world.successors(bug), |world, _| world.is_valid(bug))
 }
 
 #[test]
