@@ -200,6 +200,10 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
     let Some(workspace) = ModuleWorkspace::new(&["wish-list"]) else {
         return;
     };
+    // The SDK shares this parser, which must not change the floats of a merged value.
+    let float_test =
+        r#"#[test] fn floats() { assert_eq!(serde_json::from_str("1e-30").ok(), Some(1e-30)); }"#;
+    workspace.edit_source("mod tests {", &format!("mod tests {{ {float_test}"));
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
