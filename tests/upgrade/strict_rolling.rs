@@ -254,6 +254,8 @@ fn strict_tables_survive_rolling_upgrade_from_0_4_and_downgrade() {
 fn strict_tables_survive_rolling_upgrade_from_0_5_and_downgrade() {
     upgrade_and_downgrade("0.5", |cluster, index| {
         create_table_with_lookahead(cluster, index).assert_status(201);
+        let lookbehind = json!({"json_schema": {"pattern": r"(?<=\d+)px"}}).to_string();
+        cluster.client(index).put("/v1/tables/new", lookbehind).assert_error(409, "nodes_too_old");
         assert_json_schema_enforced(cluster, index);
     });
 }

@@ -462,20 +462,22 @@ impl Membership {
     ///
     /// Returns an error that names the members to upgrade first.
     pub fn check_members_support(&self, change: &CatalogChange) -> Result<(), CatalogChangeError> {
-        // Also check the format version that the table's module needs: earlier releases lack some
-        // built-in modules and would store raw values in such a table.
-        let module_requirement = match change {
-            CatalogChange::SetTable { definition, .. } => {
-                self.catalog().gated_feature_of(definition)
+        // Also check the format version that the table's module and JSON Schema need: earlier releases
+        // lack some built-in modules and would store raw values in such a table.
+        let table_requirement = match change {
+            CatalogChange::SetTable { name, definition, .. } => {
+                let module = self.catalog().gated_feature_of(definition);
+                let schema = self.catalog().gated_json_schema_feature(name, definition);
+                module.into_iter().chain(schema).max_by_key(|(_, version)| *version)
             }
             CatalogChange::SetTables(changes) => {
                 return changes.iter().try_for_each(|change| self.check_members_support(change));
             }
             _ => None,
         };
-        let module_requirement =
-            module_requirement.map(|(feature, version)| (feature.into(), version));
-        let requirements = module_requirement.into_iter().chain(change.required_format());
+        let table_requirement =
+            table_requirement.map(|(feature, version)| (feature.into(), version));
+        let requirements = table_requirement.into_iter().chain(change.required_format());
         let Some((feature, min_version)) = requirements.max_by_key(|(_, min_version)| *min_version)
         else {
             return Ok(());

@@ -181,10 +181,8 @@ impl CatalogChange {
         match self {
             CatalogChange::SetTable { definition, .. } => {
                 let (setting, min_version) = definition.required_format()?;
-                [definition.gated_json_schema_feature(), definition.gated_schema_feature()]
-                    .into_iter()
-                    .flatten()
-                    .max_by_key(|(_, version)| *version)
+                definition
+                    .gated_schema_feature()
                     .filter(|(_, version)| *version > min_version)
                     .or_else(|| Some((format!("the setting {setting:?}").into(), min_version)))
             }
@@ -399,6 +397,9 @@ impl Catalog {
                 outcome.was_created = self.table(name).is_none();
                 let previous_definition = self.table(name).cloned();
                 if previous_definition.as_ref() != Some(definition) || file_edit.is_some() {
+                    if let Some((_, version)) = self.gated_json_schema_feature(name, definition) {
+                        self.require_format_version(version);
+                    }
                     let mut definition = definition.clone();
                     let is_being_restored =
                         self.tables.get(name).is_some_and(|table| table.is_being_restored());

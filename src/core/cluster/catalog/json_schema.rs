@@ -5,10 +5,14 @@
 //!
 //! Guarantees: no other document is ever loaded. The time, memory and stack depth of a validation
 //! are bounded, and its result is the same on every node.
+//!
+//! A schema that any release accepted must stay valid, so no limit or syntax check here may become
+//! stricter. Exempting the catalog would not do: stored schemas return as new ones through config files,
+//! backups and replication. Add a compatibility warning instead.
 
 mod analysis;
 mod compile;
-mod ecmascript;
+mod dialects;
 mod evaluate;
 mod failure;
 mod graph;
@@ -60,14 +64,28 @@ impl JsonSchema {
         self.compiled().as_ref().err().map(String::as_str)
     }
 
-    /// Returns warnings about unknown keywords, or about a schema that enforces nothing.
+    /// Returns warnings about unknown keywords, a schema that enforces nothing, and compatibility.
     pub fn warnings(&self) -> &[String] {
         self.compiled().as_ref().map_or(&[], |graph| &graph.warnings)
     }
 
-    /// Names a feature of the schema that release 0.4 does not support, if there is one.
-    pub(super) fn newest_feature(&self) -> Option<&'static str> {
-        self.compiled().as_ref().ok()?.newest_feature
+    /// Returns warnings about the parts of a stored schema that another release reads differently.
+    /// Compiles the schema, but does not keep it in memory, because its table may be idle.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the schema is invalid.
+    pub fn audit(&self) -> Result<Vec<String>, String> {
+        match self.0.compiled.get() {
+            Some(compiled) => compiled.as_ref().map(compatibility_warnings).map_err(String::clone),
+            None => self.compile().map(|graph| compatibility_warnings(&graph)),
+        }
+    }
+
+    /// Names the newest feature of the schema that an earlier release lacks, with its format version.
+    pub(super) fn newest_feature(&self) -> Option<(&'static str, u32)> {
+        let (feature, release) = self.compiled().as_ref().ok()?.newest_feature?;
+        Some((feature, release as u32))
     }
 
     /// Returns whether the schema has been compiled, which can take much longer than a validation.
@@ -117,17 +135,26 @@ impl JsonSchema {
     }
 
     fn compiled(&self) -> &Result<Graph, String> {
-        self.0.compiled.get_or_init(|| {
-            let SharedSchema { document, size_bytes, .. } = &*self.0;
-            if *size_bytes > MAX_JSON_SCHEMA_BYTES {
-                return Err(format!("the schema has {size_bytes} bytes, and the limit is 64 KiB"));
-            }
-            if nesting_depth(document) > MAX_DOCUMENT_DEPTH {
-                return Err(format!("the schema is nested more than {MAX_DOCUMENT_DEPTH} levels"));
-            }
-            compile::compile(document)
-        })
+        self.0.compiled.get_or_init(|| self.compile())
     }
+
+    fn compile(&self) -> Result<Graph, String> {
+        let SharedSchema { document, size_bytes, .. } = &*self.0;
+        if *size_bytes > MAX_JSON_SCHEMA_BYTES {
+            return Err(format!("the schema has {size_bytes} bytes, and the limit is 64 KiB"));
+        }
+        if nesting_depth(document) > MAX_DOCUMENT_DEPTH {
+            return Err(format!("the schema is nested more than {MAX_DOCUMENT_DEPTH} levels"));
+        }
+        let mut graph = compile::compile(document)?;
+        graph.warnings.extend(compatibility_warnings(&graph));
+        Ok(graph)
+    }
+}
+
+fn compatibility_warnings(graph: &Graph) -> Vec<String> {
+    let warnings = graph.compatibility_warnings.iter();
+    warnings.map(|(warning, detail)| format!("json_schema {warning} ({detail})")).collect()
 }
 
 fn nesting_depth(value: &Value) -> usize {

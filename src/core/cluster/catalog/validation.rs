@@ -10,8 +10,6 @@ use super::{Catalog, CatalogChangeError, JsonSchema, ModuleInfo, TableApi, Table
 
 /// The first format version with `json_schema`, `validator`, and `check_values` in strict tables.
 pub(super) const VALIDATION_FORMAT_VERSION: u32 = 6;
-/// The first format version with older JSON Schema drafts, nested `$id` and lookaround in patterns.
-const SCHEMA_DIALECTS_FORMAT_VERSION: u32 = 7;
 /// Maximum total size of all tables' JSON Schemas, because the catalog must fit into one frame.
 const MAX_TOTAL_SCHEMA_BYTES: usize = 8 << 20;
 
@@ -47,16 +45,20 @@ impl TableDefinition {
         let is_cheap = stored.len() <= MAX_CHEAP_BYTES && schema.is_compiled();
         is_cheap.then(|| schema.check_if_cheap(&self.plain_value(stored)))?
     }
-
-    /// Returns a feature of the JSON Schema that release 0.4 would reject, and the format version
-    /// that it requires. Returns `None` if there is no such feature.
-    pub(super) fn gated_json_schema_feature(&self) -> Option<(Arc<str>, u32)> {
-        let feature = self.json_schema.as_ref()?.newest_feature()?;
-        Some((feature.into(), SCHEMA_DIALECTS_FORMAT_VERSION))
-    }
 }
 
 impl Catalog {
+    /// Returns a feature of a table's new JSON Schema that an earlier release rejects, and the format
+    /// version that it requires. An unchanged schema requires none, whichever release stored it.
+    pub(crate) fn gated_json_schema_feature(
+        &self,
+        name: &str,
+        definition: &TableDefinition,
+    ) -> Option<(&'static str, u32)> {
+        let stored = self.table(name).and_then(|table| table.json_schema.as_ref());
+        definition.json_schema.as_ref().filter(|schema| Some(*schema) != stored)?.newest_feature()
+    }
+
     /// Returns the current version of a table's validator, or `None` if the table names none. Fails
     /// if the module does not exist or cannot validate.
     pub(super) fn validator_of(

@@ -1,6 +1,6 @@
 //! Examines a compiled schema as a whole: its cycles, the tags of its unions, and likely mistakes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -41,6 +41,20 @@ fn expansion(
         sizes[id] = Some(size);
     }
     sizes[id].filter(|size| *size <= MAX_EXPANSION)
+}
+
+/// Returns the subschemas that a validation may apply.
+pub(super) fn reachable(graph: &Graph) -> BTreeSet<SubschemaId> {
+    let dynamic_targets = graph.dynamic_anchors.values().flat_map(BTreeMap::values).copied();
+    let (mut reached, mut pending) =
+        (BTreeSet::new(), Vec::from_iter(dynamic_targets.chain([ROOT])));
+    while let Some(id) = pending.pop() {
+        if reached.insert(id) {
+            let keywords = graph.subschemas[id].keywords.iter();
+            pending.extend(keywords.flat_map(|keyword| graph.children(&keyword.rule)));
+        }
+    }
+    reached
 }
 
 /// Finds the tags of each branch of each union.

@@ -1,15 +1,17 @@
 //! Compiles a schema document into a [`Graph`].
 //!
 //! Generators mix dialects, so every known keyword is enforced in every dialect, and the form of its
-//! argument decides its meaning. `$schema` affects only `id` and the siblings of `$ref`.
+//! argument decides its meaning. `$schema` affects only `id`, `nullable`, the siblings of `$ref`, and
+//! whether `contains` counts for `unevaluatedItems`.
 
 use std::cmp::Ordering::{Greater, Less};
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use super::dialects::{Dialect, Dialects};
 use super::graph::{
-    Graph, Keyword, Members, ResourceId, Rule, Subschema, SubschemaId, comparison_cost,
+    Graph, Keyword, Members, Release, ResourceId, Rule, Subschema, SubschemaId, comparison_cost,
 };
 use super::patterns::{Pattern, Patterns};
 use super::references::{self, References};
@@ -28,21 +30,36 @@ const OTHER_KEYWORDS: &str = "$schema $id id $anchor $dynamicAnchor $recursiveAn
     description default examples deprecated readOnly writeOnly format contentEncoding \
     contentMediaType contentSchema discriminator example externalDocs xml";
 
+// The compatibility warnings.
+const EMBEDDED_DRAFT_IGNORED: &str = "reads the references of an embedded document in the root's \
+    draft, because they are invalid in its own; use one draft";
+const UNUSED_AND_INVALID: &str = "has an invalid subschema that is never applied; fix or remove it";
+const NULLABLE_IGNORED: &str = "ignores nullable, which the draft in $schema does not have; to allow \
+    null, add \"null\" to type";
+const NULLABLE_OVERRIDES: &str = "allows null because of nullable, although enum or const does not; \
+    list null there, or remove nullable";
+const AMBIGUOUS_PATTERN: &str = "reads a pattern as ECMAScript, which has no nested classes, set \
+    operations, \\< or spaces in {1,2}, unlike release 0.4; rewrite it, or escape those characters";
+
 type Object = Map<String, Value>;
 
-/// The generations of the specification that differ in more than their keywords.
+/// Which dialect decides how the references of an embedded document are read.
 #[derive(Clone, Copy, PartialEq)]
-enum Dialect {
-    Draft4,
-    /// Drafts 6 and 7.
-    Draft7,
-    /// Drafts 2019-09 and 2020-12.
-    Current,
+enum Embedding {
+    /// Its own, as the specification requires.
+    Own,
+    /// The root's for identifiers, and its own for the siblings of `$ref`.
+    RootIds,
+    /// The root's, as in release 0.5.
+    Root,
 }
 
 struct Compiler<'d> {
     graph: Graph,
-    dialect: Dialect,
+    dialects: &'d Dialects,
+    embedding: Embedding,
+    /// The first error of each invalid subschema.
+    errors: BTreeMap<SubschemaId, String>,
     /// The id of each subschema, by its address in the document.
     ids: BTreeMap<*const Value, SubschemaId>,
     references: References<'d>,
@@ -55,29 +72,65 @@ struct Compiler<'d> {
 
 /// Compiles a document. Returns a message for its author if it is invalid.
 pub(super) fn compile(document: &Value) -> Result<Graph, String> {
+    let dialects = Dialects::find(document);
+    let compile = |embedding| compile_with(document, &dialects, embedding);
+    if !dialects.has_embedded() {
+        return compile(Embedding::Own);
+    }
+    match (compile(Embedding::Own), compile(Embedding::Root)) {
+        (Ok(graph), Ok(_)) => Ok(graph),
+        (Ok(mut graph), Err(_)) => {
+            graph.require(Release::V0_6, "a json_schema with such a nested $schema");
+            Ok(graph)
+        }
+        // Release 0.5 may have stored this schema.
+        (Err(error), Ok(graph)) => {
+            let mut graph = compile(Embedding::RootIds).unwrap_or(graph);
+            graph.compatibility_warnings.insert(EMBEDDED_DRAFT_IGNORED, error);
+            Ok(graph)
+        }
+        (Err(error), Err(_)) => Err(error),
+    }
+}
+
+fn compile_with(
+    document: &Value,
+    dialects: &Dialects,
+    embedding: Embedding,
+) -> Result<Graph, String> {
     let mut compiler = Compiler {
         graph: Graph::default(),
-        dialect: Dialect::Current,
+        dialects,
+        embedding,
+        errors: BTreeMap::new(),
         ids: BTreeMap::new(),
         references: References::new(document),
         patterns: Patterns::default(),
         pointer: String::new(),
         unknown_keywords: Vec::new(),
     };
-    if let Some(url) = document.get("$schema") {
-        compiler.dialect = compiler.parse_dialect(url)?;
-    }
-    compiler.add(document, 0)?;
+    compiler.add(document, 0);
     while let Some(reference) = compiler.references.resolve_next(compiler.graph.targets.len()) {
-        let references::Resolved { json, resource, pointer, dynamic_anchor } = reference?;
+        let references::Resolved { json, resource, pointer, dynamic_anchor } = reference
+            // An invalid subschema may be why the target was not found.
+            .map_err(|error| compiler.errors.pop_first().map_or(error, |(_, cause)| cause))?;
         // A keyword that holds the targets of references is not a mistake.
         compiler.unknown_keywords.retain(|keyword| !pointer.starts_with(&format!("{keyword}/")));
         compiler.pointer = pointer;
-        let id = compiler.add(json, resource)?;
+        let id = compiler.add(json, resource);
         compiler.graph.targets.push(super::graph::Target { id, dynamic_anchor });
     }
 
-    let Compiler { mut graph, unknown_keywords, .. } = compiler;
+    let Compiler { mut graph, unknown_keywords, errors, .. } = compiler;
+    let reachable = analysis::reachable(&graph);
+    for (id, error) in errors {
+        if reachable.contains(&id) {
+            return Err(error);
+        }
+        // Release 0.4 did not compile unused subschemas.
+        graph.require(Release::V0_6, "a json_schema with an invalid, unused subschema");
+        graph.compatibility_warnings.entry(UNUSED_AND_INVALID).or_insert(error);
+    }
     analysis::check_expansion(&graph)?;
     graph.tags = analysis::find_tags(&graph);
     graph.warnings = analysis::warnings(&graph, document, &unknown_keywords);
@@ -104,31 +157,29 @@ impl<'d> Compiler<'d> {
 
     /// Notes a feature that release 0.4 lacks.
     fn uses(&mut self, feature: &'static str) {
-        self.graph.newest_feature.get_or_insert(feature);
+        self.graph.require(Release::V0_5, feature);
     }
 
-    fn parse_dialect(&mut self, url: &Value) -> Result<Dialect, String> {
-        let path = url.as_str().and_then(|url| url.split_once("://json-schema.org/"));
+    fn warn(&mut self, warning: &'static str) {
+        let location = || format!("first at {:?}", self.pointer);
+        self.graph.compatibility_warnings.entry(warning).or_insert_with(location);
+    }
+
+    fn check_dialect(&mut self, url: &Value) -> Result<(), String> {
         if url.as_str().is_none_or(|url| !url.starts_with("https://json-schema.org/draft/2020")) {
             self.uses("a json_schema of an earlier draft");
         }
-        match path.map(|(_, path)| path.trim_end_matches('#')) {
-            Some("draft-04/schema") => Ok(Dialect::Draft4),
-            Some("draft-06/schema" | "draft-07/schema") => Ok(Dialect::Draft7),
-            Some("draft/2019-09/schema" | "draft/2020-12/schema" | "schema") => {
-                Ok(Dialect::Current)
-            }
-            _ => Err(format!(
-                "$schema is {url}; remove it, or name draft 4, 6, 7, 2019-09 or 2020-12"
-            )),
-        }
+        Dialect::from_url(url).map(drop).ok_or_else(|| {
+            format!("$schema is {url}; remove it, or name draft 4, 6, 7, 2019-09 or 2020-12")
+        })
     }
 
-    /// Adds a subschema with its descendants, unless it was added before.
-    fn add(&mut self, json: &'d Value, resource: ResourceId) -> Result<SubschemaId, String> {
+    /// Adds a subschema with its descendants, unless it was added before. Errors are only
+    /// recorded, because they do not matter if the subschema is never applied.
+    fn add(&mut self, json: &'d Value, resource: ResourceId) -> SubschemaId {
         let id = *self.ids.entry(std::ptr::from_ref(json)).or_insert(self.graph.subschemas.len());
         if id < self.graph.subschemas.len() {
-            return Ok(id);
+            return id;
         }
         self.graph.subschemas.push(Subschema { resource, ..Subschema::default() });
         match json {
@@ -137,36 +188,47 @@ impl<'d> Compiler<'d> {
                 .keywords
                 .push(Keyword { name: "false", rule: Rule::Never }),
             Value::Object(object) => {
-                let resource = self.identify(json, id, resource)?;
-                self.graph.subschemas[id] = self.compile_object(object, resource)?;
+                let resource = self.identify(json, object, id, resource).unwrap_or_else(|error| {
+                    self.errors.insert(id, error);
+                    resource
+                });
+                self.graph.subschemas[id] = self.compile_object(object, id, resource);
             }
-            _ => return Err(self.invalid("a schema, which is an object or a boolean")),
+            _ => {
+                self.errors.insert(id, self.invalid("a schema, which is an object or a boolean"));
+            }
         }
-        Ok(id)
+        id
     }
 
-    /// Returns whether an old dialect ignores all of a subschema's keywords except `$ref`.
-    fn is_only_reference(&self, object: &Object) -> bool {
-        self.dialect != Dialect::Current && object.contains_key("$ref")
+    /// Returns the keyword that holds a subschema's URL, or `None` if its dialect ignores that.
+    fn id_keyword(&self, object: &Object, id: SubschemaId) -> Option<&'static str> {
+        let is_own = self.embedding == Embedding::Own;
+        let dialect = if is_own { self.dialects.of(object) } else { self.dialects.root };
+        let is_document = id == 0 || is_own && object.contains_key("$schema");
+        (is_document || !dialect.is_only_reference(object)).then_some(dialect.id_keyword())
     }
 
     /// Registers a subschema's `$id` and anchors. Returns the resource that it belongs to.
     fn identify(
         &mut self,
         json: &'d Value,
+        object: &Object,
         id: SubschemaId,
         mut resource: ResourceId,
     ) -> Result<ResourceId, String> {
         if let Some(url) = json.get("$schema") {
-            self.parse_dialect(url)?;
+            self.check_dialect(url)?;
         }
-        let is_ignored = id > 0 && json.as_object().is_some_and(|o| self.is_only_reference(o));
-        let id_keyword = if self.dialect == Dialect::Draft4 { "id" } else { "$id" };
-        if let Some(url) = json.get(id_keyword).filter(|_| !is_ignored) {
+        if let Some(id_keyword) = self.id_keyword(object, id)
+            && let Some(url) = json.get(id_keyword)
+        {
             let url = self.within(id_keyword, |this| this.string(url))?;
             resource = self.references.add_id(url, json, resource)?;
             if id > 0 {
                 self.uses("a json_schema with a nested $id");
+            } else if url.len() > references::MAX_URL_BYTES {
+                self.graph.require(Release::V0_6, "a json_schema with such a long $id");
             }
         }
         // `$recursiveAnchor` works like a dynamic anchor with an empty name.
@@ -184,16 +246,25 @@ impl<'d> Compiler<'d> {
     fn compile_object(
         &mut self,
         object: &'d Object,
+        id: SubschemaId,
         resource: ResourceId,
-    ) -> Result<Subschema, String> {
+    ) -> Subschema {
         let mut keywords = Vec::new();
         for name in RULE_KEYWORDS.split(' ') {
             if let Some(argument) = object.get(name) {
-                let rules = self.rules(name, argument, object, resource)?;
+                let rules = self.rules(name, argument, object, resource).unwrap_or_else(|error| {
+                    self.errors.entry(id).or_insert(error);
+                    Vec::new()
+                });
                 keywords.extend(rules.into_iter().map(|rule| Keyword { name, rule }));
             }
         }
-        if self.is_only_reference(object) {
+        let dialect = if self.embedding == Embedding::Root {
+            self.dialects.root
+        } else {
+            self.dialects.of(object)
+        };
+        if dialect.is_only_reference(object) {
             keywords.retain(|keyword| keyword.name == "$ref");
         }
 
@@ -201,10 +272,12 @@ impl<'d> Compiler<'d> {
             match name.as_str() {
                 // References may lead into these.
                 "$defs" | "definitions" => {
-                    drop(self.within(name, |this| this.map(argument, resource))?)
+                    if let Err(error) = self.within(name, |this| this.map(argument, resource)) {
+                        self.errors.entry(id).or_insert(error);
+                    }
                 }
                 "then" | "else" | "contentSchema" | "additionalItems" => {
-                    self.sibling(object, name, resource)?;
+                    self.sibling(object, name, resource);
                 }
                 _ if is_listed(RULE_KEYWORDS, name) || is_listed(OTHER_KEYWORDS, name) => {}
                 _ if name.starts_with("x-") => {}
@@ -212,19 +285,35 @@ impl<'d> Compiler<'d> {
                 _ => self.within(name, |this| this.unknown_keywords.push(this.pointer.clone())),
             }
         }
-        let is_nullable = object.get("nullable") == Some(&Value::Bool(true));
-        if is_nullable {
-            self.uses("a json_schema with nullable");
-        }
+        let is_nullable = self.nullable(object, &keywords);
         let examples = object.get("examples").and_then(Value::as_array).into_iter().flatten();
         let examples = examples.chain(object.get("example")).chain(object.get("default"));
-        Ok(Subschema {
+        Subschema {
             keywords,
             resource,
             is_nullable,
             format: object.get("format").and_then(Value::as_str).map(str::to_owned),
             examples: examples.cloned().collect(),
-        })
+        }
+    }
+
+    /// Returns whether `nullable` allows null. It overrides all keywords, because generators put it
+    /// beside `allOf`, `$ref` and `enum` too.
+    fn nullable(&mut self, object: &Object, keywords: &[Keyword]) -> bool {
+        if object.get("nullable") != Some(&Value::Bool(true)) {
+            return false;
+        }
+        if self.dialects.of(object) != Dialect::Undeclared {
+            self.warn(NULLABLE_IGNORED);
+            return false;
+        }
+        self.uses("a json_schema with nullable");
+        let mut rules = keywords.iter().map(|keyword| &keyword.rule);
+        if rules.any(|rule| matches!(rule, Rule::Enum(values, _) if !values.contains(&Value::Null)))
+        {
+            self.warn(NULLABLE_OVERRIDES);
+        }
+        true
     }
 
     /// Compiles a keyword. Keywords that work together give one rule, under the first of their names.
@@ -247,33 +336,34 @@ impl<'d> Compiler<'d> {
             "items" if has("prefixItems") => return Ok(Vec::new()),
             "prefixItems" => Rule::Items {
                 prefix: self.within(name, |this| this.list(argument, resource))?,
-                rest: self.sibling(object, "items", resource)?,
+                rest: self.sibling(object, "items", resource),
             },
             "items" if argument.is_array() => {
                 self.uses("a json_schema with a list as items");
                 Rule::Items {
                     prefix: self.within(name, |this| this.list(argument, resource))?,
-                    rest: self.sibling(object, "additionalItems", resource)?,
+                    rest: self.sibling(object, "additionalItems", resource),
                 }
             }
             "items" => {
-                Rule::Items { prefix: Vec::new(), rest: self.sibling(object, name, resource)? }
+                Rule::Items { prefix: Vec::new(), rest: self.sibling(object, name, resource) }
             }
             "contains" => {
                 let [min, max] = ["minContains", "maxContains"].map(|name| {
                     object.get(name).map(|count| self.within(name, |this| this.count(count)))
                 });
-                let schema = self.within(name, |this| this.add(argument, resource))?;
+                let schema = self.within(name, |this| this.add(argument, resource));
                 Rule::Contains {
                     schema,
                     min: min.unwrap_or(Ok(1))?,
                     max: max.unwrap_or(Ok(u64::MAX))?,
+                    marks_items: self.dialects.of(object) != Dialect::Draft2019,
                 }
             }
             "if" => Rule::If {
-                condition: self.within(name, |this| this.add(argument, resource))?,
-                then: self.sibling(object, "then", resource)?,
-                otherwise: self.sibling(object, "else", resource)?,
+                condition: self.within(name, |this| this.add(argument, resource)),
+                then: self.sibling(object, "then", resource).filter(|_| *argument != false),
+                otherwise: self.sibling(object, "else", resource).filter(|_| *argument != true),
             },
             "dependentRequired" | "dependentSchemas" | "dependencies" => {
                 return self.within(name, |this| this.dependencies(argument, resource));
@@ -326,7 +416,7 @@ impl<'d> Compiler<'d> {
             "pattern" => Rule::Pattern(self.pattern(self.string(argument)?)?),
             "uniqueItems" if argument.is_boolean() => Rule::UniqueItems,
             "uniqueItems" => return Err(self.invalid("a boolean")),
-            "propertyNames" => Rule::MemberNames(self.add(argument, resource)?),
+            "propertyNames" => Rule::MemberNames(self.add(argument, resource)),
             "$ref" | "$dynamicRef" | "$recursiveRef" => {
                 let url = self.string(argument)?;
                 Rule::Reference(self.references.add(url, resource, name != "$ref"))
@@ -339,15 +429,15 @@ impl<'d> Compiler<'d> {
                 branches: self.list(argument, resource)?,
                 is_exclusive: name == "oneOf",
             },
-            "not" => Rule::Not(self.add(argument, resource)?),
-            "unevaluatedProperties" => Rule::Unevaluated("object", self.add(argument, resource)?),
-            "unevaluatedItems" => Rule::Unevaluated("array", self.add(argument, resource)?),
+            "not" => Rule::Not(self.add(argument, resource)),
+            "unevaluatedProperties" => Rule::Unevaluated("object", self.add(argument, resource)),
+            "unevaluatedItems" => Rule::Unevaluated("array", self.add(argument, resource)),
             _ => unreachable!("{name} is not a simple rule"),
         })
     }
 
     fn members(&mut self, object: &'d Object, resource: ResourceId) -> Result<Members, String> {
-        let others = self.sibling(object, "additionalProperties", resource)?;
+        let others = self.sibling(object, "additionalProperties", resource);
         let mut members = Members { others, ..Members::default() };
         if let Some(argument) = object.get("properties") {
             members.named = self.within("properties", |this| this.map(argument, resource))?;
@@ -370,7 +460,7 @@ impl<'d> Compiler<'d> {
                     trigger: Some(name.clone()),
                     names: this.names(dependency)?,
                 }),
-                _ => Ok(Rule::Dependent(name.clone(), this.add(dependency, resource)?)),
+                _ => Ok(Rule::Dependent(name.clone(), this.add(dependency, resource))),
             })
         };
         dependencies.iter().map(compile).collect()
@@ -378,8 +468,9 @@ impl<'d> Compiler<'d> {
 
     fn pattern(&mut self, source: &str) -> Result<std::sync::Arc<Pattern>, String> {
         let pattern = self.patterns.compile(source)?;
-        if pattern.is_new_syntax {
-            self.uses("a json_schema with such a pattern");
+        self.graph.require(pattern.since, "a json_schema with such a pattern");
+        if pattern.is_ambiguous {
+            self.warn(AMBIGUOUS_PATTERN);
         }
         Ok(pattern)
     }
@@ -392,14 +483,16 @@ impl<'d> Compiler<'d> {
         object: &'d Object,
         name: &str,
         resource: ResourceId,
-    ) -> Result<Option<SubschemaId>, String> {
-        object.get(name).map(|json| self.within(name, |this| this.add(json, resource))).transpose()
+    ) -> Option<SubschemaId> {
+        object.get(name).map(|json| self.within(name, |this| this.add(json, resource)))
     }
 
     fn list(&mut self, json: &'d Value, resource: ResourceId) -> Result<Vec<SubschemaId>, String> {
         let schemas = self.array(json)?.iter().enumerate();
         schemas
-            .map(|(index, json)| self.within(&index.to_string(), |this| this.add(json, resource)))
+            .map(|(index, json)| {
+                Ok(self.within(&index.to_string(), |this| this.add(json, resource)))
+            })
             .collect()
     }
 
@@ -411,7 +504,7 @@ impl<'d> Compiler<'d> {
         let schemas = json.as_object().ok_or_else(|| self.invalid("an object"))?.iter();
         schemas
             .map(|(name, json)| {
-                Ok((name.clone(), self.within(name, |this| this.add(json, resource))?))
+                Ok((name.clone(), self.within(name, |this| this.add(json, resource))))
             })
             .collect()
     }

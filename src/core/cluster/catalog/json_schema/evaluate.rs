@@ -194,7 +194,8 @@ impl<'g> Evaluator<'g, '_> {
                 self.budget.charge(STEP_COST + name.len())?;
                 if members.contains_key(name) { self.apply(*id, value, evaluated) } else { Ok(()) }
             }
-            (Rule::Contains { schema, min, max }, Value::Array(items)) => {
+            (Rule::Contains { schema, min, max, marks_items }, Value::Array(items)) => {
+                let evaluated = if *marks_items { evaluated } else { &mut [] };
                 let count = self.count_matches(*schema, items, evaluated)?;
                 require(keyword, (*min..=*max).contains(&count))
             }

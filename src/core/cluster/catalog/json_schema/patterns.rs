@@ -1,51 +1,89 @@
-//! Compiles a schema's regular expressions, and charges each match with its worst-case cost.
+//! Compiles a schema's regular expressions, and chooses the engine for each match.
 //!
-//! Most patterns run on an automaton, whose cost is the length of the text times the number of states
-//! that can be active at once. Lookarounds and backreferences need backtracking. That engine does not
-//! report its steps, so it runs with rising limits, each of which is charged in full.
+//! Most patterns run on a library's automaton. It cannot be stopped, so it is charged its worst case: the
+//! length of the text times the number of states that can be active at once. The others run on
+//! kinfold's backtracker, which is charged the steps that it takes. No library fits there: `regress`
+//! has no step limit, and `fancy-regex` differs from ECMAScript and counts only some of its steps.
+
+mod backtracker;
+mod ecmascript;
+mod legacy;
+mod program;
+mod size;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use regex_automata::meta;
+use regex_syntax::ast::Ast;
 use regex_syntax::ast::parse::ParserBuilder;
-use regex_syntax::ast::{AssertionKind, Ast, RepetitionKind, RepetitionRange};
 
-use super::ecmascript::{self, Translation};
+use self::ecmascript::{Irregular, Translation};
+use self::legacy::LegacyPattern;
+use self::program::Program;
 use super::evaluate::{Budget, STEP_COST, TooComplex};
+use super::graph::Release;
 
-/// Maximum total size of a schema's patterns, in states. Bounds their memory.
+/// Maximum total size of a schema's patterns, in atoms with counted repetitions expanded.
+const MAX_SIZE: usize = 400_000;
+/// Bounds the memory of a schema's programs. An atom rarely takes more than five instructions.
+const MAX_INSTRUCTIONS: usize = 10 * MAX_SIZE;
+/// Bounds the memory of a schema's automata. Further patterns run on the backtracker.
 const MAX_STATES: usize = 400_000;
 /// Above this size, a pattern gets no DFA, whose reverse automaton is many times as large.
 const MAX_DFA_STATES: usize = 10_000;
-/// The approximate number of states in a Unicode class such as `\p{L}`.
-const UNICODE_CLASS_STATES: usize = 300;
-/// Maximum memory of one automaton.
+/// Maximum memory of one automaton. A larger pattern runs on the backtracker.
 const MAX_AUTOMATON_BYTES: usize = 32 << 20;
 /// Maximum nesting depth of a translated pattern, which is compiled recursively.
 const MAX_PATTERN_DEPTH: u32 = 56;
-/// The numbers of backtracking steps that a match is tried with. Each step may read the whole text.
-const BACKTRACK_LIMITS: [usize; 5] = [16, 128, 1_024, 8_192, 65_536];
+/// With more active states, the worst case of 1 MiB of text takes over half of the budget. It is
+/// rare, so the backtracker is tried first.
+const MAX_NARROW_WIDTH: usize = 64;
+/// That attempt ends after this fraction of the automaton's cost.
+const ATTEMPT_DIVISOR: usize = 4;
+
+const TOO_LARGE: &str = "the patterns are too large; replace counted repetitions with maxLength";
 
 /// A compiled regular expression.
 pub(super) struct Pattern {
     pub source: String,
-    /// Whether release 0.4 rejects the pattern.
-    pub is_new_syntax: bool,
-    pub translation: Translation,
-    /// The number of states that can be active at once.
-    width: usize,
-    /// `None` if the pattern needs backtracking.
-    automaton: Option<meta::Regex>,
-    /// One per limit, compiled on first use.
-    backtrackers: [OnceLock<Option<fancy_regex::Regex>>; BACKTRACK_LIMITS.len()],
+    /// An approximation in Rust's syntax, from which samples are generated.
+    pub regular: String,
+    /// The release from which on all accept the pattern.
+    pub since: Release,
+    /// Whether release 0.4 parsed the pattern differently.
+    pub is_ambiguous: bool,
+    engine: Engine,
+}
+
+enum Engine {
+    Backtracker(Program),
+    Automaton {
+        regex: meta::Regex,
+        /// The number of states that can be active at once.
+        width: usize,
+        /// Set if the width exceeds [`MAX_NARROW_WIDTH`].
+        first_attempt: Option<Program>,
+    },
 }
 
 /// The patterns of one schema. Generators repeat them, so each is compiled once.
-#[derive(Default)]
 pub(super) struct Patterns {
     by_source: BTreeMap<String, Arc<Pattern>>,
-    state_count: usize,
+    remaining_size: usize,
+    remaining_instructions: usize,
+    remaining_states: usize,
+}
+
+impl Default for Patterns {
+    fn default() -> Self {
+        Patterns {
+            by_source: BTreeMap::new(),
+            remaining_size: MAX_SIZE,
+            remaining_instructions: MAX_INSTRUCTIONS,
+            remaining_states: MAX_STATES,
+        }
+    }
 }
 
 impl Patterns {
@@ -54,166 +92,154 @@ impl Patterns {
         if let Some(pattern) = self.by_source.get(source) {
             return Ok(pattern.clone());
         }
-        let invalid =
-            |cause: &dyn std::fmt::Display| format!("invalid pattern {source:?}: {cause}");
-        let parse = |text: &str| {
-            ParserBuilder::new().nest_limit(MAX_PATTERN_DEPTH).build().parse(text).map_err(Box::new)
-        };
-        let translation = ecmascript::translate(source).map_err(|cause| invalid(&cause))?;
-        let ast = parse(&translation.regular).map_err(|error| invalid(error.kind()))?;
-        let state_count = expanded_size(&ast, &|atom| {
-            let text = &translation.regular[atom.span().start.offset..atom.span().end.offset];
-            let class_count = text.matches("\\p").chain(text.matches("\\P")).count();
-            1 + text.len() / 16 + class_count * UNICODE_CLASS_STATES
-        });
-        self.state_count = self.state_count.saturating_add(state_count);
-        if self.state_count > MAX_STATES {
-            return Err(
-                "the patterns are too large; replace counted repetitions with maxLength".into()
-            );
-        }
-
-        let (automaton, width) = if translation.needs_backtracking {
-            compile_backtracker(&translation, BACKTRACK_LIMITS[0])
-                .map_err(|error| invalid(&error))?;
-            (None, expanded_size(&ast, &|_| 1))
-        } else {
-            let config = meta::Config::new()
-                .nfa_size_limit(Some(MAX_AUTOMATON_BYTES))
-                .hybrid(state_count <= MAX_DFA_STATES)
-                .dfa(false)
-                .onepass(false);
-            let automaton = meta::Builder::new().configure(config).build(&translation.regular);
-            let automaton = automaton.map_err(|error| match error.syntax_error() {
-                Some(regex_syntax::Error::Translate(cause)) => invalid(cause.kind()),
-                _ => invalid(&"it is too large; replace counted repetitions with maxLength"),
-            })?;
-            let is_multiline = ecmascript::has_inline_flag(source, 'm');
-            (
-                Some(automaton),
-                if is_multiline { expanded_size(&ast, &|_| 1) } else { width(&ast, false) },
-            )
-        };
-        let pattern = Arc::new(Pattern {
-            source: source.to_owned(),
-            is_new_syntax: parse(source).is_err(),
-            translation,
-            width,
-            automaton,
-            backtrackers: Default::default(),
-        });
+        let pattern = self.compile_in_any_syntax(source);
+        let pattern =
+            Arc::new(pattern.map_err(|cause| format!("invalid pattern {source:?}: {cause}"))?);
         self.by_source.insert(source.to_owned(), pattern.clone());
         Ok(pattern)
     }
+
+    /// Prefers ECMAScript, and falls back to the syntax of release 0.4.
+    fn compile_in_any_syntax(&mut self, source: &str) -> Result<Pattern, String> {
+        let translation = ecmascript::translate(source).map_err(str::to_owned);
+        let Some(legacy) = LegacyPattern::parse(source) else {
+            return self.build(source, translation?, Release::V0_5);
+        };
+        match translation {
+            // Only Rust's parser knows the comments that this flag allows.
+            Ok(translation)
+                if translation.flags.contains('x') && parse(&translation.regular).is_ok() =>
+            {
+                self.build(source, legacy.translate(), Release::V0_4)
+            }
+            _ => translation
+                .and_then(|translation| self.build(source, translation, Release::V0_4))
+                .map(|pattern| Pattern { is_ambiguous: legacy.is_ambiguous, ..pattern })
+                .or_else(|_| self.build(source, legacy.translate(), Release::V0_6)),
+        }
+    }
+
+    fn build(
+        &mut self,
+        source: &str,
+        translation: Translation,
+        since: Release,
+    ) -> Result<Pattern, String> {
+        let regular = &translation.regular;
+        let ast = parse(regular)?;
+        let atom_count = size::expanded_size(&ast, &|_| 1);
+        let size = atom_count.saturating_add(size::unicode_class_size(source));
+        self.remaining_size = self.remaining_size.checked_sub(size).ok_or(TOO_LARGE)?;
+
+        let state_count = size::state_count(regular, &ast);
+        let has_capacity = state_count <= self.remaining_states;
+        self.remaining_states -= if has_capacity { state_count } else { 0 };
+        // The automaton can miss a match after it has found `\B` between the bytes of a character.
+        let is_regular = translation.irregular.is_empty() && !regular.contains(r"(?-u:\B)");
+        let automaton =
+            (has_capacity && is_regular).then(|| build_automaton(regular, state_count)).flatten();
+        let fits = if is_regular { automaton.is_some() } else { has_capacity };
+        let mut program = || program::compile(&translation, &ast, &mut self.remaining_instructions);
+        let engine = match automaton {
+            Some(regex) => {
+                let is_multiline = translation.flags.contains('m');
+                let width = if is_multiline { atom_count } else { size::width(&ast, false) };
+                let first_attempt = if width > MAX_NARROW_WIDTH { program().ok() } else { None };
+                Engine::Automaton { regex, width, first_attempt }
+            }
+            None => Engine::Backtracker(program()?),
+        };
+
+        let needs_0_6 =
+            !fits || translation.has_syntax_of_0_6 || has_structure_of_0_6(&translation, &ast);
+        Ok(Pattern {
+            source: source.to_owned(),
+            regular: translation.regular,
+            since: if needs_0_6 { Release::V0_6 } else { since },
+            is_ambiguous: false,
+            engine,
+        })
+    }
 }
 
-fn compile_backtracker(
-    translation: &Translation,
-    limit: usize,
-) -> Result<fancy_regex::Regex, String> {
-    let mut builder = fancy_regex::RegexBuilder::new(&translation.full);
-    builder.backtrack_limit(limit).delegate_size_limit(MAX_AUTOMATON_BYTES);
-    builder.build().map_err(|error| error.to_string())
+fn parse(pattern: &str) -> Result<Ast, String> {
+    let ast = ParserBuilder::new().nest_limit(MAX_PATTERN_DEPTH).build().parse(pattern);
+    ast.map_err(|error| error.kind().to_string())
+}
+
+/// Returns `None` if the automaton would be too large, or if the pattern is invalid.
+fn build_automaton(pattern: &str, state_count: usize) -> Option<meta::Regex> {
+    let config = meta::Config::new()
+        .nfa_size_limit(Some(MAX_AUTOMATON_BYTES))
+        .hybrid(state_count <= MAX_DFA_STATES)
+        .dfa(false)
+        .onepass(false);
+    meta::Builder::new().configure(config).build(pattern).ok()
+}
+
+/// Looks for what the backtracker of release 0.5 may reject: a lookbehind of variable length, a
+/// repeated lookaround or empty group, or the inline flag `u`.
+fn has_structure_of_0_6(translation: &Translation, ast: &Ast) -> bool {
+    let recurse = |ast: &Ast| has_structure_of_0_6(translation, ast);
+    let irregular =
+        |ast: &Ast| translation.irregular.range(ast.span().start.offset..ast.span().end.offset);
+    let is_variable =
+        |ast: &Ast| size::fixed_length(ast).is_none() || irregular(ast).next().is_some();
+    match ast {
+        _ if translation.irregular.is_empty() => false,
+        _ if translation.flags.contains('u') => true,
+        Ast::Concat(concat) => concat.asts.iter().any(recurse),
+        Ast::Alternation(alternation) => alternation.asts.iter().any(recurse),
+        Ast::Repetition(repetition) => {
+            !is_repeatable_in_0_5(translation, &repetition.ast) || recurse(&repetition.ast)
+        }
+        Ast::Group(group) => {
+            let kind = translation.irregular.get(&group.span.start.offset);
+            let branches = match &*group.ast {
+                Ast::Alternation(alternation) => &alternation.asts,
+                only => std::slice::from_ref(only),
+            };
+            matches!(kind, Some(Irregular::Lookaround { is_behind: true, .. }))
+                && branches.iter().any(is_variable)
+                || recurse(&group.ast)
+        }
+        _ => false,
+    }
+}
+
+fn is_repeatable_in_0_5(translation: &Translation, ast: &Ast) -> bool {
+    match ast {
+        Ast::Group(group) => match translation.irregular.get(&group.span.start.offset) {
+            Some(part) => matches!(part, Irregular::Backreference(_)),
+            None => group.is_capturing() || is_repeatable_in_0_5(translation, &group.ast),
+        },
+        Ast::Concat(concat) => {
+            size::fixed_length(ast) != Some(0)
+                || concat.asts.iter().all(|part| is_repeatable_in_0_5(translation, part))
+        }
+        Ast::Empty(_) | Ast::Flags(_) => false,
+        _ => true,
+    }
 }
 
 impl Pattern {
     /// Returns whether the pattern matches any part of `text`.
     pub fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, TooComplex> {
-        let length = text.len() + 1;
-        budget.charge(length.saturating_mul(self.width).saturating_add(STEP_COST))?;
-        if let Some(automaton) = &self.automaton {
-            return Ok(automaton.is_match(text));
-        }
-        for (limit, backtracker) in BACKTRACK_LIMITS.into_iter().zip(&self.backtrackers) {
-            // Between two steps, the engine runs DFAs, which are several times faster per state.
-            budget.charge(
-                (length + STEP_COST).saturating_mul(limit).saturating_mul(1 + self.width / 32),
-            )?;
-            let backtracker =
-                backtracker.get_or_init(|| compile_backtracker(&self.translation, limit).ok());
-            if let Some(Ok(is_match)) = backtracker.as_ref().map(|regex| regex.is_match(text)) {
-                return Ok(is_match);
+        budget.charge(STEP_COST)?;
+        let (regex, width, first_attempt) = match &self.engine {
+            Engine::Backtracker(program) => return backtracker::is_match(program, text, budget),
+            Engine::Automaton { regex, width, first_attempt } => (regex, width, first_attempt),
+        };
+        let worst_case = (text.len() + 1).saturating_mul(*width);
+        if let Some(program) = first_attempt {
+            let allowance = budget.0.min(worst_case / ATTEMPT_DIVISOR);
+            let mut rest = Budget(allowance);
+            if let Ok(is_match) = backtracker::is_match(program, text, &mut rest) {
+                return budget.charge(allowance - rest.0).map(|()| is_match);
             }
         }
-        Err(TooComplex)
-    }
-}
-
-/// Returns the number of copies of its operand that a repetition compiles to.
-fn copy_count(kind: &RepetitionKind) -> usize {
-    match kind {
-        RepetitionKind::Range(
-            RepetitionRange::Exactly(count)
-            | RepetitionRange::AtLeast(count)
-            | RepetitionRange::Bounded(_, count),
-        ) => (*count).max(1) as usize,
-        _ => 1,
-    }
-}
-
-/// Sums the weights of a pattern's atoms, with counted repetitions expanded.
-fn expanded_size(ast: &Ast, weight: &dyn Fn(&Ast) -> usize) -> usize {
-    let sum = |asts: &[Ast]| {
-        asts.iter().map(|ast| expanded_size(ast, weight)).fold(0, usize::saturating_add)
-    };
-    match ast {
-        Ast::Group(group) => expanded_size(&group.ast, weight).saturating_add(1),
-        Ast::Alternation(alternation) => sum(&alternation.asts),
-        Ast::Concat(concat) => sum(&concat.asts),
-        Ast::Repetition(repetition) => {
-            expanded_size(&repetition.ast, weight).saturating_mul(copy_count(&repetition.op.kind))
-        }
-        atom => weight(atom),
-    }
-}
-
-/// Returns the number of characters in every match, or `None` if that varies.
-fn fixed_length(ast: &Ast) -> Option<usize> {
-    match ast {
-        Ast::Empty(_) | Ast::Flags(_) | Ast::Assertion(_) => Some(0),
-        Ast::Group(group) => fixed_length(&group.ast),
-        Ast::Concat(concat) => concat.asts.iter().map(fixed_length).sum(),
-        Ast::Alternation(alternation) => {
-            let lengths = alternation.asts.iter().map(fixed_length);
-            lengths.reduce(|one, other| one.filter(|_| one == other))?
-        }
-        Ast::Repetition(repetition) => match repetition.op.kind {
-            RepetitionKind::Range(RepetitionRange::Exactly(count)) => {
-                fixed_length(&repetition.ast)?.checked_mul(count as usize)
-            }
-            _ => None,
-        },
-        _ => Some(1),
-    }
-}
-
-/// Returns how many atoms can be active at once. `is_anchored` says that matches of `ast` start at only
-/// one position of the text. They then pass through parts of fixed length in step.
-fn width(ast: &Ast, mut is_anchored: bool) -> usize {
-    match ast {
-        Ast::Group(group) => width(&group.ast, is_anchored),
-        Ast::Alternation(alternation) => {
-            alternation.asts.iter().map(|ast| width(ast, is_anchored)).sum()
-        }
-        Ast::Concat(concat) => {
-            let (mut widest_in_step, mut others) = (0, 0);
-            for part in &concat.asts {
-                let part_width = width(part, is_anchored);
-                is_anchored = match part {
-                    Ast::Assertion(assertion) if assertion.kind == AssertionKind::StartLine => true,
-                    _ => is_anchored && fixed_length(part).is_some(),
-                };
-                if is_anchored {
-                    widest_in_step = part_width.max(widest_in_step);
-                } else {
-                    others += part_width;
-                }
-            }
-            widest_in_step + others
-        }
-        Ast::Repetition(repetition) if is_anchored && fixed_length(&repetition.ast) > Some(0) => {
-            width(&repetition.ast, true)
-        }
-        _ => expanded_size(ast, &|_| 1),
+        // A failed attempt is not charged, so that it cannot make a value too complex.
+        budget.charge(worst_case)?;
+        Ok(regex.is_match(text))
     }
 }

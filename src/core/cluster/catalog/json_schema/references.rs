@@ -10,8 +10,8 @@ use super::graph::ResourceId;
 
 /// The base URL of a document without `$id`.
 const BASE_URL: &str = "kinfold:/json_schema";
-/// Maximum length of an absolute `$id`. Each nested one holds a copy of its base.
-const MAX_URL_BYTES: usize = 2_048;
+/// Maximum length of a nested `$id` in absolute form. Each one holds a copy of its base.
+pub(super) const MAX_URL_BYTES: usize = 2_048;
 
 /// The document, or a subschema that has an `$id`.
 struct Resource<'d> {
@@ -52,9 +52,6 @@ impl<'d> References<'d> {
         let base = &self.resources[resource].url;
         let url = if path.is_empty() { Ok(base.clone()) } else { base.join(path) };
         let url = url.map_err(|error| format!("{text:?} is not a valid URL: {error}"))?;
-        if url.as_str().len() > MAX_URL_BYTES {
-            return Err(format!("the URL {text:.100?} is longer than {MAX_URL_BYTES} bytes"));
-        }
         Ok((url, fragment))
     }
 
@@ -66,6 +63,9 @@ impl<'d> References<'d> {
         mut resource: ResourceId,
     ) -> Result<ResourceId, String> {
         let (url, fragment) = self.split(id, resource)?;
+        if url.as_str().len() > MAX_URL_BYTES && !std::ptr::eq(json, self.resources[0].json) {
+            return Err(format!("the URL {id:.100?} is longer than {MAX_URL_BYTES} bytes"));
+        }
         if !id.starts_with('#') {
             let (parent, anchors) = (Some(resource), BTreeMap::new());
             self.resources.push(Resource { url, json, parent, anchors });
@@ -110,8 +110,17 @@ impl<'d> References<'d> {
         is_dynamic: bool,
     ) -> Result<Resolved<'d>, String> {
         let (url, fragment) = self.split(text, from)?;
-        let resource =
-            self.find_resource(&url, from).map_err(|error| format!("{text:?} {error}"))?;
+        let root_id = self.resources[0].json["$id"].as_str().map(|id| id.trim_end_matches('#'));
+        let resource = match self.find_resource(&url, from) {
+            Ok(resource) => resource,
+            // Release 0.4 accepted a copy of the root's `$id`, even if that is a relative path.
+            Err(_) if text.split('#').next() == root_id => self
+                .resources
+                .iter()
+                .rposition(|resource| std::ptr::eq(resource.json, self.resources[0].json))
+                .unwrap_or(0),
+            Err(error) => return Err(format!("{text:?} {error}")),
+        };
         let Resource { json: root, anchors, .. } = &self.resources[resource];
         let fragment = percent_decode_str(fragment).decode_utf8_lossy();
         let (json, pointer) = match (root.pointer(&fragment), anchors.get(&*fragment)) {

@@ -127,9 +127,7 @@ impl<'a> Generator<'a> {
             (Some("email"), _) => format!("{word}@example.com"),
             (Some("uri"), _) => format!("https://example.com/{word}"),
             (Some("uuid"), _) => format!("00000000-0000-4000-8000-00000000000{digit}"),
-            (_, Some(pattern)) => {
-                self.matching(&regex_syntax::parse(&pattern.translation.regular).ok()?)?
-            }
+            (_, Some(pattern)) => self.matching(&regex_syntax::parse(&pattern.regular).ok()?)?,
             _ => format!("{word:x<0$}", self.length(rules, FULL_DEPTH)),
         })
     }

@@ -1,12 +1,20 @@
 //! Tests the dialects, messages and resource limits of JSON Schema validation.
 
 mod differential;
+mod node_patterns;
 
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
 use super::{JsonSchema, MAX_DOCUMENT_DEPTH, MAX_JSON_SCHEMA_BYTES};
+
+const DRAFT_4: &str = "http://json-schema.org/draft-04/schema#";
+const DRAFT_6: &str = "http://json-schema.org/draft-06/schema#";
+const DRAFT_7: &str = "http://json-schema.org/draft-07/schema#";
+const DRAFT_2019: &str = "https://json-schema.org/draft/2019-09/schema";
+const DRAFT_2020: &str = "https://json-schema.org/draft/2020-12/schema";
+const DRAFTS: [&str; 5] = [DRAFT_4, DRAFT_6, DRAFT_7, DRAFT_2019, DRAFT_2020];
 
 fn check(schema: &Value, value: &str) -> Result<(), String> {
     let schema = JsonSchema::from(schema.clone());
@@ -65,11 +73,10 @@ fn decimal_multiples_are_exact_in_every_subschema() {
 
 #[test]
 fn dialects_of_generators_are_accepted() {
-    let draft_7 = "http://json-schema.org/draft-07/schema#";
     let pair =
         json!({"items": [{"type": "string"}, {"type": "integer"}], "additionalItems": false});
     assert_verdicts(&pair, &[r#"["a",1]"#], &[r#"["a","b"]"#, r#"["a",1,2]"#]);
-    let alias = json!({"$schema": draft_7, "$ref": "#/definitions/a", "type": "null", "definitions": {"a": pair}});
+    let alias = json!({"$schema": DRAFT_7, "$ref": "#/definitions/a", "type": "null", "definitions": {"a": pair}});
     assert_verdicts(&alias, &[r#"["a",1]"#], &["[1]"]);
     let tree = |min| json!({"$id": "Tree", "type": "array", "minItems": min, "items": {"anyOf": [{"$ref": "Tree"}, {"const": 1}]}});
     let forest = json!({"properties": {"a": tree(0), "b": tree(1)}});
@@ -102,6 +109,13 @@ fn patterns_match_as_in_ecmascript() {
             &["a-za", "a..1", "1aaz", "1bbb"],
         ),
         (r"^(?<quote>.)a\k<quote>$", &["'a'"], &["'a\""]),
+        (r"^\d([- ])?\d\1\d$", &["123", "1-2-3"], &["1-2 3"]),
+        (r"^(?:(a)|b)+\1$", &["ab", "baa"], &["aba"]),
+        (r"^(?:(?<x>a)|(?<x>b))\k<x>$", &["aa", "bb"], &["ab"]),
+        (r"(?<=^\1(\d+))px$", &["1212px"], &["12px", "px"]),
+        (r"^(?:[ -\ud900]|[\ud800-\udbff][\udc00-\udfff])+$", &["a é"], &["\t", "😀"]),
+        (r"^(?s:.).$", &["\ra"], &["a\r"]),
+        (r"aéa|\B", &["aéa"], &["béb"]),
         (r"^(.)\1$", &["aa"], &["ab"]),
         (r"(?i)\A[[:alpha:]]+\z", &["aB"], &["a1"]),
     ] {
@@ -109,6 +123,71 @@ fn patterns_match_as_in_ecmascript() {
         assert_eq!(schema.compile_error(), None);
         let matches = |text: &&str| schema.check(json!(text).to_string().as_bytes()).is_ok();
         assert!(matching.iter().all(matches) && !others.iter().any(matches), "{pattern}");
+    }
+}
+
+#[test]
+fn patterns_are_charged_only_the_steps_that_they_take() {
+    for (pattern, length) in [
+        (r"^((?!<script).){1,2000}$", 2_000),
+        (r"^((?!<script).)*$", 1 << 20),
+        (r"^(?=.*\S).{1,10000}$", 10_000),
+        (r"^(?!.*(.)\1{3})", 100_000),
+        (r"(?=.*\d)|$", 20_000),
+        (r"^ *[ -z]{1,20000}$", 20_000),
+        (r"^[\s\S]{0,65535}$", 65_535),
+    ] {
+        let text = String::from_iter("Plain words. ".chars().cycle().take(length));
+        assert_eq!(
+            check(&json!({"pattern": pattern}), &json!(text).to_string()),
+            Ok(()),
+            "{pattern}"
+        );
+    }
+}
+
+#[test]
+fn nullable_has_no_meaning_in_a_declared_draft() {
+    for draft in DRAFTS {
+        let text = json!({"type": "string", "nullable": true});
+        let list = json!({"$schema": draft, "items": text});
+        assert_verdicts(&list, &["[]"], &["[null]"]);
+        assert_verdicts(&json!({"prefixItems": [text, list]}), &["[null]"], &["[null,[null]]"]);
+        assert_verdicts(
+            &json!({"$schema": draft, "oneOf": [text, {"type": "null"}]}),
+            &["null"],
+            &[],
+        );
+        assert!(JsonSchema::from(list).warnings()[0].contains("ignores nullable"));
+    }
+}
+
+#[test]
+fn reference_into_an_embedded_document_keeps_its_dialect() {
+    let embedded = json!({"$schema": DRAFT_2020, "items": {"$ref": "#/any", "minimum": 0}});
+    let schema = json!({"$schema": DRAFT_7, "$ref": "#/list/items", "list": embedded, "any": {}});
+    assert_verdicts(&schema, &["0"], &["-1"]);
+}
+
+#[test]
+fn schemas_that_0_5_rejects_require_format_8() {
+    let version =
+        |pattern| JsonSchema::from(json!({"pattern": pattern})).newest_feature().unwrap().1;
+    for pattern in [r"(?<=\d+)a", r"\ud800", r"(?<$>a)", r"[\s\S]{65535}", "[](]", "(?:(?=a))?"] {
+        assert_eq!(version(pattern), 8, "{pattern}");
+    }
+    for pattern in [r"(?<=a|bc)d", r"(a)\1+", r"(?<x>a)\k<x>", r"^((?!a).){1,2000}$"] {
+        assert_eq!(version(pattern), 7, "{pattern}");
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn numbers_survive_being_stored(number in proptest::num::f64::NORMAL) {
+        let schema = JsonSchema::from(json!({"minimum": number, "maximum": number, "const": number}));
+        let stored: JsonSchema = serde_json::from_str(&serde_json::to_string(&schema).unwrap()).unwrap();
+        assert_eq!(stored, schema);
+        assert_eq!(stored.check(format!("{number:e}").as_bytes()), Ok(()));
     }
 }
 
@@ -235,6 +314,8 @@ fn invalid_and_unbounded_schemas_are_rejected() {
         (json!({"$ref": "#"}), "cycle"),
         (json!({"items": {"not": {"$dynamicRef": "#/items"}}}), "cycle"),
         (json!({"$ref": "#/$defs/0", "$defs": doubling}), "too many"),
+        (json!({"items": {"$ref": "#/$defs/a"}, "$defs": {"a": {"not": 1}}}), "/$defs/a/not"),
+        (json!({"pattern": r"(a)\2"}), "no group 2"),
         (json!({"pattern": "(a"}), "unclosed group"),
         (
             json!({"$ref": "a", "$defs": {"1": {"$id": "a"}, "2": {"$id": "a", "type": "null"}}}),
@@ -258,8 +339,9 @@ fn expensive_values_are_rejected() {
     let text = format!("\"{}!\"", "a".repeat(100_000));
     assert_rejects(&json!({"pattern": "^(a+)+$"}), &text, "keyword pattern");
     assert_rejects(&json!({"pattern": "a.{2000}b"}), &text, "too complex");
-    let backtracking = json!({"pattern": r"^(a|aa?(?=a))+$"});
-    assert_rejects(&backtracking, &format!("\"{}!\"", "a".repeat(100)), "too complex");
+    let text = format!("\"{}!\"", "a".repeat(100));
+    assert_rejects(&json!({"pattern": r"^(a|aa?(?=a))+$"}), &text, "keyword pattern");
+    assert_rejects(&json!({"pattern": r"^(a|aa)+\1$"}), &text, "too complex");
     assert_eq!(JsonSchema::from(exponential).check_if_cheap(nested_arrays(12).as_bytes()), None);
 }
 
@@ -268,6 +350,9 @@ fn deepest_recursion_fits_half_of_the_default_stack() {
     let recurse = || {
         let deepest = (0..MAX_DOCUMENT_DEPTH).fold(json!(true), |inner, _| json!({"items": inner}));
         assert_eq!(check(&deepest, "[]"), Ok(()));
+        let lookaheads = json!({"pattern": "(?=".repeat(56) + &")".repeat(56)});
+        let deepest = (1..MAX_DOCUMENT_DEPTH).fold(lookaheads, |inner, _| json!({"not": inner}));
+        assert_rejects(&deepest, r#""a""#, "keyword not");
         let recursive = json!({"items": {"$ref": "#"}, "minItems": 1});
         assert_rejects(&recursive, &nested_arrays(127), "minItems");
         let indirect = json!({"items": {"allOf": [{"anyOf": [{"oneOf": [{"$ref": "#"}]}]}]}});
