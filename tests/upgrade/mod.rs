@@ -17,6 +17,7 @@ mod next_release;
 mod release;
 mod rolling;
 mod scans_and_batches;
+mod schemas;
 mod stored_trees;
 mod strict;
 mod strict_rolling;

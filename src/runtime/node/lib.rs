@@ -36,6 +36,7 @@ mod readiness;
 mod replication;
 mod requests;
 mod scans;
+mod schema_audit;
 mod schema_checks;
 mod storage;
 pub mod strict_client;
@@ -76,6 +77,7 @@ pub use readiness::{NotReadyError, Readiness};
 pub use replication::ReplicationSupport;
 pub use requests::Requests;
 pub use scans::Scans;
+pub use schema_audit::SchemaAudit;
 pub use schema_checks::SchemaChecks;
 pub use storage::Storage;
 

@@ -20,7 +20,8 @@ use crate::table_names::TableNames;
 use crate::{
     AdminError, CatalogAdmin, ClusterState, Diagnostics, Driver, Feeds, HotKeyCounter, Indexes,
     LiveClients, MemberAdmin, MetricsExporter, ModuleRegistry, Modules, RateLimits, Readiness,
-    ReplicationSupport, Requests, Scans, SchemaChecks, Storage, Tables, tasks,
+    ReplicationSupport, Requests, Scans, SchemaAudit, SchemaChecks, Storage, Tables, schema_audit,
+    tasks,
 };
 
 /// The I/O services injected into a node.
@@ -56,6 +57,8 @@ pub struct Node {
     pub live_clients: Arc<LiveClients>,
     pub replication: Arc<ReplicationSupport>,
     pub schema_checks: Arc<SchemaChecks>,
+    /// Which tables have a JSON Schema that cannot be used.
+    pub schema_audit: Arc<SchemaAudit>,
     pub metrics: Arc<Metrics>,
 }
 
@@ -121,6 +124,7 @@ impl Node {
                 live_clients,
                 replication,
                 schema_checks: Arc::default(),
+                schema_audit: Arc::default(),
                 metrics: metrics.clone(),
             }
         })
@@ -138,6 +142,7 @@ impl Node {
     ) {
         self.driver.start(transport, initial_effects);
         self.modules.start();
+        tokio::spawn(schema_audit::run(Arc::downgrade(self)));
         tasks::start(self.driver.inbox.clone(), Arc::downgrade(self), on_join);
     }
 

@@ -6,7 +6,7 @@ use kinfold_node::Node;
 /// Maximum number of tables named in a warning. The rest are only counted.
 const MAX_TABLES_IN_WARNING: usize = 8;
 
-/// Describes the problems of eventual tables that the member list does not show.
+/// Describes the problems of tables that the member list does not show.
 pub(super) fn status_warnings(node: &Node, member_count: usize) -> Vec<String> {
     let failing_repairs = node.cluster.failing_repairs().into_iter().map(|(member, count)| {
         format!(
@@ -22,7 +22,17 @@ pub(super) fn status_warnings(node: &Node, member_count: usize) -> Vec<String> {
             "writes to {names} need more nodes than the cluster has; add nodes, or lower n or w"
         )
     });
-    failing_repairs.chain(changing).chain(unwritable).collect()
+    let has_invalid_schema = |table: &Table| {
+        let schema = table.definition.json_schema.as_ref();
+        schema.and_then(|schema| node.schema_audit.is_usable(&table.name, schema)) == Some(false)
+    };
+    let invalid_schemas = table_names(node, has_invalid_schema).map(|names| {
+        format!(
+            "the json_schema of {names} is invalid, so all values are rejected; see the log for the \
+             reason, and replace it with `kinfold table set TABLE --json-schema FILE`"
+        )
+    });
+    failing_repairs.chain(changing).chain(unwritable).chain(invalid_schemas).collect()
 }
 
 /// Names the tables that need more nodes than remain after this node has left.
