@@ -77,7 +77,7 @@ fn schemas_of_0_4_keep_their_verdicts() {
         only_strings(json!({"$id": format!("urn:example:{}", "a".repeat(3_000))})),
         only_strings(json!({"$id": "a/b.json", "$defs": {"unused": {"$ref": "a/b.json#"}}})),
         pattern(&format!("^[a{}]{{1,5000}}$", r"\s".repeat(16)), "a a", "b"),
-        pattern(r"^[a-z--c]+$", "ab", "1"),
+        pattern(r"^[a-z--!]+$", "ab", "1"),
         pattern(r"^[](]\d$", "]1", "]١"),
         pattern("(?x) ^a b\\ c$ # a comment", "ab c", "abc"),
         pattern("(?x) ^a$ # [ is not closed", "a", "b"),

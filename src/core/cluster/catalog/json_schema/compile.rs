@@ -357,7 +357,10 @@ impl<'d> Compiler<'d> {
                     schema,
                     min: min.unwrap_or(Ok(1))?,
                     max: max.unwrap_or(Ok(u64::MAX))?,
-                    marks_items: self.dialects.of(object) != Dialect::Draft2019,
+                    marks_items: matches!(
+                        self.dialects.of(object),
+                        Dialect::Draft2020 | Dialect::Undeclared
+                    ),
                 }
             }
             "if" => Rule::If {

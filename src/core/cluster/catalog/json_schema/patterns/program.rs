@@ -24,7 +24,7 @@ pub(super) enum Instruction {
     /// These enclose an optional iteration, which fails if it consumes nothing.
     BeginIteration,
     EndIteration,
-    /// Stores the position in a slot. Each referenced group has two: its start and its end.
+    /// Stores the position in a slot. Each referenced group has two: start and end.
     Save(u32),
     /// Resets this range of slots.
     Clear(u32, u32),

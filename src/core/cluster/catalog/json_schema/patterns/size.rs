@@ -74,7 +74,7 @@ pub(super) fn fixed_length(ast: &Ast) -> Option<usize> {
 }
 
 /// Returns how many atoms can be active at once. `is_anchored` says that matches of `ast` start at only
-/// one position of the text. They then pass through parts of fixed length in step.
+/// one position of the text. They then pass through parts of fixed length in lockstep.
 pub(super) fn width(ast: &Ast, mut is_anchored: bool) -> usize {
     match ast {
         Ast::Group(group) => width(&group.ast, is_anchored),
@@ -82,7 +82,7 @@ pub(super) fn width(ast: &Ast, mut is_anchored: bool) -> usize {
             alternation.asts.iter().map(|ast| width(ast, is_anchored)).sum()
         }
         Ast::Concat(concat) => {
-            let (mut widest_in_step, mut others) = (0, 0);
+            let (mut widest_in_lockstep, mut others) = (0, 0);
             for part in &concat.asts {
                 let part_width = width(part, is_anchored);
                 is_anchored = match part {
@@ -90,12 +90,12 @@ pub(super) fn width(ast: &Ast, mut is_anchored: bool) -> usize {
                     _ => is_anchored && fixed_length(part).is_some(),
                 };
                 if is_anchored {
-                    widest_in_step = part_width.max(widest_in_step);
+                    widest_in_lockstep = part_width.max(widest_in_lockstep);
                 } else {
                     others += part_width;
                 }
             }
-            widest_in_step + others
+            widest_in_lockstep + others
         }
         Ast::Repetition(repetition) if is_anchored && fixed_length(&repetition.ast) > Some(0) => {
             width(&repetition.ast, true)
