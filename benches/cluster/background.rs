@@ -25,7 +25,6 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 use kinfold_client::{Answer, Ask, Client};
-use kinfold_protocol::machine::DEFAULT_BACKGROUND_PERCENT;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -66,8 +65,8 @@ pub struct Args {
     #[arg(long, default_value_t = 0.5)]
     load: f64,
     /// Value of the `background_percent` setting on all nodes
-    #[arg(long, default_value_t = DEFAULT_BACKGROUND_PERCENT)]
-    percent: u32,
+    #[arg(long)]
+    percent: Option<u32>,
     /// Number of measurement pairs (without and with the work)
     #[arg(long, default_value_t = 2)]
     rounds: usize,
@@ -99,7 +98,8 @@ pub fn run(args: &Args, server: &Path) {
 }
 
 fn measure(args: &Args, server: &Path, work: BackgroundWork) {
-    let config = format!("[cluster]\nbackground_percent = {}\n{}", args.percent, work.config());
+    let percent = args.percent.map(|percent| format!("background_percent = {percent}"));
+    let config = format!("[cluster]\n{}\n{}", percent.unwrap_or_default(), work.config());
     let mut cluster = harness::prepare(server, NODE_COUNT + 1, &config);
     let data_dirs: Vec<PathBuf> = cluster.nodes.iter().map(Node::data_dir).collect();
     let spare_node = cluster.nodes.pop();

@@ -20,7 +20,9 @@ pub fn repair_settings(config: &Config) -> RepairSettings {
     RepairSettings {
         anti_entropy_interval_ms: config.cluster.exchange_interval.as_millis() as u64,
         tombstone_grace_ms: config.cluster.reap_after.as_millis() as u64,
-        background_percent: config.cluster.background_percent,
+        background_percent: config
+            .is_set("cluster.background_percent")
+            .then_some(config.cluster.background_percent),
         transfer_bytes_per_second: config.cluster.transfer_rate,
     }
 }

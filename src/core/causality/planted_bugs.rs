@@ -76,6 +76,10 @@ pub enum PlantedBug {
     HandoffTrustsMerkleTree,
     /// Planted bug: an interrupted pull of a partition starts again at its first key.
     PullStartsOver,
+    /// Planted bug: a rebuild relies on a pass over a peer's file, without a final Merkle comparison.
+    RebuildTrustsFilePull,
+    /// Planted bug: a handoff in storage order also deletes the rows that a primary has rejected.
+    FilePassDeletesUnconfirmedRows,
     /// Planted bug: a node reports its rebuild as complete without transferring data.
     RebuildSkipped,
     /// Planted bug: a rebuild is planned once, for the tables that the node knows at that moment.

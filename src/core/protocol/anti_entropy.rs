@@ -15,9 +15,9 @@
 //! second apart, before any row is read. Buckets with many items are then split further, from the
 //! stores' leaf indexes, until each has only a few.
 //!
-//! A replica with far fewer items than its peer first pulls all rows in key order (`PullRows`), and
-//! then descends the tree to find any remaining differences. The same sessions rebuild a new or
-//! wiped node.
+//! A replica with far fewer items than its peer first pulls all rows, in the peer's storage order
+//! (`PullFile`) or in key order (`PullRows`). It then descends the tree to find any remaining
+//! differences. The same sessions rebuild a new or wiped node.
 //!
 //! Guarantees: after a complete session, each side has everything that the other had at the start,
 //! except for [oversized rows](crate::replica::large_rows).
@@ -27,6 +27,8 @@
 
 mod leaf_pages;
 mod session;
+
+use std::ops::Range;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::merkle::{FANOUT, MerkleHash};
@@ -59,6 +61,8 @@ pub const MAX_BATCH_ROWS: usize = 512;
 pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
 /// The format version that introduced [`RootComparison::NoIndex`].
 pub const NO_INDEX_MIN_VERSION: u32 = 8;
+/// The format version that introduced [`AntiEntropyRequest::PullFile`].
+pub const FILE_PULL_MIN_VERSION: u32 = 8;
 
 /// A peer, and the Merkle tree (identified by partition and replication factor) to sync with that
 /// peer.
@@ -195,6 +199,13 @@ pub enum AntiEntropyRequest {
         partition: Partition,
         items: Vec<(ItemKey, StateHash)>,
     },
+    /// Sent by a replica that is missing most of these trees, which are sorted, to fetch a page of the
+    /// receiver's store file that holds the first of them.
+    PullFile {
+        #[serde(serialize_with = "format::only_since::<8, _, _>")]
+        trees: Vec<(Partition, ReplicationFactor)>,
+        row_ids: Range<u64>,
+    },
 }
 
 /// The response to an [`AntiEntropyRequest`].
@@ -253,6 +264,20 @@ pub enum AntiEntropyResponse {
         comparisons: Vec<RootComparison>,
         log_positions: PartitionLogPositions,
     },
+    /// The response to `PullFile`. The responder stores partition `p` in file `p % file_count`.
+    FileRows {
+        #[serde(serialize_with = "format::only_since::<8, _, _>")]
+        file_count: u32,
+        rows: Vec<(ItemKey, SiblingSet)>,
+        /// The row ids of the next request, which are empty if these are the last rows.
+        remaining_ids: Range<u64>,
+    },
+    /// The response to the first `PullFile` if the trees are so small a part of the file that `PullRows`
+    /// is cheaper.
+    SparseFile {
+        #[serde(serialize_with = "format::only_since::<8, _, _>")]
+        file_count: u32,
+    },
 }
 
 /// The local component that waits for the response to an [`AntiEntropyRequest`].
@@ -262,6 +287,8 @@ pub(super) enum AntiEntropyCaller {
     Roots,
     /// An anti-entropy session.
     Session(SessionId),
+    /// A pass over a peer's store file.
+    FilePull,
     /// The transfer of rows that belong on other nodes to their primaries. Holds an id that matches
     /// the response to the request.
     MisplacedHandoff(u64),
@@ -282,6 +309,7 @@ impl PeerRpc for AntiEntropyRequest {
             AntiEntropyRequest::PushRows { rows, .. } => {
                 rows.iter().all(|(_, set)| set.is_well_formed())
             }
+            AntiEntropyRequest::PullFile { trees, .. } => trees.is_sorted(),
             AntiEntropyRequest::CompareRoots { .. }
             | AntiEntropyRequest::CompareBranches { .. }
             | AntiEntropyRequest::CompareLeaves { .. }
@@ -301,6 +329,10 @@ impl PeerRpc for AntiEntropyRequest {
             | AntiEntropyResponse::LegacyScanRows { rows, .. } => {
                 rows.iter().all(|(_, set)| set.is_well_formed())
             }
+            AntiEntropyResponse::FileRows { file_count, rows, .. } => {
+                *file_count > 0 && rows.iter().all(|(_, set)| set.is_well_formed())
+            }
+            AntiEntropyResponse::SparseFile { file_count } => *file_count > 0,
             AntiEntropyResponse::RootComparisons(_)
             | AntiEntropyResponse::DifferingBranches(_)
             | AntiEntropyResponse::PushAck
@@ -322,6 +354,7 @@ impl PeerRpc for AntiEntropyRequest {
                     || ingest.has_rows_received_by(partition, cutoff_ms)
             };
             handoff.is_handing_off(partition)
+                || anti_entropy.file_pulls.is_pulling(partition)
                 || corrupt_rows.is_repairing(partition)
                 || cutoff_ms.is_some_and(has_older_work)
         };
@@ -340,6 +373,9 @@ impl PeerRpc for AntiEntropyRequest {
         let trees = &machine.tree_loader.trees;
         let io = io!(machine);
         match caller {
+            AntiEntropyCaller::FilePull => {
+                machine.anti_entropy.on_file_page(io, id, Some(response))
+            }
             AntiEntropyCaller::Roots => {
                 machine.anti_entropy.on_roots_response(io, trees, id, response)
             }
@@ -364,6 +400,7 @@ impl PeerRpc for AntiEntropyRequest {
     fn on_lost(machine: &mut Machine, caller: AntiEntropyCaller, (from, id): (NodeId, MessageId)) {
         let io = io!(machine);
         match caller {
+            AntiEntropyCaller::FilePull => machine.anti_entropy.on_file_page(io, id, None),
             AntiEntropyCaller::Roots => machine.anti_entropy.on_roots_lost(io, id),
             AntiEntropyCaller::Session(session_id) => machine.anti_entropy.on_lost(io, session_id),
             AntiEntropyCaller::MisplacedHandoff(handoff_step_id) => {

@@ -22,6 +22,7 @@
 //! [`Effect::is_ordered`] lists the ordered effects. The order never implies durability: a message
 //! or response that promises it is emitted only after the store's result.
 
+mod file_scan;
 mod leaf_index;
 mod module_calls;
 mod reply_size;
@@ -34,6 +35,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use self::file_scan::{ALL_ROW_IDS, FilePage, FileRow, FileScan};
 pub use self::leaf_index::{
     BucketSet, DueKind, DuePage, DuePosition, DueQuery, DueTimes, ScrubProgress, ScrubReport,
     TableTree, TreePage,
@@ -384,6 +386,8 @@ pub enum StoreRequest {
     ReadMany { partition: Partition, keys: Vec<ItemKey>, max_bytes: usize },
     /// Scans the rows of a partition in key order.
     Scan { partition: Partition, scan: StoreScan },
+    /// Scans the rows of several partitions in storage order.
+    ScanFile(FileScan),
     /// Deletes rows whose state hash still matches, after a handoff or for tombstone GC. If `hints`
     /// is set, also deletes the hints of rows that were deleted or absent.
     DeleteRows { partition: Partition, items: Vec<(ItemKey, StateHash)>, hints: bool },
@@ -466,6 +470,8 @@ pub enum StoreReply {
         rows: Vec<(ItemKey, SiblingSet)>,
         done: bool,
     },
+    /// The reply to `ScanFile`.
+    FileRows(FilePage),
     /// A contiguous batch of scanned rows.
     ScanBatch(scan::ScanResponse),
     /// The Merkle leaf changes for the rows that were deleted.

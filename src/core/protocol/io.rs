@@ -30,7 +30,7 @@ use crate::message::{Message, MessageId, Rejection, Response};
 use crate::repair::RepairSettings;
 use crate::repair::anti_entropy_rounds::SessionId;
 use crate::repair::budget::BackgroundBudget;
-use crate::repair::ingest::RowSource;
+use crate::repair::ingest::{RowSource, RowsByPartition};
 use crate::replica::MintParams;
 use crate::replica::large_rows::LargeRows;
 use crate::rpc::{RegisteredRpc, RpcCaller};
@@ -118,6 +118,8 @@ pub(super) enum Job {
     /// A store request for transferring rows that belong on other nodes. Holds an id that matches
     /// the result to the transfer.
     MisplacedHandoff(u64),
+    /// Lists or deletes such rows in storage order.
+    MisplacedFilePass,
     /// Reads or deletes a batch of expired items.
     ExpiryBatch(u64),
     HintBatch(NodeId),
@@ -164,6 +166,8 @@ pub(super) enum InternalEvent {
     IndexBlocked(Partition),
     /// Rows received from a peer must be stored.
     IngestRows(RowSource, Partition, Vec<(ItemKey, SiblingSet)>),
+    /// Like `IngestRows`, for rows of several partitions that the transfer rate has been charged for.
+    IngestPartitions(RowSource, RowsByPartition),
     /// The queued rows from this source are no longer needed.
     CancelIngest(RowSource),
     /// This many rows that a peer sent are stored, unless there is an error.

@@ -373,7 +373,11 @@ impl Machine {
             let parts = eventual_bytes.into_iter().chain(strict.remaining_snapshot_bytes());
             parts.reduce(u64::saturating_add)
         });
-        let cursors = Cursors { pulls: pulls.to_saved(), strict_checks: strict.check_cursors() };
+        let cursors = Cursors {
+            pulls: pulls.to_saved(),
+            strict_checks: strict.check_cursors(),
+            file_pulls: self.anti_entropy.file_pulls.to_saved(),
+        };
         self.cursor_writer.save(io!(self), cursors);
     }
 
@@ -410,6 +414,9 @@ impl Machine {
             InternalEvent::IngestRows(source, partition, rows) => {
                 self.ingest.enqueue(io!(self), source, partition, rows);
             }
+            InternalEvent::IngestPartitions(source, rows) => {
+                self.ingest.enqueue_partitions(io!(self), source, rows);
+            }
             InternalEvent::CancelIngest(source) => self.ingest.discard_from(source),
             InternalEvent::RowsIngested(RowSource::Session(id), row_count, error) => {
                 self.anti_entropy.on_rows_ingested(
@@ -419,6 +426,10 @@ impl Machine {
                     row_count,
                     error.is_none(),
                 );
+            }
+            InternalEvent::RowsIngested(RowSource::FilePull(id), row_count, error) => {
+                let file_pulls = &mut self.anti_entropy.file_pulls;
+                file_pulls.on_rows_ingested(io!(self), id, row_count, error.is_none());
             }
             InternalEvent::RowsIngested(RowSource::PeerRequest(request_id), row_count, error) => {
                 self.peer_requests.on_rows_ingested(io!(self), request_id, row_count, error);

@@ -297,6 +297,9 @@ impl MemoryStoreState {
             StoreRequest::Scan { partition, scan } => {
                 return contents.scan(partition, &scan, corruption_count);
             }
+            StoreRequest::ScanFile(scan) => {
+                return Ok(StoreReply::FileRows(contents.scan_file(&scan, corruption_count)));
+            }
             StoreRequest::ReadChanges { params, replication_factor, max_bytes } => {
                 return Ok(contents.read_changes(
                     &params,

@@ -134,6 +134,8 @@ pub(super) struct SimDisk {
     pub slowdown_factor: u64,
     /// Number of rows that multi-row reads have returned, apart from the scrub.
     pub bulk_rows_read: usize,
+    /// Number of rows that scans in storage order have visited.
+    pub sequential_rows_read: usize,
     /// The state that would survive a power failure. Tracked under [`Durability::Os`] or while
     /// fsync is ignored.
     synced_state: Option<StoreSnapshot>,
@@ -179,6 +181,7 @@ impl SimDisk {
             read_error_percent: 0,
             slowdown_factor: 1,
             bulk_rows_read: 0,
+            sequential_rows_read: 0,
             synced_state: None,
             ignores_fsync: false,
             last_written_rows: BTreeMap::new(),
@@ -328,6 +331,9 @@ impl SimDisk {
             Ok(StoreReply::Tree(TreePage::Recovering { rows_read })) => *rows_read,
             _ => 0,
         };
+        if let Ok(StoreReply::FileRows(page)) = &reply {
+            self.sequential_rows_read += page.visited_count;
+        }
         reply.inspect(|reply| crate::limits::count_full_page(&request, reply))
     }
 
@@ -401,6 +407,7 @@ impl Simulation {
             | StoreRequest::ReadDueRows(_)
             | StoreRequest::ReadMany { .. }
             | StoreRequest::Scan { .. }
+            | StoreRequest::ScanFile(_)
             | StoreRequest::ReadChanges { .. }
             | StoreRequest::Strict(
                 StrictStoreRequest::Read { .. }

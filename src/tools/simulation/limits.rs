@@ -58,6 +58,9 @@ pub(crate) fn count_full_page(request: &StoreRequest, reply: &StoreReply) {
         (StoreRequest::Scan { scan, .. }, StoreReply::Rows { rows, .. }) => {
             Limit::TransferRows.count_if(rows.len() >= scan.max_rows)
         }
+        (StoreRequest::ScanFile(scan), StoreReply::FileRows(page)) => {
+            Limit::TransferRows.count_if(page.visited_count >= scan.max_rows)
+        }
         (_, StoreReply::Rows { done, .. }) => Limit::TransferBytes.count_if(!done),
         (StoreRequest::Scan { scan, .. }, StoreReply::ScanBatch(batch)) => {
             Limit::RangeScanRows.count_if(batch.rows.len() >= scan.max_rows)

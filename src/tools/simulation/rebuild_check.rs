@@ -22,7 +22,7 @@ pub(super) struct LostRow {
 impl Simulation {
     /// Kills a running node and erases its disk. Its next rebuild must restore every row that was
     /// fully replicated.
-    pub(super) fn lose_disk(&mut self, node: usize) {
+    pub fn lose_disk(&mut self, node: usize) {
         let tables = self.machine(node).expect("the node is up").tables();
         let rows = self.nodes[node].disk.rows().unwrap_or_default().into_iter();
         let rows = rows.filter_map(|(partition, key, row)| {

@@ -1,8 +1,6 @@
 //! Simulation settings: cluster size, timing and baseline network behaviour.
 
-use kinfold_protocol::machine::{
-    DEFAULT_BACKGROUND_PERCENT, DEFAULT_TRANSFER_BYTES_PER_SECOND, RepairSettings,
-};
+use kinfold_protocol::machine::{DEFAULT_TRANSFER_BYTES_PER_SECOND, RepairSettings};
 
 use crate::disk::Durability;
 use crate::setup::Setup;
@@ -12,7 +10,7 @@ use crate::setup::Setup;
 pub const FAST_REPAIR: RepairSettings = RepairSettings {
     anti_entropy_interval_ms: 1_000,
     tombstone_grace_ms: 2_000,
-    background_percent: DEFAULT_BACKGROUND_PERCENT,
+    background_percent: None,
     transfer_bytes_per_second: DEFAULT_TRANSFER_BYTES_PER_SECOND,
 };
 /// Production repair settings, with a tombstone grace period short enough for GC to happen within a
@@ -20,14 +18,14 @@ pub const FAST_REPAIR: RepairSettings = RepairSettings {
 pub const NORMAL_REPAIR: RepairSettings = RepairSettings {
     anti_entropy_interval_ms: 20_000,
     tombstone_grace_ms: 60_000,
-    background_percent: DEFAULT_BACKGROUND_PERCENT,
+    background_percent: None,
     transfer_bytes_per_second: DEFAULT_TRANSFER_BYTES_PER_SECOND,
 };
 /// Disables anti-entropy and tombstone GC, so that they cannot mask bugs in other mechanisms.
 pub const NO_REPAIR: RepairSettings = RepairSettings {
     anti_entropy_interval_ms: 1 << 40,
     tombstone_grace_ms: 1 << 40,
-    background_percent: DEFAULT_BACKGROUND_PERCENT,
+    background_percent: None,
     transfer_bytes_per_second: DEFAULT_TRANSFER_BYTES_PER_SECOND,
 };
 

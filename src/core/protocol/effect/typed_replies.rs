@@ -8,7 +8,9 @@ use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_strict::storage::StrictStoreReply;
 
-use super::{DuePage, Hint, LeafChange, MerkleLeaf, ScrubReport, StoreError, StoreReply, TreePage};
+use super::{
+    DuePage, FilePage, Hint, LeafChange, MerkleLeaf, ScrubReport, StoreError, StoreReply, TreePage,
+};
 use crate::changes::{ChangeBatch, ChangeLogPosition};
 use crate::replica::{MutationOutcome, Row};
 use crate::scan::ScanResponse;
@@ -76,6 +78,7 @@ reply_payloads! {
     RowBatch { StoreReply::Rows { rows, done } => Self { rows, done } }
     TreePage { StoreReply::Tree(page) => page }
     ScrubReport { StoreReply::Scrubbed(report) => report }
+    FilePage { StoreReply::FileRows(page) => page }
     DuePage { StoreReply::DueRows(page) => page }
     Vec<Vec<MerkleHash>> { StoreReply::ChildHashes(hashes) => hashes }
     ScanResponse { StoreReply::ScanBatch(batch) => batch }

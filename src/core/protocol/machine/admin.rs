@@ -257,7 +257,9 @@ impl Machine {
     /// called before [`Machine::load_raft_state`].
     pub fn load_cursors(&mut self, record: &[u8]) {
         let cursors = self.cursor_writer.load(record);
-        self.anti_entropy.pulls.restore(cursors.pulls);
+        let pulls = &mut self.anti_entropy.pulls;
+        pulls.restore(cursors.pulls);
+        self.anti_entropy.file_pulls.restore(io!(self), pulls, cursors.file_pulls);
         self.strict.resume_checks(cursors.strict_checks);
     }
 

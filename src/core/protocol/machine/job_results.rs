@@ -113,6 +113,7 @@ impl Machine {
             Job::MisplacedHandoff(step_id) => {
                 self.misplaced_handoff.on_store_reply(io!(self), step_id, reply)
             }
+            Job::MisplacedFilePass => self.misplaced_handoff.on_pass_reply(io!(self), reply),
             Job::HintBatch(target) => {
                 self.hints.on_batch_loaded(io!(self), target, reply.map(StoreReply::into_payload))
             }

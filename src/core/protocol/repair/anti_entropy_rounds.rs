@@ -9,9 +9,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::limits::Limit;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
+use super::file_pulls::FilePulls;
 use super::ingest::RowSource;
-use super::pulls::{Pulls, TreeId};
+use super::pulls::{Pulls, TreeId, max_running_pulls};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     AntiEntropySession, LEAF_PAGES_MIN_VERSION, LeafPage, MerkleRoot, PartitionLogPositions,
@@ -25,13 +27,8 @@ use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Maximum number of anti-entropy sessions that compare trees at once.
 const MAX_SESSIONS: usize = 4;
-/// Maximum number of pulls at once. Each reads one row at a time from its source's disk, so it takes
-/// many of them to keep the local writer busy.
-const MAX_PULLS: usize = 16;
 /// Maximum number of pulls from one peer, which has this many threads for background reads.
 const MAX_PULLS_PER_PEER: usize = 8;
-/// The transfer rate that justifies another pull. With more, a low limit would be kept in long bursts.
-const BYTES_PER_SECOND_PER_PULL: u64 = 4 << 20;
 /// Maximum number of sessions including those that wait for differences to settle, which only hold
 /// a list of buckets.
 const MAX_OPEN_SESSIONS: usize = 256;
@@ -91,12 +88,15 @@ pub(crate) struct AntiEntropy {
     /// Consecutive failed sessions, for the trees that this node shares with a live peer.
     failure_counts: BTreeMap<SyncTarget, u32>,
     pub pulls: Pulls,
+    pub file_pulls: FilePulls,
 }
 
 impl AntiEntropy {
-    /// Returns whether no session is running or queued.
+    /// Returns whether no session or pull is running or queued.
     pub fn is_idle(&self) -> bool {
-        self.sessions.is_empty() && self.session_queue.is_empty()
+        self.sessions.is_empty()
+            && self.session_queue.is_empty()
+            && self.file_pulls.reserved_trees().is_empty()
     }
 
     /// Returns whether a running session for `partition` started at or before `cutoff_ms`.
@@ -112,7 +112,10 @@ impl AntiEntropy {
     pub fn pulled_trees(&self, trees: &MerkleTrees) -> BTreeSet<TreeId> {
         let queued = self.session_queue.iter().filter(|queued| self.needs_pull(trees, queued));
         let targets = queued.map(|queued| queued.target).chain(self.running_pulls());
-        targets.map(SyncTarget::tree).collect()
+        targets
+            .map(SyncTarget::tree)
+            .chain(self.file_pulls.reserved_trees().iter().copied())
+            .collect()
     }
 
     fn needs_pull(&self, trees: &MerkleTrees, queued: &QueuedSession) -> bool {
@@ -177,6 +180,8 @@ impl AntiEntropy {
             self.on_roots_lost(io, id);
         }
         self.run_sessions(io, trees);
+        io.budget.is_pulling =
+            !self.file_pulls.reserved_trees().is_empty() || self.running_pulls().next().is_some();
     }
 
     // Merkle root comparison.
@@ -310,6 +315,7 @@ impl AntiEntropy {
                 RootComparison::Differs { items: peer_item_count } => {
                     if self.pulls.is_needed(trees, sync_target.tree(), peer_item_count) {
                         self.pulls.add(sync_target.tree(), peer_item_count);
+                        self.file_pulls.add_source(io, sync_target, peer_item_count);
                     }
                     let for_rebuild = pending_comparison.for_rebuild;
                     self.enqueue_session(io, sync_target, Some(peer_item_count), for_rebuild)
@@ -325,7 +331,7 @@ impl AntiEntropy {
 
     /// Queues an anti-entropy session for a Merkle tree that differs from the peer's. Sessions for
     /// a replica rebuild go first. Returns true if the session was dropped because the queue is
-    /// full.
+    /// full, or because the tree is reserved for a file pull.
     fn enqueue_session(
         &mut self,
         io: &mut Io<'_>,
@@ -335,6 +341,9 @@ impl AntiEntropy {
     ) -> bool {
         if self.is_running(sync_target) {
             return false;
+        }
+        if self.file_pulls.reserved_trees().contains(&sync_target.tree()) {
+            return true;
         }
         let is_same_tree = |queued: &QueuedSession| queued.target == sync_target;
         match self.session_queue.iter().position(is_same_tree) {
@@ -373,6 +382,34 @@ impl AntiEntropy {
         }
     }
 
+    // File pulls.
+
+    /// Advances the file pulls, and drops the queued sessions of their trees. A rebuild then compares the
+    /// roots again, because a peer may lose its data during a long pull.
+    fn run_file_pulls(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        let key_order_pulls: Vec<SyncTarget> = self.running_pulls().collect();
+        self.file_pulls.tick(io, trees, &mut self.pulls, &key_order_pulls);
+        let synced_ms =
+            is_planted(PlantedBug::RebuildTrustsFilePull).then_some(io.now.monotonic_ms);
+        self.session_queue.retain(|queued| {
+            let is_reserved = self.file_pulls.reserved_trees().contains(&queued.target.tree());
+            if is_reserved {
+                io.queue_event(InternalEvent::TreeSyncFinished(queued.target, synced_ms));
+            }
+            !is_reserved
+        });
+    }
+
+    /// Handles the response to a file pull's request, which is `None` if it was lost.
+    pub fn on_file_page(
+        &mut self,
+        io: &mut Io<'_>,
+        id: MessageId,
+        response: Option<AntiEntropyResult>,
+    ) {
+        self.file_pulls.on_response(io, &mut self.pulls, id, response);
+    }
+
     // Anti-entropy sessions.
 
     fn working_session_count(&self) -> usize {
@@ -386,8 +423,7 @@ impl AntiEntropy {
             return None;
         }
         let pulls: Vec<SyncTarget> = self.running_pulls().collect();
-        let max_pulls = io.budget.received.bytes_per_second() / BYTES_PER_SECOND_PER_PULL;
-        let may_pull = (pulls.len() as u64) < max_pulls.clamp(1, MAX_PULLS as u64);
+        let may_pull = pulls.len() < max_running_pulls(io);
         let may_compare = self.working_session_count() < MAX_SESSIONS;
         if !may_pull && !may_compare {
             return None;
@@ -406,6 +442,7 @@ impl AntiEntropy {
     }
 
     fn run_sessions(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        self.run_file_pulls(io, trees);
         let now_ms = io.now.monotonic_ms;
         let session_ids: Vec<SessionId> = self.sessions.keys().copied().collect();
         if io.cluster.membership.is_removed(io.me) {

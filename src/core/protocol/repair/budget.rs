@@ -24,6 +24,9 @@ use crate::anti_entropy::MAX_BATCH_BYTES;
 /// Default percentage of store time for background work under continuous client load. The goal is
 /// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.
 pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
+/// The default for copying whole replicas. Until that ends, another failure can lose data, so it may
+/// double client p99 latency.
+const DEFAULT_REBUILD_PERCENT: u32 = 60;
 /// Maximum delay after one step (batch) of background work. At 64 rows per step, an overloaded
 /// store still ingests about 300 rows per second.
 const MAX_DELAY_MS: u64 = 200;
@@ -48,6 +51,8 @@ const LOAD_EWMA_WINDOW: u64 = 16;
 /// Approximate value bytes per batch read for a peer under client load: about 70 typical rows, or
 /// one millisecond.
 const THROTTLED_BATCH_BYTES: usize = 64 << 10;
+/// The same for rows in storage order, which are that much cheaper to read.
+const THROTTLED_SEQUENTIAL_BYTES: usize = 256 << 10;
 /// A batch read for a peer takes at most this share of a second at the transfer rate, so that all
 /// waiting requests are served before they time out.
 const MIN_BATCHES_PER_SECOND: u64 = 16;
@@ -65,6 +70,10 @@ pub(crate) enum BackgroundTask {
     RowIngest,
     /// Reading rows for a peer.
     PeerRead,
+    /// Storing rows while this node copies whole replicas.
+    RebuildIngest,
+    /// Reading rows for a peer that copies whole replicas.
+    RebuildRead,
     /// Reading rows for a low-priority scan, such as a backup.
     BackgroundScan,
     /// Loading Merkle trees, and indexing the rows that they lack.
@@ -85,7 +94,12 @@ pub(crate) enum BackgroundTask {
 impl BackgroundTask {
     /// Returns whether the rows that this task reads count towards the transfer rate.
     fn sends_rows(self) -> bool {
-        matches!(self, BackgroundTask::PeerRead | BackgroundTask::MisplacedHandoff)
+        matches!(
+            self,
+            BackgroundTask::PeerRead
+                | BackgroundTask::RebuildRead
+                | BackgroundTask::MisplacedHandoff
+        )
     }
 }
 
@@ -94,7 +108,7 @@ const TASK_KIND_COUNT: usize = BackgroundTask::TombstoneGc as usize + 1;
 /// Nominal cost per item in microseconds, indexed by `BackgroundTask`.
 ///
 /// The ingest cost was profiled on one core. The costs of peer reads and misplaced row handoff are
-/// derived from the ingest cost.
+/// derived from the ingest cost. A rebuild only appends rows, which is cheaper than merging them.
 ///
 /// Scans, Merkle leaves and hints are charged more than their store time, because other nodes also
 /// process them and wait for the writer. With a seventh of the hint cost, client p99 latency was
@@ -102,7 +116,7 @@ const TASK_KIND_COUNT: usize = BackgroundTask::TombstoneGc as usize + 1;
 ///
 /// The values need not be exact: a batch is charged its measured time, clamped to between 1 and
 /// `MAX_COST_FACTOR` times the nominal cost.
-const ITEM_COST_US: [u64; TASK_KIND_COUNT] = [25, 10, 100, 25, 25, 25, 300, 10, 5];
+const ITEM_COST_US: [u64; TASK_KIND_COUNT] = [25, 10, 10, 10, 100, 25, 25, 25, 300, 10, 5];
 
 /// Returns the expected cost of a background step on an otherwise idle store.
 fn nominal_cost_us(task: BackgroundTask, item_count: usize, bytes: u64) -> u64 {
@@ -132,6 +146,10 @@ pub(crate) struct BackgroundBudget {
     request_load: u64,
     /// Percentage of time for background work under continuous client load.
     background_percent: u64,
+    /// The same for the steps of a rebuild.
+    rebuild_percent: u64,
+    /// Whether this node is copying whole replicas of eventual tables.
+    pub is_pulling: bool,
     /// Earliest monotonic time at which the next step (batch) of background work may start.
     next_step_at_us: u64,
     /// Estimated cost of one step (batch) of background work, indexed by `BackgroundTask`.
@@ -156,6 +174,8 @@ impl Default for BackgroundBudget {
             client_load: 0,
             request_load: 0,
             background_percent: DEFAULT_BACKGROUND_PERCENT.into(),
+            rebuild_percent: DEFAULT_REBUILD_PERCENT.into(),
+            is_pulling: false,
             next_step_at_us: 0,
             estimated_cost_us: [STEP_OVERHEAD_US; TASK_KIND_COUNT],
             wait_queue: VecDeque::new(),
@@ -168,10 +188,11 @@ impl Default for BackgroundBudget {
 }
 
 impl BackgroundBudget {
-    /// Sets the percentage of time for background work. Panics unless it is 1 to 100.
-    pub fn set_percent(&mut self, percent: u32) {
-        assert!((1..=100).contains(&percent), "background percentage must be 1 to 100");
-        self.background_percent = percent.into();
+    /// Sets the percentage of time for all background work, or the defaults. Panics unless it is 1 to 100.
+    pub fn set_percent(&mut self, percent: Option<u32>) {
+        assert!(matches!(percent, None | Some(1..=100)), "background percentage must be 1 to 100");
+        self.background_percent = percent.unwrap_or(DEFAULT_BACKGROUND_PERCENT).into();
+        self.rebuild_percent = percent.unwrap_or(DEFAULT_REBUILD_PERCENT).into();
     }
 
     /// Sets the limit on transfers in each direction. 0 removes it.
@@ -184,7 +205,7 @@ impl BackgroundBudget {
     /// the next fetch waits as long as it would after such a step.
     pub fn charge_received_rows(&mut self, row_count: usize, bytes: u64, now_ms: u64) {
         let cost_us = nominal_cost_us(BackgroundTask::RowIngest, row_count, bytes);
-        let delay_us = self.cost_with_delay_us(cost_us) - cost_us;
+        let delay_us = self.cost_with_delay_us(BackgroundTask::RebuildIngest, cost_us) - cost_us;
         self.received.charge_at_least(bytes, delay_us.min(MAX_DELAY_MS * 1_000), now_ms);
     }
 
@@ -236,7 +257,16 @@ impl BackgroundBudget {
 
     /// Returns the approximate limit on value bytes per batch read for a peer.
     pub fn batch_bytes(&self) -> usize {
-        let max_bytes = self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES) as u64;
+        self.limit_batch_bytes(THROTTLED_BATCH_BYTES)
+    }
+
+    /// Like [`BackgroundBudget::batch_bytes`], for rows in storage order.
+    pub fn sequential_batch_bytes(&self) -> usize {
+        self.limit_batch_bytes(THROTTLED_SEQUENTIAL_BYTES)
+    }
+
+    fn limit_batch_bytes(&self, throttled_bytes: usize) -> usize {
+        let max_bytes = self.step_size(MAX_BATCH_BYTES, throttled_bytes) as u64;
         let max_bytes = max_bytes.min(self.sent.bytes_per_second() / MIN_BATCHES_PER_SECOND);
         Limit::TransferBytes.or(max_bytes as usize)
     }
@@ -266,7 +296,7 @@ impl BackgroundBudget {
     /// Charges the budget the estimated cost of a step (batch) of background work that starts now.
     pub fn start_step(&mut self, task: BackgroundTask, now_ms: u64) {
         let now_us = now_ms.saturating_mul(1_000);
-        let delay_us = self.cost_with_delay_us(self.estimated_cost_us[task as usize]);
+        let delay_us = self.cost_with_delay_us(task, self.estimated_cost_us[task as usize]);
         let earliest_start_us = now_us.saturating_sub(MAX_CREDIT_US);
         self.next_step_at_us = self
             .next_step_at_us
@@ -295,21 +325,25 @@ impl BackgroundBudget {
         let max_cost_us = nominal_cost_us.saturating_mul(MAX_COST_FACTOR);
         let elapsed_us = timing.now_ms.saturating_sub(timing.started_ms) * 1_000;
         // Reads for peers are spread over the files, and run in parallel.
-        let parallelism = if task == BackgroundTask::PeerRead { self.file_count } else { 1 };
+        let is_read = matches!(task, BackgroundTask::PeerRead | BackgroundTask::RebuildRead);
+        let parallelism = if is_read { self.file_count } else { 1 };
         let cost_us = elapsed_us.clamp(nominal_cost_us, max_cost_us) / u64::from(parallelism);
         let estimated_us = self.estimated_cost_us[task as usize];
         let latest_next_step_us = (timing.now_ms + MAX_DELAY_MS).saturating_mul(1_000);
-        self.next_step_at_us = (self.next_step_at_us + self.cost_with_delay_us(cost_us))
-            .saturating_sub(self.cost_with_delay_us(estimated_us))
+        self.next_step_at_us = (self.next_step_at_us + self.cost_with_delay_us(task, cost_us))
+            .saturating_sub(self.cost_with_delay_us(task, estimated_us))
             .min(latest_next_step_us);
         self.estimated_cost_us[task as usize] =
             (estimated_us * (COST_EWMA_WINDOW - 1)).saturating_add(cost_us) / COST_EWMA_WINDOW;
     }
 
     /// Returns `work_us` plus the throttling delay that it incurs at the current load.
-    fn cost_with_delay_us(&self, work_us: u64) -> u64 {
-        let delay_us =
-            work_us.saturating_mul(100 - self.background_percent) / self.background_percent;
+    fn cost_with_delay_us(&self, task: BackgroundTask, work_us: u64) -> u64 {
+        let percent = match task {
+            BackgroundTask::RebuildIngest | BackgroundTask::RebuildRead => self.rebuild_percent,
+            _ => self.background_percent,
+        };
+        let delay_us = work_us.saturating_mul(100 - percent) / percent;
         work_us.saturating_add(delay_us * self.request_load / FULL_LOAD)
     }
 }
@@ -325,7 +359,7 @@ mod tests {
     /// Returns the budget of a node under continuous client load.
     fn budget_under_load(percent: u32) -> BackgroundBudget {
         let mut budget = BackgroundBudget::default();
-        budget.set_percent(percent);
+        budget.set_percent(Some(percent));
         for _ in 0..200 {
             budget.on_request();
             budget.on_tick();
@@ -375,6 +409,19 @@ mod tests {
         assert!((950..=1_050).contains(&half_budget_steps), "{half_budget_steps}");
         let full_budget_steps = count_steps(100, 100, 5);
         assert!((1_900..=2_000).contains(&full_budget_steps), "{full_budget_steps}");
+    }
+
+    #[test]
+    fn rebuild_gets_a_larger_share_unless_a_percentage_is_set() {
+        use BackgroundTask::{RebuildIngest, RebuildRead, Scrub};
+        let mut budget = budget_under_load(20);
+        let mut shares = |percent| {
+            budget.set_percent(percent);
+            [RebuildIngest, RebuildRead, Scrub]
+                .map(|task| 100_000 / budget.cost_with_delay_us(task, 1_000))
+        };
+        assert_eq!(shares(None), [60, 60, 20]);
+        assert_eq!(shares(Some(20)), [20; 3]);
     }
 
     #[test]

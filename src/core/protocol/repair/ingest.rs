@@ -8,7 +8,7 @@
 //! - Messages take turns, so that a rebuild does not make other repairs time out.
 //! - The source of a row is notified when the row is durable.
 //! - The queue is bounded: each running session and each pending peer request contributes the rows of
-//!   one message.
+//!   one message, and each file pull one batch.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,14 +29,24 @@ const INGEST_BATCH_ROWS: usize = 64;
 const INGEST_BATCH_EMPTY_ROWS: usize = 256;
 /// Soft limit on value bytes stored per batch. The last row may exceed it.
 const INGEST_BATCH_BYTES: u64 = 64 << 10;
+/// How much larger batches are while whole replicas are copied. Each waits for an fsync, so small ones
+/// could not use a rebuild's share of the time.
+const REBUILD_BATCH_FACTOR: usize = 8;
 
 /// Soft limit on the bytes in the store's write queues: a quarter of one queue, which clients share.
 const MAX_BYTES_IN_FLIGHT: u64 = 16 << 20;
+/// The same limit on the number of requests.
+const MAX_BATCHES_IN_FLIGHT: usize = 1_024;
 
-/// The anti-entropy session or peer request that submitted a row for storage.
+/// Rows of several partitions. Each partition has at least one.
+pub(crate) type RowsByPartition = BTreeMap<Partition, Vec<(ItemKey, SiblingSet)>>;
+
+/// The session, pull or peer request that submitted a row for storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RowSource {
     Session(SessionId),
+    /// The pass over a peer's file with this id.
+    FilePull(u64),
     /// A peer request that pushed rows, identified by its local request id.
     PeerRequest(u64),
 }
@@ -45,8 +55,7 @@ pub(crate) enum RowSource {
 #[derive(Debug)]
 struct QueuedRows {
     source: RowSource,
-    partition: Partition,
-    rows: VecDeque<(ItemKey, SiblingSet)>,
+    partitions: VecDeque<(Partition, VecDeque<(ItemKey, SiblingSet)>)>,
     received_ms: u64,
 }
 
@@ -72,10 +81,15 @@ struct Load {
 pub(crate) struct IngestQueue {
     queue: VecDeque<QueuedRows>,
     in_flight: BTreeMap<u64, Batch>,
+    bytes_in_flight: u64,
     /// When the current step was submitted to the store, on the monotonic clock.
     step_started_ms: u64,
     /// What the current step writes to each store file.
     step_loads: BTreeMap<u32, Load>,
+}
+
+fn budget_task(io: &Io<'_>) -> BackgroundTask {
+    if io.budget.is_pulling { BackgroundTask::RebuildIngest } else { BackgroundTask::RowIngest }
 }
 
 impl IngestQueue {
@@ -87,7 +101,9 @@ impl IngestQueue {
     /// Returns whether a row of `partition` received at or before `cutoff_ms` may not be stored
     /// yet.
     pub fn has_rows_received_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
-        let queued = self.queue.iter().map(|rows| (rows.partition, rows.received_ms));
+        let queued = self.queue.iter().flat_map(|rows| {
+            rows.partitions.iter().map(|(partition, _)| (*partition, rows.received_ms))
+        });
         let in_flight = self.in_flight.values().map(|batch| (batch.partition, batch.received_ms));
         queued.chain(in_flight).any(|(other, at_ms)| other == partition && at_ms <= cutoff_ms)
     }
@@ -106,25 +122,37 @@ impl IngestQueue {
         partition: Partition,
         rows: Vec<(ItemKey, SiblingSet)>,
     ) {
-        assert!(!rows.is_empty(), "{source:?} would wait forever");
-        let received_ms = io.now.monotonic_ms;
-        io.counters.rows_received += rows.len() as u64;
-        io.budget.received.charge(estimate_rows_bytes(&rows), received_ms);
-        self.queue.push_back(QueuedRows { source, partition, rows: rows.into(), received_ms });
+        let now_ms = io.now.monotonic_ms;
+        io.budget.received.charge(estimate_rows_bytes(&rows), now_ms);
+        self.enqueue_partitions(io, source, [(partition, rows)].into());
+    }
+
+    /// Like [`IngestQueue::enqueue`], but the caller has charged the transfer rate.
+    pub fn enqueue_partitions(
+        &mut self,
+        io: &mut Io<'_>,
+        source: RowSource,
+        rows: RowsByPartition,
+    ) {
+        assert!(rows.values().all(|rows| !rows.is_empty()), "{source:?} would wait forever");
+        io.counters.rows_received += rows.values().map(Vec::len).sum::<usize>() as u64;
+        let partitions =
+            rows.into_iter().map(|(partition, rows)| (partition, rows.into())).collect();
+        self.queue.push_back(QueuedRows { source, partitions, received_ms: io.now.monotonic_ms });
         self.tick(io);
     }
 
     /// Submits queued rows to the store if the background budget allows it.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let under_load = io.budget.is_under_load();
+        let (under_load, task) = (io.budget.is_under_load(), budget_task(io));
         if self.queue.is_empty()
             || under_load && !self.in_flight.is_empty()
-            || !io.budget.may_start_step(BackgroundTask::RowIngest, now_ms)
+            || !io.budget.may_start_step(task, now_ms)
         {
             return;
         }
-        io.budget.start_step(BackgroundTask::RowIngest, now_ms);
+        io.budget.start_step(task, now_ms);
         if self.in_flight.is_empty() {
             self.step_started_ms = now_ms;
             self.step_loads.clear();
@@ -135,22 +163,36 @@ impl IngestQueue {
         for mut queued in std::mem::take(&mut self.queue) {
             if !self.submit_batch(io, &mut queued, under_load) {
                 self.queue.push_back(queued);
-            } else if !queued.rows.is_empty() {
+                continue;
+            }
+            while self.submit_batch(io, &mut queued, under_load) {}
+            if !queued.partitions.is_empty() {
                 served.push(queued);
             }
         }
         self.queue.extend(served);
     }
 
-    /// Submits as many of the rows as the current step allows. Returns false if it allows none.
+    /// Submits as many rows of the next partition as the current step allows. Returns false if there
+    /// are none.
     fn submit_batch(&mut self, io: &mut Io<'_>, queued: &mut QueuedRows, under_load: bool) -> bool {
-        if self.in_flight.values().map(|batch| batch.bytes).sum::<u64>() >= MAX_BYTES_IN_FLIGHT {
+        if self.bytes_in_flight >= MAX_BYTES_IN_FLIGHT
+            || self.in_flight.len() >= MAX_BATCHES_IN_FLIGHT
+        {
             return false;
         }
-        let QueuedRows { source, partition, received_ms, .. } = *queued;
-        let mut upcoming_rows = queued.rows.iter().take(INGEST_BATCH_EMPTY_ROWS);
+        let QueuedRows { source, received_ms, .. } = *queued;
+        let Some(&mut (partition, ref mut queued_rows)) = queued.partitions.front_mut() else {
+            return false;
+        };
+        let mut upcoming_rows = queued_rows.iter().take(INGEST_BATCH_EMPTY_ROWS);
         let (max_rows, max_bytes) = if !under_load {
             (usize::MAX, u64::MAX)
+        } else if io.budget.is_pulling {
+            (
+                REBUILD_BATCH_FACTOR * INGEST_BATCH_ROWS,
+                REBUILD_BATCH_FACTOR as u64 * INGEST_BATCH_BYTES,
+            )
         } else if upcoming_rows.any(|(_, set)| set.has_versions()) {
             (INGEST_BATCH_ROWS, INGEST_BATCH_BYTES)
         } else {
@@ -161,7 +203,7 @@ impl IngestQueue {
         let (mut rows, bytes_before) = (Vec::new(), load.bytes);
         while load.row_count < max_rows
             && load.bytes < max_bytes
-            && let Some((key, set)) = queued.rows.pop_front()
+            && let Some((key, set)) = queued_rows.pop_front()
         {
             load.row_count += 1;
             load.bytes += estimate_row_bytes(&key, &set);
@@ -174,6 +216,8 @@ impl IngestQueue {
         }
 
         let (id, row_count, bytes) = (io.next_id(), rows.len(), load.bytes - bytes_before);
+        queued.partitions.pop_front_if(|(_, rows)| rows.is_empty());
+        self.bytes_in_flight += bytes;
         self.in_flight.insert(id, Batch { source, partition, received_ms, row_count, bytes });
         io.store(Job::IngestRows(id), StoreRequest::UpdateMany { partition, rows });
         true
@@ -183,13 +227,15 @@ impl IngestQueue {
     /// supplied the rows. `error` is set if any row has failed.
     pub fn on_stored(&mut self, io: &mut Io<'_>, batch_id: u64, error: Option<StoreError>) {
         let batch = self.in_flight.remove(&batch_id).expect("the batch is in flight");
+        self.bytes_in_flight -= batch.bytes;
         if self.in_flight.is_empty() {
             // The files are written in parallel, so the busiest one determines the cost.
             let loads = self.step_loads.values().copied();
             let load = loads.max_by_key(|load| load.bytes).unwrap_or_default();
             let timing =
                 StepTiming { started_ms: self.step_started_ms, now_ms: io.now.monotonic_ms };
-            io.budget.finish_step(BackgroundTask::RowIngest, load.row_count, load.bytes, timing);
+            let task = budget_task(io);
+            io.budget.finish_step(task, load.row_count, load.bytes, timing);
         }
         io.queue_event(InternalEvent::RowsIngested(batch.source, batch.row_count, error));
         self.tick(io);
@@ -263,6 +309,17 @@ mod tests {
     }
 
     #[test]
+    fn requests_in_the_write_queue_are_bounded() {
+        let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
+        let row = sample_rows(10).remove(0);
+        let rows =
+            (0..=MAX_BATCHES_IN_FLIGHT as u32).map(|index| (Partition(index), vec![row.clone()]));
+        ingest.enqueue_partitions(&mut node.io(), RowSource::FilePull(1), rows.collect());
+        assert_eq!(complete_store_requests(&mut node, &mut ingest).len(), MAX_BATCHES_IN_FLIGHT);
+        assert_eq!(complete_store_requests(&mut node, &mut ingest), [1]);
+    }
+
+    #[test]
     fn each_file_gets_a_batch_per_step_and_messages_take_turns() {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         node.simulate_client_load();
@@ -284,7 +341,7 @@ mod tests {
     fn node_under_load_stores_all_rows_in_small_batches() {
         let (mut node, mut ingest) = (TestNode::new(), IngestQueue::default());
         node.simulate_client_load();
-        node.node_state.budget.set_percent(5);
+        node.node_state.budget.set_percent(Some(5));
         ingest.enqueue(&mut node.io(), PEER_ROW_SOURCE, Partition(1), sample_rows(10));
         let started_ms = node.node_state.now.monotonic_ms;
         let mut batch_sizes = Vec::new();
@@ -353,7 +410,8 @@ mod tests {
         ingest.enqueue(&mut node.io(), active_session, Partition(1), sample_rows(10));
         ingest.enqueue(&mut node.io(), ended_session, Partition(1), sample_rows(10));
         ingest.discard_from(ended_session);
-        let queued = ingest.queue.iter().map(|queued| (queued.source, queued.rows.len()));
+        let queued =
+            ingest.queue.iter().map(|queued| (queued.source, queued.partitions[0].1.len()));
         assert!(queued.eq([(active_session, ROW_COUNT - INGEST_BATCH_ROWS)]));
     }
 }

@@ -1,6 +1,7 @@
 //! Hands off misplaced rows (rows of partitions that this node does not own) to their primaries.
 //!
-//! This one mechanism cleans up after joins, departures, lost gossip and lost hints.
+//! This one mechanism cleans up after joins, departures, lost gossip and lost hints. Each round
+//! moves large amounts in a [pass over their file](file_pass), and then the rest in key order.
 //!
 //! Guarantees:
 //!
@@ -12,14 +13,19 @@
 //! A primary confirms each item by reading and verifying its row. Equal Merkle roots would be cheaper,
 //! but they only prove what the primary once wrote, not that its disk still has it.
 
+mod file_pass;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::ring::Ring;
 
+use self::file_pass::{FilePass, PassStep};
 use super::budget::{BackgroundTask, StepTiming};
+use super::pulls::TreeId;
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     MAX_LEAVES_PER_MESSAGE, RESPONSE_TIMEOUT_MS,
@@ -32,9 +38,9 @@ use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Number of misplaced items offered to the primaries per batch under client load.
 pub const HANDOFF_BATCH_SIZE: usize = 128;
-/// Delay before the next check after a handoff failed, or after a pass over all misplaced tables.
+/// Delay before the next check after a handoff failed, or after a round over all misplaced tables.
 const POLL_INTERVAL_MS: u64 = 1_000;
-/// Delay after a pass that found an oversized row, which every pass reads again.
+/// Delay after a round that found an oversized row, which every round reads again.
 const OVERSIZED_RETRY_MS: u64 = 30_000;
 
 /// The operation that a handoff of misplaced rows is waiting for.
@@ -70,6 +76,42 @@ struct PartitionHandoff {
     /// ignored.
     step_id: u64,
     deadline_ms: u64,
+}
+
+impl PartitionHandoff {
+    fn new((partition, replication_factor): TreeId, table: TableId, now_ms: u64) -> Self {
+        PartitionHandoff {
+            partition,
+            table,
+            replication_factor,
+            pending_primaries: VecDeque::new(),
+            cursor: ItemKey::before_table(table),
+            is_last_batch: false,
+            items: Vec::new(),
+            missing_keys: Vec::new(),
+            pushed_keys: Vec::new(),
+            stage: HandoffStage::ListItems,
+            step_id: 0,
+            deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
+        }
+    }
+}
+
+/// The store requests of a [`PassStep`].
+struct PassRequests {
+    pending_count: usize,
+    is_deletion: bool,
+    row_count: usize,
+    started_ms: u64,
+}
+
+/// Returns the number of items that are offered to the primaries at once.
+fn batch_size(io: &Io<'_>) -> usize {
+    Limit::LeafScanRows.or(io.budget.step_size(MAX_LEAVES_PER_MESSAGE, HANDOFF_BATCH_SIZE))
+}
+
+fn are_primaries_up(cluster: &ClusterView, ring: &Ring, (partition, factor): TreeId) -> bool {
+    primaries(ring, partition, factor).iter().all(|primary| cluster.is_up(*primary))
 }
 
 /// Counts the local items in partitions that this node does not own, including those held as a
@@ -143,8 +185,13 @@ pub(crate) struct MisplacedHandoff {
     last_attempted: Option<(Partition, TableId)>,
     /// The ids of the deletions that the store has not finished. They can outlast their handoff.
     pending_deletions: BTreeSet<u64>,
-    /// Whether the current pass has kept a row that is too large to send.
+    /// Whether the current round has kept a row that is too large to send.
     has_oversized_row: bool,
+    /// While this is set, `handoff` only confirms the batches that the pass has listed.
+    file_pass: Option<FilePass>,
+    pass_requests: Option<PassRequests>,
+    /// The trees that have had their pass in the current round.
+    passed_trees: BTreeSet<TreeId>,
 }
 
 impl MisplacedHandoff {
@@ -157,11 +204,12 @@ impl MisplacedHandoff {
     /// Returns whether the store is deleting rows that were handed off.
     pub fn is_deleting_rows(&self) -> bool {
         !self.pending_deletions.is_empty()
+            || self.pass_requests.as_ref().is_some_and(|requests| requests.is_deletion)
     }
 
     /// Returns whether no handoff is in progress.
     pub fn is_idle(&self) -> bool {
-        self.handoff.is_none()
+        self.handoff.is_none() && self.file_pass.is_none()
     }
 
     /// Returns the handoff's stage, or `None` if `step_id` is not the id of the outstanding
@@ -188,22 +236,32 @@ impl MisplacedHandoff {
             }
             return;
         }
-        if now_ms < self.not_before_ms {
+        if now_ms < self.not_before_ms || self.pass_requests.is_some() {
             return;
+        }
+        if self.file_pass.is_some() {
+            return self.advance_pass(io);
         }
         self.not_before_ms = now_ms + POLL_INTERVAL_MS;
         let cluster = io.cluster;
         let Some(ring) = cluster.stable_ring().filter(|_| !has_pending_hints()) else {
             return;
         };
+        if self.last_attempted.is_none() {
+            self.file_pass = FilePass::start(io, ring, trees, &mut self.passed_trees);
+            if self.file_pass.is_some() {
+                self.not_before_ms = now_ms;
+                return self.advance_pass(io);
+            }
+        }
         let mut candidates = handoff_candidates(cluster, trees).into_iter();
         let next_candidate = candidates.find(|&(partition, table, replication_factor)| {
-            let mut primaries = primaries(ring, partition, replication_factor).iter();
             Some((partition, table)) > self.last_attempted
-                && primaries.all(|&primary| cluster.is_up(primary))
+                && are_primaries_up(cluster, ring, (partition, replication_factor))
         });
         let Some((partition, table, replication_factor)) = next_candidate else {
             self.last_attempted = None;
+            self.passed_trees.clear();
             if std::mem::take(&mut self.has_oversized_row) {
                 self.not_before_ms = now_ms + OVERSIZED_RETRY_MS;
             }
@@ -214,21 +272,71 @@ impl MisplacedHandoff {
             return;
         }
         self.last_attempted = Some((partition, table));
-        self.handoff = Some(PartitionHandoff {
-            partition,
-            table,
-            replication_factor,
-            pending_primaries: VecDeque::new(),
-            cursor: ItemKey::before_table(table),
-            is_last_batch: false,
-            items: Vec::new(),
-            missing_keys: Vec::new(),
-            pushed_keys: Vec::new(),
-            stage: HandoffStage::ListItems,
-            step_id: 0,
-            deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
-        });
+        self.handoff = Some(PartitionHandoff::new((partition, replication_factor), table, now_ms));
         self.list_next_batch(io);
+    }
+
+    /// Starts the next step of the file pass, if there is one and the budget allows it.
+    fn advance_pass(&mut self, io: &mut Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        let (Some(pass), Some(ring)) = (&mut self.file_pass, io.cluster.stable_ring()) else {
+            self.file_pass = None;
+            return;
+        };
+        if !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms) {
+            return;
+        }
+        io.budget.start_step(BackgroundTask::MisplacedHandoff, now_ms);
+        match pass.next_step(io, ring) {
+            None => self.file_pass = None,
+            Some(PassStep::List(scan)) => {
+                self.submit_pass_requests(io, vec![StoreRequest::ScanFile(scan)])
+            }
+            Some(PassStep::Delete(requests)) => self.submit_pass_requests(io, requests),
+            Some(PassStep::Confirm(tree @ (partition, factor), items)) => {
+                let handoff = PartitionHandoff::new(tree, items[0].0.table(), now_ms);
+                let pending_primaries =
+                    primaries(ring, partition, factor).iter().copied().collect();
+                self.handoff = Some(PartitionHandoff {
+                    pending_primaries,
+                    items,
+                    is_last_batch: true,
+                    ..handoff
+                });
+                self.query_next_primary(io);
+            }
+        }
+    }
+
+    fn submit_pass_requests(&mut self, io: &mut Io<'_>, requests: Vec<StoreRequest>) {
+        self.pass_requests = Some(PassRequests {
+            pending_count: requests.len(),
+            is_deletion: matches!(requests[0], StoreRequest::DeleteRows { .. }),
+            row_count: 0,
+            started_ms: io.now.monotonic_ms,
+        });
+        requests.into_iter().for_each(|request| io.store(Job::MisplacedFilePass, request));
+    }
+
+    /// Advances the file pass with a reply of the store. An error ends the pass.
+    pub fn on_pass_reply(&mut self, io: &mut Io<'_>, reply: StoreResult) {
+        let requests = self.pass_requests.as_mut().expect("a request is pending");
+        requests.pending_count -= 1;
+        requests.row_count += reply.as_ref().map_or(0, |reply| reply.rows_and_bytes().0);
+        match (reply, &mut self.file_pass) {
+            (Ok(StoreReply::FileRows(page)), Some(pass)) => pass.on_page(io.cluster, page),
+            (Ok(StoreReply::RowsDeleted(rows)), _) => {
+                io.counters.misplaced_rows_moved += rows.len() as u64
+            }
+            _ => self.file_pass = None,
+        }
+        if let Some(PassRequests { row_count, started_ms, .. }) =
+            self.pass_requests.take_if(|requests| requests.pending_count == 0)
+        {
+            let timing = StepTiming { started_ms, now_ms: io.now.monotonic_ms };
+            io.budget.finish_step(BackgroundTask::MisplacedHandoff, row_count, 0, timing);
+            self.advance_pass(io);
+        }
     }
 
     /// Ends the current handoff. A later handoff picks up any remaining rows.
@@ -270,14 +378,14 @@ impl MisplacedHandoff {
     }
 
     fn list_next_batch(&mut self, io: &mut Io<'_>) {
-        let batch_size = io.budget.step_size(MAX_LEAVES_PER_MESSAGE, HANDOFF_BATCH_SIZE);
+        let limit = batch_size(io);
         let Some((step_id, handoff)) = self.enter_stage(io, HandoffStage::ListItems) else {
             return;
         };
         let request = StoreRequest::ScanLeaves {
             partition: handoff.partition,
             after: handoff.cursor.clone(),
-            limit: Limit::LeafScanRows.or(batch_size),
+            limit,
         };
         io.store(Job::MisplacedHandoff(step_id), request);
     }
@@ -394,6 +502,7 @@ impl MisplacedHandoff {
     fn finish_batch(&mut self, io: &mut Io<'_>) {
         if self.handoff.take_if(|handoff| handoff.is_last_batch).is_some() {
             self.not_before_ms = io.now.monotonic_ms;
+            self.advance_pass(io);
         } else {
             self.list_next_batch_if_allowed(io);
         }
@@ -417,6 +526,10 @@ impl MisplacedHandoff {
         let items = handoff.items.clone();
         let skip_confirmation = is_planted(PlantedBug::MisplacedRowDroppedEarly);
         let primary = handoff.pending_primaries.front().copied().filter(|_| !skip_confirmation);
+        if let (None, Some(pass)) = (primary, &mut self.file_pass) {
+            pass.on_confirmed(partition, items);
+            return self.finish_batch(io);
+        }
         let stage = primary.map_or(HandoffStage::DeleteRows, |_| HandoffStage::QueryPrimary);
         let Some((step_id, _)) = self.enter_stage(io, stage) else {
             return;

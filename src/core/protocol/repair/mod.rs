@@ -7,6 +7,7 @@
 //! - [`anti_entropy_rounds`]: Merkle tree comparison with peers.
 //! - [`rebuild`]: fetches the data that this node should hold.
 //! - [`pulls`]: the positions of the partitions that are being copied.
+//! - [`file_pulls`]: copies many partitions at once, where [`storage_order`] is cheaper.
 //! - [`rebuild_meter`], [`saved_cursors`]: report and save that progress.
 //! - [`misplaced`]: hands off rows that this node should not hold.
 //! - [`due_sweeps`]: finds the rows for the next two tasks.
@@ -26,6 +27,7 @@ pub(super) mod corrupt_rows;
 pub(super) mod dropped_tables;
 mod due_sweeps;
 pub(super) mod expired_items;
+pub(super) mod file_pulls;
 pub(super) mod hints;
 pub(super) mod idempotency_expiry;
 pub(super) mod ingest;
@@ -35,6 +37,7 @@ pub(super) mod rebuild;
 pub(super) mod rebuild_meter;
 pub(super) mod saved_cursors;
 pub(super) mod scrub;
+pub(super) mod storage_order;
 pub(super) mod tombstone_gc;
 mod tombstone_votes;
 mod transfer_rate;
@@ -51,8 +54,8 @@ pub struct RepairSettings {
     /// Minimum age of a tombstone before it may be purged.
     pub tombstone_grace_ms: u64,
     /// Percentage (1 to 100) of store time that background work may use under continuous client
-    /// load.
-    pub background_percent: u32,
+    /// load. `None` selects the defaults, which give rebuilds more than other work.
+    pub background_percent: Option<u32>,
     /// Limit on the rows that the node sends for rebuilds and repair, and on those that it fetches.
     /// 0 means no limit.
     pub transfer_bytes_per_second: u64,
@@ -64,7 +67,7 @@ impl Default for RepairSettings {
         RepairSettings {
             anti_entropy_interval_ms: 60_000,
             tombstone_grace_ms: 3_600_000,
-            background_percent: DEFAULT_BACKGROUND_PERCENT,
+            background_percent: None,
             transfer_bytes_per_second: DEFAULT_TRANSFER_BYTES_PER_SECOND,
         }
     }

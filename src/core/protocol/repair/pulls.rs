@@ -1,7 +1,7 @@
-//! Tracks the trees that this node copies from a peer in key order, because it lacks most of their
-//! rows.
+//! Tracks the trees that this node copies from a peer, because it lacks most of their rows.
 //!
-//! A pull outlives its anti-entropy session. Its cursor is a key, so any other replica can continue it.
+//! Unless a [file pull](super::file_pulls) copies a tree, a session does so in key order. Such a pull
+//! outlives its session. Its cursor is a key, so any other replica can continue it.
 //!
 //! Guarantees: a cursor affects only speed. Every pull is followed by a comparison of Merkle trees,
 //! which finds any row that it has skipped.
@@ -14,6 +14,7 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterView;
+use crate::io::Io;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// A tree is pulled if the peer's item count exceeds the local count by more than this factor.
@@ -23,6 +24,11 @@ const MIN_PULL_ITEMS: usize = 64;
 /// Maximum number of cursors that survive a restart. Far more than can advance at once, and at most
 /// 800 kB with the longest keys.
 const MAX_SAVED_PULLS: usize = 256;
+/// Maximum number of pulls at once. Each reads one row at a time from its source's disk, so it takes
+/// many of them to keep the local writer busy.
+const MAX_PULLS: usize = 16;
+/// The transfer rate that justifies another pull. With more, a low limit would be kept in long bursts.
+const BYTES_PER_SECOND_PER_PULL: u64 = 4 << 20;
 
 /// Identifies one of a node's Merkle trees.
 pub(crate) type TreeId = (Partition, ReplicationFactor);
@@ -49,10 +55,34 @@ fn local_item_count(trees: &MerkleTrees, (partition, replication_factor): TreeId
     trees.root(partition, replication_factor).map_or(0, |(_, item_count)| item_count)
 }
 
+/// Returns how many pulls of one kind may run at once.
+pub(super) fn max_running_pulls(io: &Io<'_>) -> usize {
+    let count = io.budget.received.bytes_per_second() / BYTES_PER_SECOND_PER_PULL;
+    count.clamp(1, MAX_PULLS as u64) as usize
+}
+
 impl Pulls {
+    /// Returns whether the tree has a pull that has not finished.
+    pub fn is_unfinished(&self, tree: TreeId) -> bool {
+        self.unfinished.contains_key(&tree)
+    }
+
+    /// Returns whether a pull in key order has stored a part of the tree.
+    pub fn has_cursor(&self, tree: TreeId) -> bool {
+        self.unfinished.get(&tree).is_some_and(|pull| pull.stored_through.is_some())
+    }
+
+    /// Ends a pull after a pass over a peer's file, unless that peer lacked most of the rows.
+    pub fn finish_if_mostly_copied(&mut self, trees: &MerkleTrees, tree: TreeId) {
+        let expected_count = self.unfinished.get(&tree).map_or(0, |pull| pull.peer_item_count);
+        if local_item_count(trees, tree) >= expected_count / PULL_RATIO {
+            self.remove(tree);
+        }
+    }
+
     /// Returns whether a session should start by pulling from a peer that has this many items.
     pub fn is_needed(&self, trees: &MerkleTrees, tree: TreeId, peer_item_count: u64) -> bool {
-        let ratio = if self.unfinished.contains_key(&tree) { 1 } else { PULL_RATIO };
+        let ratio = if self.is_unfinished(tree) { 1 } else { PULL_RATIO };
         peer_item_count > Limit::TransferRows.or(MIN_PULL_ITEMS) as u64
             && local_item_count(trees, tree) < peer_item_count / ratio
     }

@@ -22,13 +22,15 @@ use crate::anti_entropy::{
 };
 use crate::cluster::primaries;
 use crate::effect::{
-    LeafBatch, LeafChange, MerkleLeaf, RowBatch, StoreError, StoreReply, StoreRequest, StoreResult,
+    ALL_ROW_IDS, FilePage, LeafBatch, LeafChange, MerkleLeaf, RowBatch, StoreError, StoreReply,
+    StoreRequest, StoreResult,
 };
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
 use crate::repair::budget::{BackgroundTask, StepTiming};
 use crate::repair::ingest::RowSource;
 use crate::repair::pulls::TreeId;
+use crate::repair::storage_order;
 use crate::scan::StoreScan;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
@@ -71,6 +73,9 @@ enum PendingOperation {
     PullRows {
         replication_factor: ReplicationFactor,
     },
+    PullFile {
+        wanted_trees: Vec<TreeId>,
+    },
     StorePushedRows {
         rows_remaining: usize,
         first_error: Option<StoreError>,
@@ -112,8 +117,10 @@ impl PendingOperation {
         match self {
             PendingOperation::CompareBucketChildren { .. }
             | PendingOperation::CompareLeaves { .. }
-            | PendingOperation::ReadDifferingRows { .. }
-            | PendingOperation::PullRows { .. } => Some(BackgroundTask::PeerRead),
+            | PendingOperation::ReadDifferingRows { .. } => Some(BackgroundTask::PeerRead),
+            PendingOperation::PullRows { .. } | PendingOperation::PullFile { .. } => {
+                Some(BackgroundTask::RebuildRead)
+            }
             PendingOperation::Scan { background_task, .. } => *background_task,
             PendingOperation::GcVoteCountHints { .. }
             | PendingOperation::GcVoteReadRows { .. }
@@ -196,7 +203,10 @@ impl PeerRequestHandler {
         let not_ready_error = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
         let trees_missing_error = || not_ready_error("the replica is rebuilding its Merkle trees");
         // Pulls retry, and leave half of the capacity to the requests that do not.
-        let is_pull = matches!(peer_request, AntiEntropyRequest::PullRows { .. });
+        let is_pull = matches!(
+            peer_request,
+            AntiEntropyRequest::PullRows { .. } | AntiEntropyRequest::PullFile { .. }
+        );
         let max_requests = MAX_PENDING_REQUESTS / if is_pull { 2 } else { 1 };
         let is_overloaded =
             sender.0 != io.me && Limit::PendingPeerRequests.is_reached(self.len(), max_requests);
@@ -290,6 +300,18 @@ impl PeerRequestHandler {
                     PendingOperation::PullRows { replication_factor },
                     request,
                 );
+            }
+            AntiEntropyRequest::PullFile { trees: wanted_trees, row_ids } => {
+                let file_count = io.budget.file_count;
+                if row_ids == ALL_ROW_IDS
+                    && !storage_order::is_dense(trees, &wanted_trees, file_count)
+                {
+                    let response = AntiEntropyResponse::SparseFile { file_count };
+                    return send_response(io, sender, Ok(response));
+                }
+                let scan = storage_order::page_request(&io.budget, &wanted_trees, row_ids);
+                let operation = PendingOperation::PullFile { wanted_trees };
+                self.defer_request(io, sender, operation, StoreRequest::ScanFile(scan));
             }
             AntiEntropyRequest::PushRows { partition, rows } => {
                 self.ingest_rows(io, sender, partition, rows)
@@ -400,7 +422,9 @@ impl PeerRequestHandler {
     fn start_deferred_requests(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         // Start repair reads first, so that they do not queue behind expensive background scans.
-        for background_task in [BackgroundTask::PeerRead, BackgroundTask::BackgroundScan] {
+        for background_task in
+            [BackgroundTask::PeerRead, BackgroundTask::RebuildRead, BackgroundTask::BackgroundScan]
+        {
             let matches_task =
                 |(_, operation, _): &(RequestSender, PendingOperation, StoreRequest)| {
                     operation.background_task() == Some(background_task)
@@ -583,6 +607,16 @@ impl PeerRequestHandler {
                 let next_cursor = last_key.filter(|_| !done);
                 AntiEntropyResponse::PulledRows { rows, next: next_cursor }
             }
+            (PendingOperation::PullFile { wanted_trees }, Ok(reply)) => {
+                let FilePage { mut rows, remaining_ids, file_count, .. } = reply.into_payload();
+                rows.retain(|row| {
+                    let tree = (row.partition, cluster.replication_factor_of(row.key.table()));
+                    wanted_trees.binary_search(&tree).is_ok()
+                });
+                io.counters.rows_sent += rows.len() as u64;
+                let rows = rows.into_iter().map(|row| (row.key, row.set)).collect();
+                AntiEntropyResponse::FileRows { file_count, rows, remaining_ids }
+            }
             (PendingOperation::FindMissingItems { items }, Ok(reply)) => {
                 let LeafBatch { leaves, .. } = reply.into_payload();
                 let matching_indexes = matching_leaf_indexes(&items, &leaves);
@@ -681,7 +715,9 @@ fn vote_response(is_safe_to_purge: bool, matching_indexes: Vec<u32>) -> AntiEntr
 fn send_response(io: &mut Io<'_>, sender: RequestSender, mut response: AntiEntropyResult) {
     // The response's cursor is past the removed rows, so the peer continues after them.
     if let Ok(
-        AntiEntropyResponse::LeafDiff { rows, .. } | AntiEntropyResponse::PulledRows { rows, .. },
+        AntiEntropyResponse::LeafDiff { rows, .. }
+        | AntiEntropyResponse::PulledRows { rows, .. }
+        | AntiEntropyResponse::FileRows { rows, .. },
     ) = &mut response
     {
         io.remove_oversized_rows(sender.0, rows);

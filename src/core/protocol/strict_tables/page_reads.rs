@@ -47,9 +47,9 @@ impl PageReads {
         let now_ms = io.now.monotonic_ms;
         while let Some(PageRead { job, group, from, max_bytes }) = self
             .waiting
-            .pop_front_if(|_| io.budget.may_start_step(BackgroundTask::PeerRead, now_ms))
+            .pop_front_if(|_| io.budget.may_start_step(BackgroundTask::RebuildRead, now_ms))
         {
-            io.budget.start_step(BackgroundTask::PeerRead, now_ms);
+            io.budget.start_step(BackgroundTask::RebuildRead, now_ms);
             self.started_ms.insert(job, now_ms);
             let max_bytes = max_bytes.min(io.budget.batch_bytes());
             let request = StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes };
@@ -67,7 +67,7 @@ impl PageReads {
             _ => (0, 0),
         };
         let timing = StepTiming { started_ms, now_ms: io.now.monotonic_ms };
-        io.budget.finish_step(BackgroundTask::PeerRead, row_count, bytes, timing);
+        io.budget.finish_step(BackgroundTask::RebuildRead, row_count, bytes, timing);
     }
 }
 

@@ -6,10 +6,12 @@ use std::ops::Bound;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_protocol::effect::{BucketSet, MerkleLeaf, StoreReply, StoreResult};
+use kinfold_protocol::effect::{
+    BucketSet, FilePage, FileRow, FileScan, MerkleLeaf, StoreReply, StoreResult,
+};
 use kinfold_protocol::scan::{self, StoreScan};
 
-use super::{StoreSnapshot, StoredRow, corruption_error};
+use super::{FILE_COUNT, StoreSnapshot, StoredRow, corruption_error, file_for_partition};
 use crate::LARGE_ROW_BYTES;
 use crate::row::deleted_at_us;
 
@@ -70,6 +72,27 @@ impl StoreSnapshot {
             batch.map(|(key, stored_row)| merkle_leaf(key, stored_row, corrupt_count)).collect();
         let done = rows.next().is_none();
         StoreReply::MerkleLeaves { leaves, done }
+    }
+
+    /// Reads a page of a file in the order of its row ids, omitting corrupt rows.
+    pub(super) fn scan_file(&self, scan: &FileScan, corrupt_count: &mut u64) -> FilePage {
+        let keys = &self.files[file_for_partition(scan.first_partition()) as usize].keys_by_id;
+        let last_id = keys.keys().next_back().copied().unwrap_or_default();
+        let mut page = FilePage::new(scan, last_id, FILE_COUNT);
+        for (id, row_key @ (partition, key)) in keys.range(page.remaining_ids.clone()) {
+            let stored_row = self.rows.get(row_key).filter(|_| scan.partitions.contains(partition));
+            *corrupt_count += u64::from(stored_row.is_some_and(|row| row.is_corrupt));
+            let row = stored_row.and_then(StoredRow::intact_row).map(|stored_row| FileRow {
+                partition: *partition,
+                key: key.clone(),
+                set: stored_row.row.set.clone(),
+                state_hash: stored_row.state_hash,
+            });
+            if page.advance(scan, *id, row) {
+                return page;
+            }
+        }
+        page.into_last()
     }
 
     /// Returns the keys in these buckets, in order, without using the leaf index.

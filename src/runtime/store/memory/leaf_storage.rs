@@ -30,7 +30,7 @@ type RowKey = (Partition, ItemKey);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct IndexedFile {
     ids_by_key: BTreeMap<RowKey, RowId>,
-    keys_by_id: BTreeMap<RowId, RowKey>,
+    pub keys_by_id: BTreeMap<RowId, RowKey>,
     records: BTreeMap<Bytes, Bytes>,
     journal: Vec<Bytes>,
 }

@@ -191,6 +191,14 @@ impl SqliteStore {
             StoreRequest::Scan { partition, scan } => {
                 self.enqueue_bulk_read(partition, BulkRead::Scan(scan), callback);
             }
+            StoreRequest::ScanFile(scan) if scan.precedes_deletion => self.enqueue_ordered_read(
+                scan.first_partition(),
+                OrderedRead::ScanFile(scan),
+                callback,
+            ),
+            StoreRequest::ScanFile(scan) => {
+                self.enqueue_bulk_read(scan.first_partition(), BulkRead::File(scan), callback)
+            }
             StoreRequest::ReadChanges { params: request, replication_factor, max_bytes } => self
                 .enqueue_read(ReadQuery::Changes {
                     request,

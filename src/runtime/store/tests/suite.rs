@@ -514,6 +514,7 @@ suite!(
     row_updates_report_merkle_leaf_changes,
     batched_writes_report_individual_leaf_changes,
     corrupt_row_rejects_writes_until_repaired,
+    file_scan_returns_intact_rows_in_storage_order_and_ends,
     batch_update_stores_the_other_rows_if_one_fails,
     purge_requires_matching_state_hash,
     merkle_leaves_are_scanned_in_batches,

@@ -10,7 +10,7 @@ use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_protocol::effect::StoreRequest;
-use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_protocol::replica::Mutation;
 
@@ -21,11 +21,8 @@ use crate::{FAST_REPAIR, NO_REPAIR, RAW_TABLE, SimSettings, Simulation};
 /// Timeout for every wait in these tests, in simulated time.
 const WAIT_TIMEOUT_MS: u64 = 120_000;
 /// Fast anti-entropy with tombstone GC disabled.
-const REPAIR_WITHOUT_GC: RepairSettings = RepairSettings {
-    tombstone_grace_ms: 1 << 40,
-    background_percent: DEFAULT_BACKGROUND_PERCENT,
-    ..FAST_REPAIR
-};
+const REPAIR_WITHOUT_GC: RepairSettings =
+    RepairSettings { tombstone_grace_ms: 1 << 40, background_percent: None, ..FAST_REPAIR };
 
 fn start_cluster(seed: u64, nodes: usize, repair_settings: RepairSettings) -> Simulation {
     let settings = SimSettings { repair: repair_settings, ..SimSettings::fault_free(nodes) };

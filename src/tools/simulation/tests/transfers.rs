@@ -1,6 +1,7 @@
 //! Transfers of whole partitions: their rate, their status, and what an interruption costs.
 
 mod large_rows;
+mod storage_order;
 
 use bytes::Bytes;
 use kinfold_causality::limits::{Limit, Limits, with_limits};

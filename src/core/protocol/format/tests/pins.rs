@@ -19,7 +19,7 @@ use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
 use kinfold_cluster::config_file::{ConfigReport, Difference, SectionName};
 
-use crate::anti_entropy::{AntiEntropyResponse, RootComparison};
+use crate::anti_entropy::{AntiEntropyRequest, AntiEntropyResponse, RootComparison};
 use crate::config_reports::ConfigReportRequest;
 use crate::data_loss::DataLoss;
 use crate::format::frame::{self, FrameError};
@@ -152,6 +152,19 @@ fn storage_messages() -> [Message; 3] {
     ]
 }
 
+/// Returns the messages of a pass over a store file, which need format 8.
+fn file_pull_messages() -> [Message; 3] {
+    let id = MessageId(1);
+    let request = AntiEntropyRequest::PullFile { trees: vec![(Partition(2), 3)], row_ids: 4..500 };
+    let rows = vec![(sample_key(), samples::sibling_set(b"value"))];
+    let respond = |it| Message::PeerResponse { id, response: PeerResponse::AntiEntropy(Ok(it)) };
+    [
+        Message::PeerRequest { id, request: PeerRequest::AntiEntropy(request).into() },
+        respond(AntiEntropyResponse::FileRows { file_count: 6, rows, remaining_ids: 7..500 }),
+        respond(AntiEntropyResponse::SparseFile { file_count: 6 }),
+    ]
+}
+
 /// Returns the messages of a group commit, which need format 8.
 fn group_commit_messages() -> [Message; 2] {
     let id = MessageId(1);
@@ -210,6 +223,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         messages.extend((800..).zip(config_report_messages()));
         messages.extend((810..).zip(storage_messages()));
         messages.extend((820..).zip(group_commit_messages()));
+        messages.extend((830..).zip(file_pull_messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

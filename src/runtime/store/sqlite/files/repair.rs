@@ -370,7 +370,8 @@ fn check_integrity(connection: &Connection) -> rusqlite::Result<Option<String>> 
     let has_missing_index_entry = connection
         .prepare(&format!(
             "SELECT 1 FROM items i WHERE i.id < ?1 AND NOT {} AND NOT EXISTS
-                 (SELECT 1 FROM places p WHERE p.partition = i.partition AND p.key = i.key)",
+                 (SELECT 1 FROM places p
+                  WHERE p.partition = i.partition AND p.key = i.key AND p.id = i.id)",
             unlinked_rows::may_be_unlinked_sql(connection)?
         ))?
         .exists([indexed_below.cast_signed()])?;

@@ -280,10 +280,13 @@ impl Source {
 
     /// Indexes the copied rows, and adds a placeholder for each other key in the source's index.
     fn rebuild_key_index(&self, target: &Connection, damage: &mut Damage) -> rusqlite::Result<()> {
-        // If an item has two rows, the newer one is the result of a repair.
+        // If an item has two rows, the newer one is the result of a repair. The older one is deleted,
+        // because a scan in storage order would bring it back after the item's deletion.
         target.execute_batch(&format!(
             "INSERT OR REPLACE INTO places
-             SELECT partition, key, id FROM items i WHERE NOT {} ORDER BY id",
+             SELECT partition, key, id FROM items i WHERE NOT {} ORDER BY id;
+             DELETE FROM items AS i WHERE id <
+                 (SELECT id FROM places p WHERE p.partition = i.partition AND p.key = i.key)",
             unlinked_rows::may_be_unlinked_sql(target)?
         ))?;
         let is_index_complete = self.scan_from_both_ends("places", |entry| {

@@ -4,6 +4,7 @@
 
 pub mod change_feed;
 mod connections;
+mod file_scan;
 pub mod inline;
 mod leaf_queries;
 pub mod reader;

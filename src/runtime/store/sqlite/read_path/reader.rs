@@ -13,7 +13,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_protocol::changes;
 use kinfold_protocol::effect::{
-    BucketSet, DueQuery, Hint, HintId, StoreError, StoreReply, StoreResult,
+    BucketSet, DueQuery, FileScan, Hint, HintId, StoreError, StoreReply, StoreResult,
 };
 use kinfold_protocol::replica::Row;
 use kinfold_protocol::scan::StoreScan;
@@ -135,6 +135,8 @@ pub enum BulkRead {
         max_bytes: usize,
     },
     Scan(StoreScan),
+    /// Also reads the other partitions in the file.
+    File(FileScan),
     /// Reads one page of a Raft group's snapshot for transfer to another member.
     SnapshotPage {
         from: SnapshotCursor,
@@ -279,6 +281,7 @@ impl QueryExecutor {
             BulkRead::DueRows(query) => return scanner.due_rows(query),
             BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
             BulkRead::Scan(scan) => return scanner.scan(scan),
+            BulkRead::File(scan) => return scanner.scan_file(scan),
             BulkRead::SnapshotPage { from, max_bytes } => {
                 return scanner.read_snapshot_page(from, *max_bytes);
             }

@@ -61,7 +61,7 @@ pub(super) enum RowLookup<T> {
 }
 
 impl<T> RowLookup<T> {
-    fn into_row(self) -> Option<T> {
+    pub(super) fn into_row(self) -> Option<T> {
         match self {
             RowLookup::Row(row) => Some(row),
             RowLookup::Corrupt | RowLookup::Deleted => None,
@@ -103,7 +103,7 @@ impl<'c> PartitionScanner<'c> {
         })
     }
 
-    fn mark_suspect(&self, reason: &str) {
+    pub(super) fn mark_suspect(&self, reason: &str) {
         let file = file_for_partition(self.partition, self.shared.file_count());
         self.shared.schedule_integrity_check(file, reason);
     }

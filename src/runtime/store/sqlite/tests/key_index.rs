@@ -3,6 +3,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use kinfold_protocol::effect::{ALL_ROW_IDS, FileScan};
+
 use super::*;
 
 const ITEM_COUNT: usize = 400;
@@ -215,6 +217,22 @@ fn stale_index_entry_is_replaced_and_file_marked_suspect() {
     let row_id_sql = "SELECT p.id FROM places p JOIN items i ON i.id = 1 AND i.key = p.key";
     assert_eq!(query_integer(&dir, row_id_sql), 1);
     assert!(is_marked_suspect(&dir));
+
+    // The replaced row must not reach a peer, which may have purged the item.
+    let scan = StoreRequest::ScanFile(FileScan {
+        partitions: [Partition(0)].into(),
+        row_ids: ALL_ROW_IDS,
+        max_rows: 99,
+        max_bytes: usize::MAX,
+        precedes_deletion: false,
+    });
+    assert!(matches!(execute(&*store, scan.clone()), Err(StoreError::Corrupt(_))));
+    store.close();
+    drop(store);
+    let store = open_store(&dir, 1);
+    assert!(!store.needs_rebuild());
+    let Ok(StoreReply::FileRows(page)) = execute(&*store, scan) else { panic!("the scan fails") };
+    assert_eq!(page.rows.iter().filter(|row| row.key == key("b")).count(), 1);
 }
 
 #[test]

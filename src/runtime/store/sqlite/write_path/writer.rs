@@ -24,7 +24,7 @@ use std::time::Duration;
 use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-use kinfold_protocol::effect::{StoreError, StoreReply};
+use kinfold_protocol::effect::{FileScan, StoreError, StoreReply};
 use rusqlite::Connection;
 
 use self::reclaim::Reclaimer;
@@ -83,6 +83,7 @@ pub enum OrderedRead {
         after: Option<ItemKey>,
         limit: usize,
     },
+    ScanFile(FileScan),
     CountPartitionHints(Partition),
     Strict(StrictOrderedRead),
     /// A read of the leaf index, which may also update the index itself.
@@ -563,6 +564,17 @@ impl<'c> Writer<'c> {
             OrderedRead::ScanLeaves { partition, after, limit } => {
                 PartitionScanner::new(self.connection, &self.ctx.shared, *partition)
                     .and_then(|mut scanner| scanner.scan_leaves(after.as_ref(), *limit))
+            }
+            OrderedRead::ScanFile(scan) => {
+                let scanner = PartitionScanner::new(
+                    self.connection,
+                    &self.ctx.shared,
+                    scan.first_partition(),
+                );
+                match scanner.and_then(|scanner| scanner.scan_file(scan)) {
+                    Ok(reply) => return reply,
+                    Err(error) => Err(error),
+                }
             }
             OrderedRead::CountPartitionHints(partition) => self
                 .connection

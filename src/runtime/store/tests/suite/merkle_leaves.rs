@@ -1,6 +1,9 @@
 //! Tests of the Merkle leaves that the store reports, and of multi-row reads.
 
+use std::ops::Range;
+
 use kinfold_causality::merkle;
+use kinfold_protocol::effect::{ALL_ROW_IDS, FileScan};
 use kinfold_protocol::scan::StoreScan;
 
 use super::*;
@@ -107,6 +110,34 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     assert!(
         matches!(put(store, 0, "a", "two"), MutationOutcome::Written(applied_write) if applied_write.dot.counter == 1)
     );
+}
+
+pub fn file_scan_returns_intact_rows_in_storage_order_and_ends(store: &impl TestStore) {
+    // These partitions share a file in a store with up to four files.
+    for (partition, name, size) in
+        [(12, "z", 1), (24, "y", 1), (0, "x", 9_000), (0, "w", 1), (0, "v", 1)]
+    {
+        put(store, partition, name, &"v".repeat(size));
+    }
+    store.corrupt_row(Partition(0), &key("w"));
+    let scan = |row_ids, max_rows, max_bytes| {
+        let [page, same_page] = [false, true].map(|precedes_deletion| {
+            let (partitions, row_ids) = ([0, 12].map(Partition).into(), Range::clone(&row_ids));
+            let scan = FileScan { partitions, row_ids, max_rows, max_bytes, precedes_deletion };
+            execute(store, StoreRequest::ScanFile(scan))
+        });
+        assert_eq!(page, same_page);
+        let Ok(StoreReply::FileRows(page)) = page else { panic!("{page:?}") };
+        assert!(page.rows.iter().all(|row| row.set.hash() == row.state_hash));
+        (page.rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), page.remaining_ids)
+    };
+    assert_eq!(scan(ALL_ROW_IDS, 2, usize::MAX), (vec![key("z")], 3..6));
+    put(store, 0, "later", "v");
+    assert_eq!(scan(3..6, 9, 5_000), (vec![key("x")], 4..6));
+    assert_eq!(store.stats().corrupt_rows, 0);
+    assert_eq!(scan(4..6, 9, usize::MAX), (vec![key("v")], 6..6));
+    assert!(store.stats().corrupt_rows > 0);
+    assert_eq!(scan(u64::MAX - 1..u64::MAX, 9, 9), (vec![], 7..7));
 }
 
 pub fn batch_update_stores_the_other_rows_if_one_fails(store: &impl TestStore) {

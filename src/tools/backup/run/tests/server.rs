@@ -73,7 +73,7 @@ impl Server {
             node.storage.set_repair_settings(RepairSettings {
                 anti_entropy_interval_ms: TOMBSTONE_GRACE_MS,
                 tombstone_grace_ms: TOMBSTONE_GRACE_MS,
-                background_percent: 100,
+                background_percent: Some(100),
                 ..RepairSettings::default()
             });
         }

@@ -16,6 +16,7 @@ mod operator;
 mod partial_replicas;
 pub mod plan;
 mod regressions;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -53,6 +53,11 @@ impl Hosts {
         self.0.borrow().iter().rfind(|host| host.node == node).expect("the node exists").clone()
     }
 
+    /// Returns the number of pages that all hosts have read in storage order.
+    pub fn file_page_count(&self) -> u64 {
+        self.0.borrow().iter().map(|host| host.file_page_count.get()).sum()
+    }
+
     /// Returns the hash of each disk's I/O calls.
     pub fn trace_hashes(&self) -> Vec<u64> {
         self.0.borrow().iter().map(|host| host.disk.trace_hash()).collect()
@@ -91,6 +96,7 @@ pub struct Host {
     /// Whether a crash is scheduled for the start in progress.
     may_crash_at_start: Cell<bool>,
     was_corrupted: Cell<bool>,
+    file_page_count: Cell<u64>,
     pub disk: Rc<Disk>,
 }
 
@@ -114,6 +120,7 @@ impl Host {
             incarnation: Cell::default(),
             may_crash_at_start: Cell::default(),
             was_corrupted: Cell::default(),
+            file_page_count: Cell::default(),
             disk,
         }
     }
@@ -313,6 +320,9 @@ impl Storage for Host {
     fn submit(&self, job: JobId, request: StoreRequest) -> Option<StoreResult> {
         if trace_level() > 1 {
             self.log(format_args!("{job:?}: {request:?}"));
+        }
+        if let StoreRequest::ScanFile(_) = request {
+            self.file_page_count.update(|count| count + 1);
         }
         self.store.borrow().as_ref().filter(|_| !self.disk.is_halted())?.submit(job, request)
     }

@@ -23,8 +23,10 @@ use kinfold_simulated_host::{Seeds, env_number};
 use self::durability::plan::{Action, Plan, Remedy};
 use self::host::Hosts;
 
-const SEEDS: Seeds<Vec<u64>> =
-    Seeds { run: run_seed, command: "cargo test --test sqlite_cluster -- --ignored --nocapture" };
+const SEEDS: Seeds<Vec<u64>> = Seeds {
+    run: run_seed,
+    command: "cargo test --test sqlite_cluster -- --ignored --nocapture random_seeds",
+};
 /// Number of seeds in which a planted bug must be found, if a change has made its recorded seed miss.
 const MAX_SEARCH_SEEDS: usize = 200;
 

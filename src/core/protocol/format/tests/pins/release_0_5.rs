@@ -66,9 +66,16 @@ fn cursors_record_keeps_its_encoding() {
     let expected = json!({
         "pulls": [[[2, 3], {"peer_item_count": 4, "stored_through": pulled}]],
         "strict_checks": {"scrub": [5, scrubbed], "audit": [6, null]},
+        "file_pulls": [],
     });
     assert_eq!(json!(cursors), expected);
-    assert_eq!(format::encode(&cursors, 7), Ok(pinned));
+    assert_eq!(format::encode(&cursors, 7).as_ref(), Ok(&pinned));
+
+    // Format 8 appends the passes over peers' files.
+    let pinned = [pinned, vec![1, 7, 1, 2, 3, 4, 8, 9, 10]].concat();
+    let cursors = CursorWriter::default().load(&pinned);
+    assert!(format::encode(&cursors, 7).is_err());
+    assert_eq!(format::encode(&cursors, 8), Ok(pinned));
 }
 
 /// The released binary wrote this record during a change of `n`, whose stage is a hidden setting.

@@ -368,13 +368,13 @@ impl Writer<'_> {
     }
 }
 
-/// Returns whether the purge of a dropped table waits for this request between its batches: a
-/// Merkle leaf scan for eventual tables, and garbage collection for strict tables. Later writes may
+/// Returns whether a handoff or the purge of a dropped table waits for this request between its
+/// batches: a scan for eventual tables, and garbage collection for strict tables. Later writes may
 /// overtake either, because replies are still sent in execution order.
 fn paces_purge(job: &WriterJob) -> bool {
     matches!(
         job.request,
-        WriterRequest::OrderedRead(OrderedRead::ScanLeaves { .. })
+        WriterRequest::OrderedRead(OrderedRead::ScanLeaves { .. } | OrderedRead::ScanFile(_))
             | WriterRequest::Write(WriteOp::Strict(StrictWrite::CollectGarbage))
     )
 }
