@@ -8,6 +8,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 
+use crate::derived::history::HistoryEnd;
 use crate::derived::{IndexTask, KeyPrefix};
 use crate::standby::batch::GroupBatch;
 use crate::storage::StorageFailure;
@@ -123,6 +124,9 @@ pub enum RequestKind {
     /// Sent by a standby's worker: applies changes from another cluster. The request's key only
     /// identifies the table. Requires format version 6 on all nodes.
     Replicate(Box<GroupBatch>),
+    /// Sent by the job that polls for stream records: a linearizable read of where each of the
+    /// group's histories ends. The request's key is unused. Requires format version 8 on all nodes.
+    ReadHistoryEnds,
 }
 
 impl RequestKind {
@@ -133,6 +137,7 @@ impl RequestKind {
             | RequestKind::GetStale
             | RequestKind::Scan(_)
             | RequestKind::ReadChanges(_)
+            | RequestKind::ReadHistoryEnds
             | RequestKind::ReadHistory(..) => true,
             RequestKind::Transact(transaction) => transaction.is_read_only(),
             RequestKind::TransactionStep(step) => step.is_read(),
@@ -463,6 +468,8 @@ pub enum Response {
     /// The response to a table-level [`IndexTask`]: the table's indexes that are fully built in
     /// this group.
     BuiltIndexes(Vec<KeyPrefix>),
+    /// The response to [`RequestKind::ReadHistoryEnds`]. It omits histories that never had a record.
+    HistoryEnds(Vec<HistoryEnd>),
 }
 
 /// The reason why a request was rejected.

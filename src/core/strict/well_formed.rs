@@ -89,6 +89,7 @@ impl Response {
             | RequestKind::Replicate(_)
             | RequestKind::Migrate { .. }
             | RequestKind::DynamoDbWrite(_) => is_write_response,
+            RequestKind::ReadHistoryEnds => matches!(self, Response::HistoryEnds(_)),
             RequestKind::Scan(_) => matches!(self, Response::ScanPage(_)),
             RequestKind::ReadChanges(_) | RequestKind::ReadHistory(..) => {
                 matches!(self, Response::Changes(_))

@@ -74,6 +74,7 @@ pub(super) fn size_bytes(request: &Request) -> usize {
         request::RequestKind::Transact(_)
         | request::RequestKind::Get
         | request::RequestKind::GetStale
+        | request::RequestKind::ReadHistoryEnds
         | request::RequestKind::Check { .. }
         | request::RequestKind::Delete { .. }
         | request::RequestKind::Migrate { .. }

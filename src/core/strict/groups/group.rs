@@ -18,6 +18,7 @@ use super::features::audit::PageComparison;
 use super::features::derived::PendingDerivations;
 use super::features::drop_table::GroupPurge;
 use super::features::expiry::LeaseTracker;
+use super::features::history_ends::HistoryEnds;
 use super::features::history_trim::HistoryTrimmer;
 use super::features::intents::IntentTracker;
 use super::features::outbox::OutboxDelivery;
@@ -76,6 +77,7 @@ pub(crate) struct RaftGroup {
     pub purge: GroupPurge,
     derivations: PendingDerivations,
     trimmer: HistoryTrimmer,
+    history_ends: HistoryEnds,
     outbox: OutboxDelivery,
 }
 
@@ -127,6 +129,7 @@ impl RaftGroup {
             purge: GroupPurge::default(),
             derivations: PendingDerivations::default(),
             trimmer: HistoryTrimmer::default(),
+            history_ends: HistoryEnds::default(),
             outbox: OutboxDelivery::default(),
         }
     }
@@ -302,6 +305,7 @@ impl RaftGroup {
                         (write.record_to_store().iter())
                             .for_each(|record| self.dedup_usage.add(record));
                     }
+                    self.history_ends.on_committed(entry.command.writes());
                     self.outbox.on_committed(&self.core, ctx, entry.command.writes());
                     self.core
                         .overlay
@@ -363,6 +367,7 @@ impl RaftGroup {
         }
         self.core.leadership_epoch += 1;
         self.read_index = GroupReadIndex::default();
+        self.history_ends = HistoryEnds::default();
         self.purge.reset();
         self.outbox = OutboxDelivery::default();
         // Scan the outbox of global index updates only if the group has history or index
@@ -399,6 +404,7 @@ impl RaftGroup {
         self.core.last_value_index = 0;
         self.derivations = PendingDerivations::default();
         self.trimmer = HistoryTrimmer::default();
+        self.history_ends = HistoryEnds::default();
         self.outbox = OutboxDelivery::default();
         self.core.overlay.on_became_follower(self.core.commit_index);
         self.core.parked_requests.extend(self.intents.drain());

@@ -9,6 +9,7 @@
 //! | `change_feed` | the change feed |
 //! | `derived`, `outbox` | histories, indexes and delivery of global index updates |
 //! | `history_reads`, `history_trim` | reading a history, and removing its old records |
+//! | `history_ends` | the last record of every history |
 //! | `coordinators` | transaction coordinators |
 //! | `single_group` | transactions within one group |
 //! | `standby` | batches of changes from another cluster |
@@ -22,6 +23,7 @@ pub(super) mod coordinators;
 pub(super) mod derived;
 pub(super) mod drop_table;
 pub(super) mod expiry;
+pub(super) mod history_ends;
 pub(super) mod history_reads;
 pub(super) mod history_trim;
 pub(super) mod intents;

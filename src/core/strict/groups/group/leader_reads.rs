@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kinfold_causality::id::{ItemKey, TableId};
 
+use crate::derived::KeyPrefix;
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::group::RaftGroup;
 use crate::groups::requests::response_queue::ReadRound;
@@ -34,6 +35,8 @@ pub(crate) enum ClientRead {
     Scan(ReadRound, BTreeSet<StrictRequestId>),
     /// A batch of the change feed or of a table's history.
     Changes,
+    /// The last record or the trim state of a table's history.
+    HistoryEnd(TableId, KeyPrefix),
     /// The item and deduplication record needed to evaluate a write.
     WriteState,
 }
@@ -49,7 +52,7 @@ impl RaftGroup {
         read: LeaderRead,
         reply: StorageResult,
     ) {
-        use ClientRead::{Changes, Item, Scan, WriteState};
+        use ClientRead::{Changes, HistoryEnd, Item, Scan, WriteState};
         use LeaderRead::{Client, DroppedTable, LostRow, Outbox, TrimHistory};
 
         if let (TrimHistory(_), Ok(StrictStoreReply::Unreadable(_))) = (&read, &reply) {
@@ -84,6 +87,9 @@ impl RaftGroup {
                 }
             }
             (Client(pending, Changes), Ok(reply)) => self.on_changes_read(ctx, pending, reply),
+            (Client(pending, HistoryEnd(table, prefix)), Ok(reply)) => self
+                .history_ends
+                .on_store_reply(&mut self.core, ctx, pending, (table, prefix), reply),
             (Client(pending, WriteState), Ok(reply)) => {
                 // The evaluation ends this read, which must stay open during a module call.
                 self.on_write_state_read(ctx, job_id, pending, reply);

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::id::TableId;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{DedupRecord, Index};
@@ -87,6 +88,9 @@ impl RaftGroup {
             }
             RequestKind::ReadChanges(_) => {
                 return change_feed::read_changes(&mut self.core, ctx, pending);
+            }
+            RequestKind::ReadHistoryEnds => {
+                return self.history_ends.serve(&mut self.core, ctx, pending, TableId(0));
             }
             RequestKind::ReadHistory(..) => {
                 return history_reads::start(self.proposer(), ctx, pending);

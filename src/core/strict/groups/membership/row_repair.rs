@@ -211,7 +211,10 @@ impl RowRepair {
 pub(crate) fn single_key(pending_request: &PendingRequest) -> Option<&ItemKey> {
     let is_range_read = matches!(
         pending_request.request.kind,
-        RequestKind::Scan(_) | RequestKind::ReadChanges(_) | RequestKind::ReadHistory(..)
+        RequestKind::Scan(_)
+            | RequestKind::ReadChanges(_)
+            | RequestKind::ReadHistory(..)
+            | RequestKind::ReadHistoryEnds
     );
     (!is_range_read).then_some(&pending_request.request.key)
 }

@@ -73,6 +73,13 @@ impl History {
         self.read(Version(0)).expect("the oldest record is always readable")
     }
 
+    fn end(&mut self) -> Option<Version> {
+        match call_partition(&mut self.0, GROUP, RequestKind::ReadHistoryEnds) {
+            Response::HistoryEnds(ends) => ends.first().map(|end| end.version),
+            other => panic!("{other:?}"),
+        }
+    }
+
     fn trim_state(&mut self) -> TrimState {
         let key = HISTORY_PREFIX.trim_state_key(TABLE);
         match call_and_wait(
@@ -81,6 +88,27 @@ impl History {
         ) {
             Response::Item(Some(row)) => TrimState::from_row(&row).expect("a trim state"),
             other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn end_of_a_history_survives_leader_changes_and_trimming() {
+    let mut history = History::new();
+    assert!(history.records().is_empty());
+    assert_eq!(history.end(), None);
+    for minutes in [0, 30, 61, 0] {
+        history.put(1);
+        history.put(2);
+        let last = history.records().pop();
+        assert_eq!(history.end(), last);
+        history.wait_minutes(minutes);
+        assert_eq!(history.records().is_empty(), minutes > 60);
+        for node in 0..history.0.nodes.len() {
+            history.0.crash(node);
+            history.0.start(node);
+            history.wait_minutes(0);
+            assert_eq!(history.end(), last);
         }
     }
 }

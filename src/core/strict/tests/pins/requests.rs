@@ -7,6 +7,7 @@ use kinfold_causality::range::KeyRange;
 use super::PinnedSamples;
 use super::rows::{index_tasks, transaction_attempt, transaction_record};
 use crate::derived::KeyPrefix;
+use crate::derived::history::HistoryEnd;
 use crate::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, Item,
     ItemAfterChange, RangeScan, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind,
@@ -116,6 +117,7 @@ fn request_kinds() -> Vec<RequestKind> {
             min_version: Version(3),
             changes: Vec::new(),
         })),
+        RequestKind::ReadHistoryEnds,
     ]
 }
 
@@ -180,6 +182,11 @@ pub(crate) fn responses() -> Vec<Response> {
         Response::TransactionStatus(Some(Box::new(transaction_record()))),
         Response::VersionedRead { item: Some(item()), group_version: Version(303) },
         Response::BuiltIndexes(vec![KEY_PREFIX]),
+        Response::HistoryEnds(vec![HistoryEnd {
+            table: TABLE,
+            prefix: KEY_PREFIX,
+            version: Version(304),
+        }]),
     ]
 }
 
