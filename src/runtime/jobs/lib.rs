@@ -51,6 +51,11 @@ pub trait Job: Send + Sync + 'static {
         state: &mut Self::State,
     ) -> impl Future<Output = anyhow::Result<Step>> + Send;
 
+    /// Waits for an event that ends a [`Step::Idle`] early. It is cancelled when the idle time ends.
+    fn wait_for_work(&self, _state: &mut Self::State) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Returns how much of the work is done, if that is known.
     fn progress(&self, _target: &Self::Target, _state: &Self::State) -> Option<JobProgress> {
         None
@@ -64,7 +69,7 @@ pub enum Step {
     Continue,
     /// No progress is possible yet, for this reason. A job that stays blocked is reported as stuck.
     Blocked(String),
-    /// There is nothing to do for this long.
+    /// There is nothing to do for this long, or until [`Job::wait_for_work`] returns.
     Idle(Duration),
     /// There is nothing to do until the target changes.
     Done,
@@ -82,6 +87,9 @@ pub struct Policy {
     pub throttle_factor: u32,
     /// Interval at which the targets and the leadership are checked.
     pub poll_interval: Duration,
+    /// Whether the targets are listed less often the more there are, for a job that keeps a subject
+    /// per table. A change of the tables, the live members or the timeline still applies at once.
+    pub caches_targets: bool,
     /// Delay before the first step for a target.
     pub start_delay: Duration,
     /// The delays after consecutive steps that failed or were blocked.
@@ -95,6 +103,7 @@ impl Policy {
         max_concurrent_steps: 1,
         throttle_factor: 0,
         poll_interval: Duration::from_millis(200),
+        caches_targets: false,
         start_delay: Duration::ZERO,
         backoff: Backoff::from_millis(100, 5_000),
     };

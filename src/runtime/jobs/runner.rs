@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use kinfold_base::backoff::Backoff;
-use kinfold_node::Node;
+use kinfold_causality::id::NodeId;
+use kinfold_node::{Node, Tables};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +27,9 @@ use crate::{Cluster, Job, Step, TableJob};
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum pause for throttling. A longer step has waited, for example for an election.
 const MAX_THROTTLE_PAUSE: Duration = Duration::from_secs(2);
+/// How long cached targets are reused, per target. Listing them then takes a constant share of the
+/// CPU time.
+const CACHE_TIME_PER_TARGET: Duration = Duration::from_millis(20);
 
 /// Runs a node's jobs while the node is ready. Dropping the runner cancels them.
 pub struct Runner {
@@ -54,6 +58,28 @@ impl Runner {
     }
 }
 
+/// The state whose changes invalidate cached targets.
+struct TargetInputs {
+    tables: Arc<Tables>,
+    members: BTreeMap<NodeId, Arc<str>>,
+    timeline: u64,
+}
+
+impl TargetInputs {
+    fn read(Node { cluster, .. }: &Node) -> Self {
+        TargetInputs {
+            tables: cluster.tables(),
+            members: cluster.serving_members(),
+            timeline: cluster.timeline().id,
+        }
+    }
+
+    fn is_current(&self, node: &Node) -> bool {
+        let TargetInputs { tables, members, timeline } = Self::read(node);
+        Arc::ptr_eq(&tables, &self.tables) && members == self.members && timeline == self.timeline
+    }
+}
+
 /// Keeps one task running for each subject that this node is responsible for.
 async fn follow_targets<J: Job>(job: Arc<J>, node: Arc<Node>, board: StatusBoard) {
     let turns = Arc::new(Semaphore::new(J::POLICY.max_concurrent_steps));
@@ -62,6 +88,7 @@ async fn follow_targets<J: Job>(job: Arc<J>, node: Arc<Node>, board: StatusBoard
     let mut listing_failure: Option<(Reporter, Backoff)> = None;
     while !node.readiness.is_shutting_down() {
         let may_run = node.readiness.may_run_jobs(J::POLICY.is_leader_only);
+        let inputs = J::POLICY.caches_targets.then(|| TargetInputs::read(&node));
         match catch_panic(async { if may_run { job.targets() } else { BTreeMap::new() } }).await {
             Ok(targets) => {
                 listing_failure = None;
@@ -83,7 +110,16 @@ async fn follow_targets<J: Job>(job: Arc<J>, node: Arc<Node>, board: StatusBoard
                 sleep(backoff.next_delay()).await;
             }
         }
+
+        let expires_at = Instant::now() + CACHE_TIME_PER_TARGET * running.len() as u32;
         sleep(J::POLICY.poll_interval).await;
+        while Instant::now() < expires_at
+            && inputs.as_ref().is_some_and(|inputs| inputs.is_current(&node))
+            && node.readiness.may_run_jobs(J::POLICY.is_leader_only)
+            && !node.readiness.is_shutting_down()
+        {
+            sleep(J::POLICY.poll_interval).await;
+        }
     }
 }
 
@@ -125,7 +161,15 @@ async fn run_steps<J: Job>(
             Ok(Step::Done) => break,
         };
         drop(turn);
-        pause_for(delay).await;
+        if !matches!(result, Ok(Step::Idle(_))) || delay.is_zero() {
+            pause_for(delay).await;
+        } else if let Ok(Err(panic)) =
+            timeout(delay, catch_panic(job.wait_for_work(&mut state))).await
+        {
+            state = J::State::default();
+            reporter.end_step(&Err(panic), None);
+            sleep(delay).await;
+        }
     }
     drop(state);
     // The status is listed for as long as the reporter exists.

@@ -21,6 +21,10 @@ use serde_json::{Value, json};
 
 use crate::{Cluster, Job, JobProgress, Policy, Step};
 
+/// Replaces the position of a job that has saved its completion. Release 0.5 cannot decode it, and
+/// repeats the job.
+const COMPLETED: &str = "completed";
+
 /// A job for strict tables. The implementing type is its position, and the default is the start.
 pub trait TableJob:
     Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
@@ -39,6 +43,12 @@ pub trait TableJob:
         cluster: &Cluster,
         table: &Table,
     ) -> impl Future<Output = anyhow::Result<Step>> + Send;
+
+    /// Returns whether [`Step::Done`] is saved for this revision of `table`. Otherwise the job runs
+    /// again after each restart or failover.
+    fn saves_completion(_cluster: &Cluster, _table: &Table) -> bool {
+        false
+    }
 
     /// See [`Job::progress`].
     fn progress(&self, cluster: &Cluster, table: &Table) -> Option<JobProgress>;
@@ -127,18 +137,27 @@ impl<J: TableJob> Job for PerTable<J> {
             Some(positions) => positions,
             None => {
                 let item = record.get().await.context("failed to load the position")?;
-                // Another release may have saved a position that this one cannot decode.
-                let saved: J = item
-                    .and_then(|item| serde_json::from_slice::<(Value, J)>(&item.value).ok())
+                let position = item
+                    .and_then(|item| serde_json::from_slice::<(Value, Value)>(&item.value).ok())
                     .filter(|(saved_revision, _)| *saved_revision == json!(revision))
-                    .map_or_else(J::default, |(_, position)| position);
+                    .map_or(Value::Null, |(_, position)| position);
+                if position == COMPLETED {
+                    return Ok(Step::Done);
+                }
+                // Another release may have saved a position that this one cannot decode.
+                let saved: J = serde_json::from_str(&position.to_string()).unwrap_or_default();
                 state.insert(Positions { current: saved.clone(), saved })
             }
         };
+        let saves_completion = J::saves_completion(&cluster, &table);
         let mut next = current.clone();
         let step = next.step(&cluster, &table).await?;
         if step == Step::Done {
-            if *saved != J::default() {
+            if saves_completion {
+                let value = serde_json::to_vec(&(revision, COMPLETED))?;
+                // If this fails, for example on a full disk, the job merely runs again after a restart.
+                let _ignored = record.put(value.into()).await;
+            } else if *saved != J::default() {
                 record.delete(Condition::None).await.context("failed to delete the position")?;
             }
             return Ok(step);

@@ -180,6 +180,8 @@ pub struct CreationVersions {
     /// Whether a secondary index or the change history was added or removed after the table was
     /// created.
     pub changed_since_creation: bool,
+    /// Whether a secondary index was added or removed after the table was created.
+    pub have_indexes_changed: bool,
     pub history_version: u64,
     /// Whether the history's retention period has changed since the history was enabled.
     pub has_retention_changed: bool,
@@ -217,6 +219,7 @@ impl CreationVersions {
         let versions = CreationVersions {
             entry_version: entry.version,
             changed_since_creation,
+            have_indexes_changed: indexes.is_some(),
             history_version,
             has_retention_changed,
             index_versions: definition.indexes.0.keys().map(creation_record).collect(),

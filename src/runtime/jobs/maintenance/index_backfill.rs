@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::Context;
 use kinfold_causality::id::Partition;
-use kinfold_cluster::catalog::Table;
+use kinfold_cluster::catalog::{STREAM_LOG_FORMAT_VERSION, Table};
 use kinfold_node::strict_client::{PageOptions, Pager, background_request};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::history::row_version;
@@ -45,7 +45,8 @@ struct Backfill {
 
 impl TableJob for IndexBackfill {
     const NAME: &'static str = "index_backfill";
-    const POLICY: Policy = Policy { is_leader_only: false, ..Policy::DEFAULT };
+    const POLICY: Policy =
+        Policy { is_leader_only: false, caches_targets: true, ..Policy::DEFAULT };
 
     fn revision(_: &Cluster, table: &Table) -> Option<String> {
         Some(table.creation_versions.as_ref()?.entry_version.to_string())
@@ -72,6 +73,11 @@ impl TableJob for IndexBackfill {
         Ok(Step::Continue)
     }
 
+    fn saves_completion(cluster: &Cluster, table: &Table) -> bool {
+        // An earlier release may not have applied the retention period.
+        table.definition.indexes.0.is_empty() && cluster.supports(STREAM_LOG_FORMAT_VERSION)
+    }
+
     fn progress(&self, cluster: &Cluster, table: &Table) -> Option<JobProgress> {
         let next = Pager::for_table(table.id, cluster.groups());
         let pager = self.current.as_ref().map_or(&next, |backfill| &backfill.pager);
@@ -80,10 +86,25 @@ impl TableJob for IndexBackfill {
     }
 }
 
+/// Returns whether the table was created with a stream log, and its history and indexes have not
+/// changed since. No group can then have an outdated definition, or items from before it.
+fn has_original_stream(table: &Table) -> bool {
+    let mut streams = table.definition.schema.iter().flat_map(|schema| schema.streams());
+    streams.any(|stream| stream.has_log && !stream.is_late)
+        && (table.creation_versions.as_ref()).is_some_and(|versions| {
+            !versions.changed_since_creation && !versions.has_retention_changed
+        })
+}
+
 impl IndexBackfill {
     /// Sends the definitions to the groups, and starts on the first index that some group lacks.
     async fn select_index(&mut self, cluster: &Cluster, table: &Table) -> anyhow::Result<Step> {
-        let (strict, groups) = (cluster.strict(), cluster.groups());
+        let (strict, mut groups) = (cluster.strict(), cluster.groups());
+        if has_original_stream(table) && table.definition.indexes.0.is_empty() {
+            // One group records when the history began. The others log the definition at their
+            // first write or read, and have nothing to store or trim until then.
+            groups.retain(|group| *group == Partition(0));
+        }
         let built = strict.sync_index_definitions(table, groups.clone(), None).await?;
         let has_retention = strict.apply_history_retention(table, &groups).await?;
         let indexes = derivations::for_table(table).context("the table has no indexes")?.indexes;

@@ -1,6 +1,7 @@
 //! Deletes the rows of a table's dropped indexes and histories.
 //!
 //! The job repeats daily, because an entry that was in flight can arrive after its index was deleted.
+//! History records are never in flight, so one pass is enough if the indexes have not changed.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use kinfold_strict::request::{RequestKind, ScanProjection};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::MAX_CONCURRENT_GROUPS;
-use crate::{Cluster, JobProgress, Step, TableJob};
+use crate::{Cluster, JobProgress, Policy, Step, TableJob};
 
 /// Number of rows deleted per Raft log entry, which takes a millisecond or two of disk time.
 const DELETE_BATCH_SIZE: usize = 500;
@@ -25,6 +26,7 @@ pub struct IndexCleanup(Option<(usize, Pager)>);
 
 impl TableJob for IndexCleanup {
     const NAME: &'static str = "index_cleanup";
+    const POLICY: Policy = Policy { caches_targets: true, ..Policy::DEFAULT };
 
     fn revision(_: &Cluster, table: &Table) -> Option<String> {
         let versions = table.creation_versions.as_ref()?;
@@ -60,7 +62,15 @@ impl TableJob for IndexCleanup {
         if pager.is_done() {
             self.0 = start_range(*number + 1);
         }
-        Ok(if self.0.is_some() { Step::Continue } else { Step::Idle(REPEAT_INTERVAL) })
+        Ok(match self.0 {
+            Some(_) => Step::Continue,
+            None if Self::saves_completion(cluster, table) => Step::Done,
+            None => Step::Idle(REPEAT_INTERVAL),
+        })
+    }
+
+    fn saves_completion(_: &Cluster, table: &Table) -> bool {
+        table.creation_versions.as_ref().is_some_and(|versions| !versions.have_indexes_changed)
     }
 
     fn progress(&self, cluster: &Cluster, table: &Table) -> Option<JobProgress> {

@@ -118,3 +118,35 @@ async fn status_is_bounded_and_shutdown_cancels_all_steps() {
         (0, 1)
     );
 }
+
+/// A job with 500 subjects, which counts how often they are listed.
+struct ManySubjects(Arc<Mutex<u32>>);
+
+impl Job for ManySubjects {
+    const NAME: &'static str = "many_subjects";
+    const POLICY: Policy =
+        Policy { is_leader_only: false, caches_targets: true, ..Policy::DEFAULT };
+    type Target = ();
+    type State = ();
+
+    fn targets(&self) -> BTreeMap<String, ()> {
+        *self.0.lock().unwrap() += 1;
+        (0..500).map(|number| (number.to_string(), ())).collect()
+    }
+
+    async fn step(&self, (): &(), (): &mut ()) -> anyhow::Result<Step> {
+        Ok(Step::Done)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cached_targets_are_listed_rarely_unless_a_table_changes() {
+    let _simulation = enter_simulation(0);
+    let ((cluster, mut runner, _), count) = (start([""]).await, Arc::new(Mutex::new(0)));
+    runner.add(ManySubjects(count.clone()));
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(*count.lock().unwrap(), 2);
+    cluster.set_table("new", Default::default()).await;
+    sleep(Duration::from_millis(300)).await;
+    assert_eq!(*count.lock().unwrap(), 3);
+}
