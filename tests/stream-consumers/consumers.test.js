@@ -50,6 +50,25 @@ async function createTable(TableName) {
   return TableDescription.LatestStreamArn;
 }
 
+async function setRollover(table, duration) {
+  const body = JSON.stringify({ stream_rollover: duration });
+  const request = { method: "PATCH", body, headers: { "content-type": "application/json" } };
+  assert.ok((await fetch(`${config.endpoint}/v1/tables/${table}`, request)).ok);
+}
+
+const listShards = async (StreamArn) => (await streams.describeStream({ StreamArn })).StreamDescription.Shards;
+
+/** The manual's setting for consumers that do not follow child shards. */
+const LONGEST_ROLLOVER = "1d";
+
+/** Closes the first shard without waiting for a day. Returns the id of the open shard. */
+async function rollOver(table, arn) {
+  await setRollover(table, "2s");
+  await until("the first shard closes", async () => (await listShards(arn)).length > 1);
+  await setRollover(table, LONGEST_ROLLOVER);
+  return (await listShards(arn)).at(-1).ShardId;
+}
+
 const IDS = Array.from({ length: 100 }, (_, index) => `${index}`.padStart(2, "0"));
 const idOf = (record) => record.dynamodb.Keys.id.S;
 
@@ -66,17 +85,29 @@ async function expectAllIds(received) {
   assert.deepEqual(received.toSorted(), IDS);
 }
 
-test("dynamodb-streams-readable reads the first shard", async (t) => {
-  const received = [];
-  const readable = readStream(streams, await createTable("readable"));
-  t.after(() => readable.close());
-  readable.on("data", (records) => received.push(...records.map(idOf)));
-  await write("readable", IDS);
+test("dynamodb-streams-readable reads one shard, and needs the id of its child", async (t) => {
+  const [received, arn] = [[], await createTable("readable")];
+  await setRollover("readable", LONGEST_ROLLOVER);
+  const start = (options) => {
+    const readable = readStream(streams, arn, options);
+    t.after(() => readable.close());
+    return readable.on("data", (records) => received.push(...records.map(idOf)));
+  };
+  const first = start({});
+  await write("readable", IDS.slice(0, 80));
+  await until("the first shard is read", () => received.length === 80);
+
+  const shardId = await rollOver("readable", arn);
+  await write("readable", IDS.slice(80));
+  await until("the consumer stops", () => first.readableEnded);
+  assert.equal(received.length, 80);
+  start({ shardId });
   await expectAllIds(received);
 });
 
-test("serverless-offline-dynamodb-streams resumes from its checkpoint", async (t) => {
-  await createTable("offline");
+test("serverless-offline-dynamodb-streams resumes from its checkpoint, also after a rollover", async (t) => {
+  const arn = await createTable("offline");
+  await setRollover("offline", LONGEST_ROLLOVER);
   const received = [];
   const handler = { setEvent: ({ Records }) => received.push(...Records.map(idOf)), runHandler() {} };
   const options = { ...config, ...credentials, checkpointFile: join(tempDir, "checkpoints.json") };
@@ -91,16 +122,21 @@ test("serverless-offline-dynamodb-streams resumes from its checkpoint", async (t
   await write("offline", IDS.slice(0, 20));
   await until("the first records arrive", () => received.length === 20);
   first.stop();
-  await write("offline", IDS.slice(20));
-  await start("LATEST");
+  await write("offline", IDS.slice(20, 80));
+  const second = await start("LATEST");
+  await until("the first shard is read", () => received.length === 80);
+
+  await rollOver("offline", arn);
+  await write("offline", IDS.slice(80));
+  await until("the consumer stops", () => second.readables.every((readable) => readable.readableEnded));
+  assert.equal(received.length, 80);
+  await start("TRIM_HORIZON");
   await expectAllIds(received);
 });
 
 test("tap-dynamodb reads the closed shards", async () => {
   const StreamArn = await createTable("tapped");
-  const body = JSON.stringify({ stream_rollover: "2s" });
-  const request = { method: "PATCH", body, headers: { "content-type": "application/json" } };
-  assert.ok((await fetch(`${config.endpoint}/v1/tables/tapped`, request)).ok);
+  await setRollover("tapped", "2s");
 
   const tap = async (files, ...args) => {
     for (const [name, content] of Object.entries(files)) {
@@ -123,7 +159,7 @@ test("tap-dynamodb reads the closed shards", async () => {
   assert.deepEqual(await sync(), []);
 
   await write("tapped", IDS);
-  const shardCount = async () => (await streams.describeStream({ StreamArn })).StreamDescription.Shards.length;
+  const shardCount = async () => (await listShards(StreamArn)).length;
   const count = await shardCount();
   await until("the last shard closes", async () => (await shardCount()) > count);
   await expectAllIds(await sync());
