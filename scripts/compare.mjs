@@ -8,6 +8,7 @@
 //   scripts/compare.mjs strict target/release/kinfold
 //   scripts/compare.mjs schema target/release/kinfold
 //   scripts/compare.mjs streams target/release/kinfold
+//   scripts/compare.mjs idle-streams target/release/kinfold
 //   scripts/compare.mjs merges target/release/kinfold --short counter
 //   scripts/compare.mjs typescript target/release/kinfold
 //
@@ -20,7 +21,8 @@
 // `typescript` builds a module, for which it needs npm.
 //
 // Environment: AT_ONCE (concurrent requests, 32), ROUNDS (after one warm-up round, 5), ROUND_MS (per round, 4000),
-// LONG_RUN_MINUTES (the last phase of `writes`, 15; 0 skips it), TMPDIR (for the data; must be on a disk).
+// LONG_RUN_MINUTES (the last phase of `writes`, 15; 0 skips it), TMPDIR (for the data; must be on a disk),
+// STREAMS (for `idle-streams`, 500).
 
 import { basename } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -31,7 +33,7 @@ import { DUMMY_CREDENTIALS, TABLE, item, requestId, signedSender } from "./compa
 import { prepared, send, sender } from "./compare/http.mjs";
 import { VALUE, compare } from "./compare/measure.mjs";
 import { compareMerges } from "./compare/merges.mjs";
-import { compareStreams } from "./compare/streams.mjs";
+import { compareIdleStreams, compareStreams } from "./compare/streams.mjs";
 import { startEtcd, startKinfold } from "./compare/systems.mjs";
 import { compareTypeScript } from "./compare/typescript.mjs";
 import { compareWrites } from "./compare/writes.mjs";
@@ -184,13 +186,16 @@ if (comparison === "writes") {
   await compareSchema(binary);
 } else if (comparison === "streams") {
   await compareStreams(binary);
+} else if (comparison === "idle-streams") {
+  await compareIdleStreams(binary);
 } else if (comparison === "merges") {
   await compareMerges(binary, others, flags.short);
 } else if (comparison === "typescript") {
   await compareTypeScript(binary);
 } else {
   console.error(
-    "usage: compare.mjs writes|strict|schema|streams|typescript [KINFOLD] | merges [--short] [KINFOLD [TEXT...]]",
+    "usage: compare.mjs writes|strict|schema|streams|idle-streams|typescript [KINFOLD]",
+    "| merges [--short] [KINFOLD [TEXT...]]",
     "| etcd [KINFOLD [ETCD]] | dynamodb [KINFOLD [EMULATOR...]]",
   );
   process.exit(2);

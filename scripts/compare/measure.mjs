@@ -29,7 +29,7 @@ const MAX_DRAIN_INTERVALS = 40;
  * Returns the total CPU time and disk writes of the processes so far.
  * @param {Workload["members"]} members
  */
-function usage(members) {
+export function usage(members) {
   const total = { us: 0, bytes: 0 };
   for (const { pid } of members) {
     const fields = readFileSync(`/proc/${pid}/stat`, "utf8").split(") ").pop().split(" ");

@@ -90,7 +90,7 @@ pub fn handler(node: &Arc<Node>) -> Arc<dyn DynamoDbHandler> {
 
 /// Starts the node's background job for streams.
 pub fn start_jobs(node: &Arc<Node>, runner: &mut kinfold_jobs::Runner) {
-    runner.add(streams::job::StreamLogJob(node.clone()));
+    streams::job::start(node, runner);
 }
 
 /// Returns the DynamoDB error message for an invalid attribute value.

@@ -20,6 +20,8 @@ mod log_writer;
 #[cfg(test)]
 mod model;
 mod partition_shards;
+mod poll;
+mod poll_job;
 mod records;
 #[cfg(test)]
 mod tests;

@@ -1,112 +1,167 @@
 //! The job that keeps the logs of streams current. It runs on every node.
 //!
-//! Guarantees: every committed history row is appended. A replica that committed the row has it in its
-//! tail, unless its node has restarted since. Each node therefore polls all groups when it starts.
+//! A stream's task sleeps until its tail has rows or its shards are due, so an idle stream sends no
+//! requests between rollovers.
+//!
+//! Guarantees: every committed history row is appended. A replica that committed the row normally has
+//! it in its tail, and the [poll job](super::poll_job) finds the other rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use kinfold_causality::id::{Partition, TableId};
+use kinfold_causality::id::Partition;
+use kinfold_cluster::catalog::Table;
 use kinfold_jobs::maintenance::stream_cleanup::visible_streams;
-use kinfold_jobs::{Job, Policy, Step};
+use kinfold_jobs::{Job, Policy, Runner, Step};
 use kinfold_node::{HistoryTail, Node};
 use kinfold_strict::request::Version;
 
 use super::log::Head;
 use super::log_writer::Log;
+use super::poll_job::{PollQueue, StreamPollJob};
 use super::{Stream, stream_label};
 use crate::context::DynamoTable;
 use crate::error::Result;
 
-/// Interval between checks of the tail. A row is appended at its second check, so that one node
-/// usually appends it for all replicas.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a row stays in the tail, so that one node usually appends it for all replicas.
+const APPEND_DELAY: Duration = Duration::from_millis(250);
+/// Maximum time between two checks of the cached head, because the cluster time can jump.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// The job.
-pub struct StreamLogJob(pub Arc<Node>);
+/// Starts the jobs that streams need.
+pub fn start(node: &Arc<Node>, runner: &mut Runner) {
+    let polls = Arc::new(PollQueue::default());
+    runner.add(StreamLogJob { node: node.clone(), polls: polls.clone() });
+    runner.add(StreamPollJob { node: node.clone(), polls });
+}
 
-/// One stream.
+struct StreamLogJob {
+    node: Arc<Node>,
+    polls: Arc<PollQueue>,
+}
+
+/// One stream. Its task starts again when the table's settings change, and after a recovery.
 #[derive(Clone, PartialEq)]
-pub struct Target {
-    table_name: Arc<str>,
-    table: TableId,
+pub(super) struct Target {
+    table: Arc<Table>,
     begun_us: u64,
+    timeline: u64,
+}
+
+impl Target {
+    /// Returns whether both targets name one stream, whatever its settings.
+    pub fn is_same_stream(&self, other: &Target) -> bool {
+        self.table.id == other.table.id && self.begun_us == other.begun_us
+    }
+
+    /// Returns the stream with its current settings, or `None` if it no longer exists.
+    pub fn stream<'a>(&self, node: &'a Node) -> Option<Stream<'a>> {
+        let table = DynamoTable::from_table(node.tables().get(&self.table.name)?)?;
+        let settings = visible_streams(&table.definition, node.cluster.cluster_time_us())
+            .find(|stream| stream.begun_us == self.begun_us)?
+            .clone();
+        (table.id == self.table.id).then_some(Stream { node, table, settings })
+    }
 }
 
 /// What a node knows about one log.
 #[derive(Default)]
-pub struct State {
+struct State {
     /// Keeps the tail subscribed between steps.
     tail: Option<Arc<HistoryTail>>,
-    has_polled: bool,
     /// A recent head.
     head: Option<Head>,
-    /// The tail at the previous check.
+    /// The last known [`Head::generation`].
+    generation: Option<u64>,
+    /// The rows that have been in the tail for [`APPEND_DELAY`].
     overdue: BTreeMap<Partition, Version>,
-}
-
-impl StreamLogJob {
-    fn stream(&self, target: &Target) -> Option<Stream<'_>> {
-        let table = DynamoTable::from_table(self.0.tables().get(&target.table_name)?)?;
-        let settings =
-            table.schema.streams().find(|stream| stream.begun_us == target.begun_us)?.clone();
-        (table.id == target.table).then(|| Stream { node: &self.0, table, settings })
-    }
 }
 
 impl Job for StreamLogJob {
     const NAME: &'static str = "stream_log";
-    const POLICY: Policy =
-        Policy { is_leader_only: false, max_concurrent_steps: 16, ..Policy::DEFAULT };
+    const POLICY: Policy = Policy {
+        is_leader_only: false,
+        max_concurrent_steps: 16,
+        caches_targets: true,
+        ..Policy::DEFAULT
+    };
     type Target = Target;
     type State = State;
 
     fn targets(&self) -> BTreeMap<String, Target> {
-        let (tables, now_us) = (self.0.tables(), self.0.cluster.cluster_time_us());
-        let targets = tables.values().flat_map(|table| {
-            visible_streams(&table.definition, now_us).filter(|stream| stream.has_log).map(
-                |stream| {
-                    let target = Target {
-                        table_name: table.name.clone(),
-                        table: table.id,
-                        begun_us: stream.begun_us,
-                    };
-                    (format!("{}/{}", table.name, stream_label(stream)), target)
-                },
-            )
-        });
-        targets.collect()
+        let cluster = &self.node.cluster;
+        let (now_us, timeline) = (cluster.cluster_time_us(), cluster.timeline().id);
+        let mut targets = BTreeMap::new();
+        for table in cluster.tables().values() {
+            for stream in visible_streams(&table.definition, now_us).filter(|it| it.has_log) {
+                let target = Target { table: table.clone(), begun_us: stream.begun_us, timeline };
+                targets.insert(format!("{}/{}", table.name, stream_label(stream)), target);
+            }
+        }
+        targets
     }
 
     async fn step(&self, target: &Target, state: &mut State) -> anyhow::Result<Step> {
-        let Some(stream) = self.stream(target) else {
+        let Some(stream) = target.stream(&self.node) else {
             return Ok(Step::Blocked("the table has changed".to_owned()));
         };
-        update_log(&stream, state).await.map_err(|error| anyhow!(error.message))
+        self.update_log(&stream, target, state).await.map_err(|error| anyhow!(error.message))
+    }
+
+    async fn wait_for_work(&self, state: &mut State) {
+        if let Some(tail) = &state.tail {
+            state.overdue = tail.wait_for_pending().await;
+        }
+        tokio::time::sleep(APPEND_DELAY).await;
     }
 }
 
-async fn update_log(stream: &Stream<'_>, state: &mut State) -> Result<Step> {
-    let log = Log::new(stream)?;
-    state.tail = Some(log.tail.clone());
-    let overdue = std::mem::replace(&mut state.overdue, log.tail.pending());
-    let is_current =
-        |head: &Head| overdue.iter().all(|(group, until)| *until <= head.covered(group.0));
-    if state.has_polled
-        && state.head.as_ref().is_some_and(|head| is_current(head) && !log.needs_maintenance(head))
-    {
-        return Ok(Step::Idle(CHECK_INTERVAL));
+impl StreamLogJob {
+    async fn update_log(
+        &self,
+        stream: &Stream<'_>,
+        target: &Target,
+        state: &mut State,
+    ) -> Result<Step> {
+        let log = Log::new(stream)?;
+        if state.tail.replace(log.tail.clone()).is_none() {
+            // The tail lacks the rows that were committed before it existed.
+            self.polls.request(target);
+        }
+        if let Some(head) = &state.head
+            && log.tail.pending().is_empty()
+            && !log.needs_maintenance(head)
+        {
+            return Ok(Step::Idle(idle_time(&log, head)));
+        }
+
+        let mut stored = log.read_head().await?;
+        if state.overdue.iter().any(|(group, until)| *until > stored.head.covered(group.0)) {
+            stored = log.flush(stored).await?;
+        }
+        let head = state.head.insert(log.maintain(stored).await?.head);
+        state.overdue.clear();
+        if let Some(generation) = head.generation()
+            && state.generation.replace(generation).is_some_and(|old| old != generation)
+        {
+            // The log was lost, and its replacement starts empty.
+            self.polls.request(target);
+        }
+        Ok(Step::Idle(idle_time(&log, head)))
     }
-    let mut stored = log.read_head().await?;
-    let needs_poll = !state.has_polled && !stored.head.is_closed();
-    let poll_result = if needs_poll { log.poll_groups(&stored.head).await } else { Ok(()) };
-    if needs_poll || !is_current(&stored.head) {
-        stored = log.flush(stored).await?;
+}
+
+/// Returns how long a log needs no step, unless it gets new rows.
+fn idle_time(log: &Log<'_>, head: &Head) -> Duration {
+    let now_ms = log.stream.node.cluster.cluster_time_us() / 1_000;
+    if log.needs_maintenance(head) {
+        return APPEND_DELAY;
     }
-    poll_result?;
-    state.has_polled = true;
-    state.head = Some(log.maintain(stored).await?.head);
-    Ok(Step::Idle(CHECK_INTERVAL))
+    // A rollover that is overdue waits for old shards to expire.
+    let open_epoch = head.epochs.last().filter(|_| !head.is_closed());
+    let remaining_ms = open_epoch
+        .and_then(|epoch| (epoch.id.opened_ms + log.policy().rollover_ms).checked_sub(now_ms));
+    remaining_ms.map_or(MAX_IDLE_TIME, Duration::from_millis).clamp(APPEND_DELAY, MAX_IDLE_TIME)
 }

@@ -12,13 +12,13 @@ use kinfold_cluster::catalog::STREAM_RETENTION_MS;
 use kinfold_node::HistoryTail;
 use kinfold_node::strict_client::{SystemRecord, SystemTable};
 use kinfold_protocol::strict_tables::derivations;
-use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, Version};
+use kinfold_strict::request::Version;
 
 use super::Stream;
-use super::history::{PartitionHistory, query};
+use super::history::PartitionHistory;
 use super::log::{Head, HistoryState, Retention, ShardPolicy, Span};
 use super::log_shards;
-use crate::error::{self, ErrorKind, Result};
+use crate::error::{self, Result};
 
 /// Number of spans in a page. Each append rewrites up to this many.
 const PAGE_LEN: u64 = 128;
@@ -180,33 +180,6 @@ impl<'a> Log<'a> {
         StoredHead { head, version }
     }
 
-    /// Asks every Raft group for rows that the log lacks, and adds them to the tail. Unlike the local
-    /// replicas, they know every acknowledged write. After an error, the other groups have been asked.
-    pub async fn poll_groups(&self, head: &Head) -> Result<()> {
-        let poll = |partition| async move {
-            let history = PartitionHistory { stream: self.stream, partition };
-            let (covered, latest) = (head.covered(partition), history.latest().await?);
-            if latest <= covered {
-                return Ok(());
-            }
-            // The group's version also counts the writes to other tables.
-            // A read after version 0 would not report trimmed rows.
-            let probe = ChangeQuery {
-                until: Some(latest),
-                ..query(ChangeQueryStart::After(covered.max(Version(1))), 1)
-            };
-            match history.read(probe).await {
-                Ok(page) if page.changes.is_empty() && page.cursor == latest => {}
-                Err(error) if error.kind != ErrorKind::TrimmedData => return Err(error),
-                _ => self.tail.observe(Partition(partition), latest),
-            }
-            Ok(())
-        };
-        let polls = stream::iter(0..self.stream.node.cluster.partition_count()).map(poll);
-        let results: Vec<Result<()>> = polls.buffer_unordered(MAX_CONCURRENT_READS).collect().await;
-        results.into_iter().collect()
-    }
-
     /// Returns the successor of a committed head that includes the tail.
     async fn with_tail(&self, mut head: Head) -> Result<Head> {
         for (page, spans) in head.take_full_pages() {
@@ -263,10 +236,7 @@ impl<'a> Log<'a> {
     pub async fn update_shards(&self, mut stored: StoredHead) -> Result<StoredHead> {
         let is_on = self.stream.settings.is_on;
         if self.must_end_epoch(&stored.head) {
-            // At a rollover, the children take the rows of a group that does not respond.
-            self.poll_groups(&stored.head)
-                .await
-                .or_else(|error| if is_on { Ok(()) } else { Err(error) })?;
+            self.poll_before_closing(&stored.head).await?;
             stored = self.read_head().await?;
         }
         let mut last_records = None;

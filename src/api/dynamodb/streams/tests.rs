@@ -1,5 +1,6 @@
 //! Reads streams on an in-memory cluster, in virtual time.
 
+mod idle;
 mod repair;
 
 use std::collections::BTreeMap;

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use kinfold_causality::id::{Partition, TableId};
-use kinfold_strict::derived::history::row_version;
+use kinfold_strict::derived::history::{HistoryEnd, row_version};
 use kinfold_strict::derived::{KeyPrefix, hidden_table_id};
 use kinfold_strict::entry::{Change, Entry};
 use kinfold_strict::request::Version;
+use tokio::sync::Notify;
 
 use crate::{Feeds, lock};
 
@@ -19,6 +20,7 @@ pub struct HistoryTail {
     table: TableId,
     prefix: KeyPrefix,
     pending: Mutex<BTreeMap<Partition, Version>>,
+    observed: Notify,
 }
 
 impl HistoryTail {
@@ -27,11 +29,24 @@ impl HistoryTail {
         lock(&self.pending).clone()
     }
 
+    /// Waits until [`Self::pending`] is not empty, and returns it.
+    pub async fn wait_for_pending(&self) -> BTreeMap<Partition, Version> {
+        loop {
+            let observed = self.observed.notified();
+            let pending = self.pending();
+            if !pending.is_empty() {
+                return pending;
+            }
+            observed.await;
+        }
+    }
+
     /// Notes that a group has committed records up to `version`.
     pub fn observe(&self, group: Partition, version: Version) {
         let mut pending = lock(&self.pending);
         let newest = pending.entry(group).or_default();
         *newest = version.max(*newest);
+        self.observed.notify_waiters();
     }
 
     /// Forgets the groups whose newest record satisfies `is_handled`.
@@ -62,6 +77,22 @@ impl HistoryTails {
 }
 
 impl Feeds {
+    /// Returns whether any tail is in use.
+    pub fn has_history_tails(&self) -> bool {
+        lock(&self.history_tails.0).values().any(|tail| tail.strong_count() > 0)
+    }
+
+    /// Passes the ends that a group's leader has reported to their tails.
+    pub fn observe_history_ends(&self, group: Partition, ends: &[HistoryEnd]) {
+        for end in ends {
+            let (tails, table) = (lock(&self.history_tails.0), hidden_table_id(end.table));
+            (tails.range((table, 0)..=(table, u64::MAX)))
+                .filter_map(|(_, tail)| tail.upgrade())
+                .filter(|tail| tail.prefix == end.prefix)
+                .for_each(|tail| tail.observe(group, end.version));
+        }
+    }
+
     /// Returns the tail of a table's history for a subscriber. It exists until its last user drops it.
     pub fn history_tail(
         &self,
@@ -75,7 +106,12 @@ impl Feeds {
         {
             return tail;
         }
-        let tail = Arc::new(HistoryTail { table, prefix, pending: Mutex::default() });
+        let tail = Arc::new(HistoryTail {
+            table,
+            prefix,
+            pending: Mutex::default(),
+            observed: Notify::new(),
+        });
         tails.retain(|_, tail| tail.strong_count() > 0);
         tails.insert(key, Arc::downgrade(&tail));
         tail
