@@ -121,6 +121,7 @@ async fn expired_pages_cause_no_rebuild() {
         let shard = harness.head().await.epochs[0].id;
         // The shard closes late, so it outlives its pages.
         harness.skip_hours(40).await;
+        assert_eq!(log_shards::list(&harness.stream(0)).await.expect("shards").len(), 2);
         harness.configure(|table| table.history = Some(history_hours * HOUR_MS as u64)).await;
         assert!(log_record(&harness.stream(0), 0).get().await.expect("a read").is_none());
         harness.written.clear();
