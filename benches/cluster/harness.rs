@@ -64,6 +64,9 @@ pub struct Usage {
     /// The bytes of all read calls, whether the page cache, the disk or a socket served them.
     pub read_bytes: f64,
     pub disk_read_bytes: f64,
+    /// Bytes passed to write calls.
+    pub written_bytes: f64,
+    /// Counts whole folios, which are large after a sequential read.
     pub disk_written_bytes: f64,
 }
 
@@ -77,6 +80,7 @@ impl Usage {
             cpu_seconds: nodes.iter().map(cpu_seconds).sum(),
             read_bytes: io_total("rchar:"),
             disk_read_bytes: io_total("read_bytes:"),
+            written_bytes: io_total("wchar:"),
             disk_written_bytes: io_total("write_bytes:"),
         }
     }
@@ -93,6 +97,7 @@ impl Usage {
             cpu_seconds: self.cpu_seconds - other.cpu_seconds,
             read_bytes: self.read_bytes - other.read_bytes,
             disk_read_bytes: self.disk_read_bytes - other.disk_read_bytes,
+            written_bytes: self.written_bytes - other.written_bytes,
             disk_written_bytes: self.disk_written_bytes - other.disk_written_bytes,
         }
     }

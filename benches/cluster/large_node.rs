@@ -101,7 +101,7 @@ fn report(name: &str, elapsed: Duration, usage: Usage) {
         usage.cpu_seconds,
         usage.read_bytes / 1e6,
         usage.disk_read_bytes / 1e6,
-        usage.disk_written_bytes / 1e6,
+        usage.written_bytes / 1e6,
     );
 }
 
