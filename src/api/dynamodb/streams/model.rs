@@ -31,7 +31,7 @@ type Writes = Vec<Write>;
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Write {
     Page(u64, Vec<Span>),
-    Head { expected: Head, new: Head },
+    Head { expected: Box<Head>, new: Head },
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -65,7 +65,7 @@ impl World {
         let mut writes =
             Vec::from_iter(pages.into_iter().map(|(number, spans)| Write::Page(number, spans)));
         let position = if bug == Some(Bug::PagesLast) { writes.len() } else { 0 };
-        writes.insert(position, Write::Head { expected: self.head.clone(), new });
+        writes.insert(position, Write::Head { expected: self.head.clone().into(), new });
         writes
     }
 
@@ -84,7 +84,7 @@ impl World {
                 step(&|world| match world.writers[index].pop().expect("a write") {
                     Write::Page(number, spans) => drop(world.pages.insert(number, spans)),
                     Write::Head { expected, new }
-                        if expected == world.head || bug == Some(Bug::BlindWrite) =>
+                        if *expected == world.head || bug == Some(Bug::BlindWrite) =>
                     {
                         world.head = new;
                     }

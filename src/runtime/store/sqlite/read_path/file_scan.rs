@@ -2,7 +2,7 @@
 //!
 //! Guarantees: each page of the file is read once, and large values of other partitions are not read.
 //! Corrupt rows are recorded and skipped. A file that is known to be corrupt is not scanned, because only
-//! its key index tells which rows a repair has replaced.
+//! its key index shows which rows a repair has replaced.
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::effect::{FilePage, FileRow, FileScan, StoreError, StoreReply, StoreResult};
