@@ -267,9 +267,12 @@ async fn risky_table_changes_return_warnings() {
     let second = patch(r#"{"n": 3}"#).await;
     let text = warnings(&second)[0].to_string();
     assert!(text.contains("n goes from 2 to 3") && text.contains("reads may miss"), "{text}");
+    let all = server.put("/v1/tables/t", &[], r#"{"n": 3, "r": 3}"#).await;
+    let text = json!(warnings(&all)).to_string();
+    assert!(text.contains("with r = 2 and w = 2, they succeed"), "{text}");
     let oversized = server.put("/v1/tables/t", &[], r#"{"n": 9, "r": 1}"#).await;
     let text = json!(warnings(&oversized)).to_string();
-    assert!(text.contains("w needs 5 nodes and there is 3: writes are rejected"), "{text}");
+    assert!(text.contains("w needs 5 nodes, but the cluster has 3: writes are rejected"), "{text}");
     assert!(!text.contains("reads are rejected"), "{text}");
     let replaced = server.put("/v1/tables/t", &[], r#"{"n": 3}"#).await;
     let text = json!(warnings(&replaced)).to_string();

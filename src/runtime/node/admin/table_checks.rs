@@ -114,9 +114,13 @@ impl CatalogAdmin {
             ));
         }
         if definition.reads_need_all_replicas() && members > 1 {
+            let advice = match n {
+                2 => "n = 3, or r = 1 and w = 2".to_owned(),
+                _ => format!("r = {0} and w = {0}", n / 2 + 1),
+            };
             warnings.push(format!(
                 "reads need all {n} replicas of an item: while a node restarts, reads of its items \
-                 fail with 503; with n = 3, or r = 1 and w = {n}, they succeed"
+                 fail with 503; with {advice}, they succeed"
             ));
         }
         for (operation, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)]
@@ -124,8 +128,8 @@ impl CatalogAdmin {
             let quorum_size = size.resolve(n).unwrap_or(n);
             if quorum_size as usize > members {
                 warnings.push(format!(
-                    "{key} needs {quorum_size} nodes and there is {members}: {operation} are rejected \
-                     until more join; a table for a single node has n = 1"
+                    "{key} needs {quorum_size} nodes, but the cluster has {members}: {operation} are \
+                     rejected until more join, or until you lower n and {key}"
                 ));
             }
         }
