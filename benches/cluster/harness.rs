@@ -5,19 +5,25 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use comfy_table::{CellAlignment, Table, presets};
+use kinfold_base::cores::MIN_CORES_ENV_VAR;
 use serde_json::Value;
 
-use crate::common::{Cluster, ClusterConfig, Node, kinfold_command, output_of, wait_for_response};
+use crate::common::{
+    Cluster, ClusterConfig, LaunchOptions, Node, kinfold_command, output_of, wait_for_response,
+};
 
 /// Number of nodes that a benchmark starts with. Each holds a replica of every item.
 pub const NODE_COUNT: usize = 3;
 
 /// Configures `count` nodes with the table `raw` and the TOML sections in `config`. Unlike in tests,
-/// all other settings keep their production defaults.
+/// all other settings keep their production defaults, and only the caller can raise the core count.
 pub fn prepare(server: &Path, count: usize, config: &str) -> Cluster {
     let cluster = Cluster::prepare(count, ClusterConfig::default());
     let seeds = &cluster.seeds()[..NODE_COUNT];
+    let min_cores = std::env::var(MIN_CORES_ENV_VAR).unwrap_or_else(|_| "1".to_owned());
     for node in &cluster.nodes {
+        let env = vec![(MIN_CORES_ENV_VAR.to_owned(), min_cores.clone())];
+        node.set_launch(LaunchOptions { env, ..LaunchOptions::default() });
         node.set_binary(server);
         node.write_config(&format!("{}{config}\n[tables.raw]\n", node.node_section(seeds)));
     }
