@@ -15,15 +15,20 @@ use crate::common::{
 /// Number of nodes that a benchmark starts with. Each holds a replica of every item.
 pub const NODE_COUNT: usize = 3;
 
+/// Returns options with which a node uses its real core count, unless the caller's environment raises it.
+pub fn launch_options() -> LaunchOptions {
+    let min_cores = std::env::var(MIN_CORES_ENV_VAR).unwrap_or_else(|_| "1".to_owned());
+    let env = vec![(MIN_CORES_ENV_VAR.to_owned(), min_cores)];
+    LaunchOptions { env, ..LaunchOptions::default() }
+}
+
 /// Configures `count` nodes with the table `raw` and the TOML sections in `config`. Unlike in tests,
-/// all other settings keep their production defaults, and only the caller can raise the core count.
+/// all other settings keep their production defaults.
 pub fn prepare(server: &Path, count: usize, config: &str) -> Cluster {
     let cluster = Cluster::prepare(count, ClusterConfig::default());
     let seeds = &cluster.seeds()[..NODE_COUNT];
-    let min_cores = std::env::var(MIN_CORES_ENV_VAR).unwrap_or_else(|_| "1".to_owned());
     for node in &cluster.nodes {
-        let env = vec![(MIN_CORES_ENV_VAR.to_owned(), min_cores.clone())];
-        node.set_launch(LaunchOptions { env, ..LaunchOptions::default() });
+        node.set_launch(launch_options());
         node.set_binary(server);
         node.write_config(&format!("{}{config}\n[tables.raw]\n", node.node_section(seeds)));
     }

@@ -57,7 +57,7 @@ pub fn run(args: &Args, server: &Path) {
     for node in &cluster.nodes {
         if is_pinned {
             let wrapper = ["taskset", "-c", "0"].map(String::from).to_vec();
-            node.set_launch(LaunchOptions { wrapper, ..LaunchOptions::default() });
+            node.set_launch(LaunchOptions { wrapper, ..harness::launch_options() });
         }
         node.set_args(&["--durability", &args.durability]);
     }
