@@ -182,7 +182,7 @@ pub struct ClusterConfig {
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub reap_after: Duration,
     /// Percentage of the store's time that background work may use under continuous client load.
-    /// Unless it is set, rebuilds and joins may use 60.
+    /// Unless it is set, rebuilds and joins may use 30.
     pub background_percent: u32,
     /// Bytes per second that the node may send for rebuilds and repair, and that it may fetch. 0 means
     /// no limit.

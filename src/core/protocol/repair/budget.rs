@@ -25,8 +25,8 @@ use crate::anti_entropy::MAX_BATCH_BYTES;
 /// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.
 pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
 /// The default for copying whole replicas. Until that ends, another failure can lose data, so it may
-/// double client p99 latency.
-const DEFAULT_REBUILD_PERCENT: u32 = 60;
+/// about double client p99 latency.
+const DEFAULT_REBUILD_PERCENT: u32 = 30;
 /// Maximum delay after one step (batch) of background work. At 64 rows per step, an overloaded
 /// store still ingests about 300 rows per second.
 const MAX_DELAY_MS: u64 = 200;
@@ -420,7 +420,7 @@ mod tests {
             [RebuildIngest, RebuildRead, Scrub]
                 .map(|task| 100_000 / budget.cost_with_delay_us(task, 1_000))
         };
-        assert_eq!(shares(None), [60, 60, 20]);
+        assert_eq!(shares(None), [30, 30, 20]);
         assert_eq!(shares(Some(20)), [20; 3]);
     }
 
