@@ -2,7 +2,7 @@
 //!
 //! Guarantees: a node does not start unless the configured secret and certificate load. Both are
 //! reloaded every [`RELOAD_INTERVAL`], and changes apply to all components at once. If a reload
-//! fails, the error is logged and the previous contents stay in effect.
+//! fails, the previous contents stay in effect, and the error is logged if a retry fails too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +29,9 @@ const RELOAD_FAILED_SUFFIX: &str = "keeping the previously loaded version";
 /// Interval between reloads of the secret and TLS files. The documentation guarantees that changes
 /// take effect within ten seconds.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before a new reload error is confirmed. A certificate and its key are replaced one after the
+/// other, so a reload in between finds a missing file or a mismatch.
+const RELOAD_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A warning is logged once the certificate expires within this many seconds.
 const CERTIFICATE_EXPIRY_WARNING_S: i64 = 14 * 86_400;
 
@@ -233,6 +236,24 @@ impl NodeSecrets {
         errors
     }
 
+    /// Reloads the files, and retries once if that finds an error that is not in `known_errors`.
+    async fn reload_with_retry(
+        self: &Arc<Self>,
+        clock: &dyn Clock,
+        known_errors: &[String],
+    ) -> Vec<String> {
+        let reload = || {
+            let (secrets, now_s) = (self.clone(), (clock.now().wall_us / 1_000_000) as i64);
+            host::spawn_blocking(move || secrets.reload(now_s))
+        };
+        let errors = reload().await.unwrap_or_default();
+        if errors.iter().all(|error| known_errors.contains(error)) {
+            return errors;
+        }
+        tokio::time::sleep(RELOAD_RETRY_DELAY).await;
+        reload().await.unwrap_or_default()
+    }
+
     /// Periodically reloads the secret and TLS files and publishes the node's security status,
     /// until the node is dropped.
     pub async fn reload_periodically(
@@ -243,10 +264,8 @@ impl NodeSecrets {
         let mut logged_errors = Vec::new();
         let mut warned_of_expiry = false;
         loop {
-            let node_secrets = self.clone();
+            let errors = self.reload_with_retry(&*clock, &logged_errors).await;
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
-            let result = host::spawn_blocking(move || node_secrets.reload(now_s)).await;
-            let errors = result.unwrap_or_default();
             for error_message in
                 errors.iter().filter(|error_message| !logged_errors.contains(*error_message))
             {
@@ -267,5 +286,40 @@ impl NodeSecrets {
             }
             tokio::time::sleep(RELOAD_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use kinfold_base::clock::ManualClock;
+
+    use super::*;
+    use crate::config::NodeSettings;
+
+    #[tokio::test(start_paused = true)]
+    async fn file_that_is_being_replaced_is_not_an_error() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let [old, new] = [1, 2].map(|byte| Secrets::from_bytes([byte; 32]));
+        fs::write(&file, old.to_base64()).unwrap();
+        let text = format!(
+            "[node]\nname = 'a'\ndata_dir = 'a'\n[access]\nmode = 'warn'\nsecret_file = {:?}",
+            file.path()
+        );
+        let config = Config::parse(&text, "test", NodeSettings::default()).unwrap();
+        let secrets = Arc::new(NodeSecrets::open(&config, config.node.listen).unwrap());
+        let clock = ManualClock::default();
+
+        fs::write(&file, "").unwrap();
+        assert_eq!(secrets.reload_with_retry(&clock, &[]).await.len(), 1);
+
+        let finish_writing = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            fs::write(&file, new.to_base64()).unwrap();
+        };
+        let (errors, ()) = tokio::join!(secrets.reload_with_retry(&clock, &[]), finish_writing);
+        assert!(errors.is_empty(), "{errors:?}");
+        assert_eq!(secrets.security_status().secret_fingerprints, new.raw_fingerprints());
     }
 }

@@ -246,11 +246,7 @@ fn authentication_rollout_and_rotation_cause_no_failed_requests() {
     // Renew the TLS certificate without a restart.
     let days_until_expiry = rollout.metric_sum(0, "kinfold_certificate_days_left");
     assert!((390.0..400.0).contains(&days_until_expiry), "{days_until_expiry}");
-    for extension in ["pem", "key"] {
-        fs::remove_file(dir.join(format!("certificates/127.0.0.1.{extension}")))
-            .expect("remove old certificate");
-    }
-    run_cli_ok(&dir, &["access", "certificates", "127.0.0.1,localhost"], &[]);
+    run_cli_ok(&dir, &["access", "certificates", "--renew", "127.0.0.1,localhost"], &[]);
     eventually("the new certificate is loaded", || {
         let days_now = rollout.metric_sum(0, "kinfold_certificate_days_left");
         (days_now > days_until_expiry).then_some(()).ok_or_else(|| days_now.to_string())
