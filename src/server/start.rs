@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use kinfold_base::clock::{Clock, SeededRng};
-use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo};
+use kinfold_cluster::catalog::{Catalog, Digest};
 use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
 use kinfold_node::config_file::ConfigApplier;
 use kinfold_node::host::spawn_compilation;
@@ -26,7 +26,9 @@ use kinfold_protocol::module_logs::LogEntry;
 use kinfold_reconcile::ModuleRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 use kinfold_reconcile::quarantine::QuarantineRunner;
-use kinfold_reconcile::registry::{LoadError, Registry, UploadCheck, UploadError, ValidatedUpload};
+use kinfold_reconcile::registry::{
+    LoadError, Registry, UploadCheck, UploadError, ValidatedUpload, describe_built_ins,
+};
 use kinfold_reconcile::single_flight::SingleFlightRunner;
 use kinfold_reconcile::version_fallback::VersionFallbackRunner;
 use kinfold_reconcile::wasm::{Sandbox, WorkerPool};
@@ -276,22 +278,19 @@ async fn open_store(
     task.await?
 }
 
-/// The module registry, the worker pool and the built-in modules.
-type SandboxComponents = (Arc<Registry>, Arc<WorkerPool>, Vec<(&'static str, ModuleInfo)>);
-
-/// Opens the WASM sandbox and the module registry, and compiles the built-in modules.
-async fn open_sandbox(config: &Config, clock: Arc<dyn Clock>) -> anyhow::Result<SandboxComponents> {
+/// Opens the WASM sandbox and the module registry.
+async fn open_sandbox(
+    config: &Config,
+    clock: Arc<dyn Clock>,
+) -> anyhow::Result<(Arc<Registry>, Arc<WorkerPool>)> {
     let limits = config.sandbox_limits();
     let modules_dir = config.node.data_dir.join("modules");
     let compiled_dir = config.node.data_dir.join("compiled");
-    let has_built_ins = config.node.has_built_ins;
     let task = spawn_compilation(&Handle::current(), move || {
         let sandbox = Arc::new(Sandbox::new(limits, Some(compiled_dir))?);
         let registry = Arc::new(Registry::open(modules_dir, sandbox.clone())?);
-        let modules = has_built_ins.then(|| registry.load_built_ins()).transpose();
-        let modules = modules.context("a built-in reconciler")?.unwrap_or_default();
         let workers = Arc::new(WorkerPool::start_with_clock(sandbox, clock)?);
-        anyhow::Ok((registry, workers, modules))
+        anyhow::Ok((registry, workers))
     });
     task.await?
 }
@@ -350,7 +349,7 @@ pub(super) async fn start(
     let metrics = Arc::new(Metrics::new());
     let data_dir = config.node.data_dir.clone();
     let store = open_store(host.clone(), config, &mut rng).await?;
-    let (registry, workers, built_in_modules) = open_sandbox(config, clock.clone()).await?;
+    let (registry, workers) = open_sandbox(config, clock.clone()).await?;
     let persisted_membership = load_membership(&store, startup_state, &data_dir)?;
     let is_new_node = persisted_membership.is_none();
     let catalog =
@@ -394,7 +393,8 @@ pub(super) async fn start(
     node.members.set_security_status(admission.secrets().security_status());
     let transport =
         start_with_transport(config, admission, startup_state, &node, &address, initial_effects);
-    node.admin.propose_built_ins(built_in_modules).await?;
+    let built_ins = if config.node.has_built_ins { describe_built_ins() } else { Vec::new() };
+    node.admin.propose_built_ins(built_ins).await?;
     let config_applier = Arc::new(reload::start_applier(&node, config).await?);
     if store.needs_rebuild() || store.has_strict_loss() {
         tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));

@@ -9,7 +9,8 @@ use std::path::Path;
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::{DevCluster, kinfold_command};
+use kinfold_reconcile::registry::{YJS, built_ins};
+use kinfold_reconcile::wasm::{Sandbox, SandboxLimits};
 
 const SHARED_CACHE_DIR: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kinfold/compiled");
 
@@ -25,7 +26,12 @@ pub fn copy_to_node(data_dir: &Path) {
 
 /// Fills the cache with the built-in modules, which the first nodes would otherwise all compile at once.
 fn compile_built_ins() {
-    DevCluster::start(&mut kinfold_command(&["dev", "--nodes", "1"])).stop();
+    let sandbox = Sandbox::new(SandboxLimits::default(), Some(SHARED_CACHE_DIR.into()));
+    let sandbox = sandbox.expect("a sandbox");
+    // Few tests need the largest module.
+    for (_, bytes) in built_ins().iter().filter(|(name, _)| *name != YJS) {
+        sandbox.prepare(bytes).expect("a valid module");
+    }
 }
 
 /// Adds the modules that a node has compiled to the shared cache.

@@ -15,7 +15,7 @@ use kinfold_cluster::membership::GossipTiming;
 
 use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, eventually, item_url, wait_until};
 
-const TABLE_CONFIG: &str = "[tables.raw]\nn = 1\n";
+const TABLE_CONFIG: &str = "[tables.raw]\nn = 1\nreconciler = \"lww\"\n";
 
 fn replace_with_fifo(path: &Path) {
     fs::remove_file(path).expect("remove the file");

@@ -22,7 +22,7 @@
 //! [`settings`] defines the table settings, [`CatalogChange`] the changes that operators can
 //! request, and [`ReconcilerHistory`] the log of module deployments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinfold_causality::id::TableId;
@@ -646,16 +646,17 @@ impl Catalog {
         fallbacks
     }
 
-    /// Returns the digests of all module versions that nodes must keep loaded.
+    /// Returns the digests of all module versions that nodes must keep loaded. A built-in module is
+    /// needed only while a table uses it, because it cannot be lost.
     pub fn module_digests(&self) -> Vec<Digest> {
+        let used_names: BTreeSet<_> =
+            self.tables().flat_map(|(_, table)| table.module_names()).collect();
         let mut digests: Vec<Digest> = self
             .reconcilers()
             .flat_map(|(name, definition)| {
                 definition.modules.iter().map(move |module| (name, module))
             })
-            .filter(|(name, module)| {
-                !module.is_loaded_on_demand() || self.tables_using(name).next().is_some()
-            })
+            .filter(|(name, module)| !module.built_in || used_names.contains(name))
             .map(|(_, module)| module.digest)
             .collect();
         digests.sort_unstable();

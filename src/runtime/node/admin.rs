@@ -49,7 +49,8 @@ pub struct UploadOptions {
     pub keep_current_version: bool,
 }
 
-/// The time that peers get to compile a built-in module on its first use, even on a busy machine.
+/// The time that peers get to compile a large built-in module on its first use, even on a busy
+/// machine.
 const FIRST_USE_TIMEOUT_MS: u64 = 60_000;
 
 /// Fails if `module` is unchecked, and the current version of `name` has passed the law check.

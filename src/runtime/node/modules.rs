@@ -51,20 +51,27 @@ impl Modules {
         })
     }
 
-    /// Compiles a built-in module that `change` is the first to need. Returns whether there was one.
+    /// Compiles the built-in modules that `change` needs. Returns whether it is the first to need a
+    /// large one.
     pub(crate) async fn load_on_demand(&self, change: &CatalogChange) -> Result<bool, AdminError> {
         let catalog = self.cluster.catalog();
-        let mut modules = catalog.reconcilers().flat_map(|(_, reconciler)| &reconciler.modules);
         let needed = catalog.validate_change(change).unwrap_or_default();
-        let module =
-            modules.find(|module| module.is_loaded_on_demand() && needed.contains(&module.digest));
-        let unused = module.filter(|module| !catalog.module_digests().contains(&module.digest));
-        let Some((module, bytes)) =
-            unused.and_then(|module| Some((module, self.bytes(module.digest)?)))
-        else {
-            return Ok(false);
-        };
-        self.install(module.digest, bytes).await.map(|()| true)
+        self.load_built_ins(&needed).await?;
+        Ok(built_ins_among(&catalog, &needed).iter().any(|module| {
+            module.is_large_built_in() && !catalog.module_digests().contains(&module.digest)
+        }))
+    }
+
+    /// Returns once the built-in modules among `digests` are loaded.
+    pub(crate) async fn load_built_ins(&self, digests: &[Digest]) -> Result<(), AdminError> {
+        let catalog = self.cluster.catalog();
+        for module in built_ins_among(&catalog, digests) {
+            let is_loaded = self.cluster.machine().is_module_loaded(module.digest);
+            if !is_loaded && let Some(bytes) = self.bytes(module.digest) {
+                self.install(module.digest, bytes).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Stores and loads a module that has already passed the upload checks.
@@ -262,4 +269,9 @@ impl Modules {
             }
         });
     }
+}
+
+fn built_ins_among<'c>(catalog: &'c Catalog, digests: &[Digest]) -> Vec<&'c ModuleInfo> {
+    let modules = catalog.reconcilers().flat_map(|(_, reconciler)| &reconciler.modules);
+    modules.filter(|module| module.built_in && digests.contains(&module.digest)).collect()
 }

@@ -6,74 +6,24 @@
 //! survive a crash. Built-in modules are always available and need no file. Files are not deleted,
 //! because a rollback may need them.
 
+mod built_in;
+
 use std::fs;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use kinfold_base::shared_file::sync_dir;
 use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
 use serde_json::{Value, json};
 
+use self::built_in::built_in_binary;
+pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of};
+pub use self::built_in::{YJS, built_ins, describe_built_ins, is_built_in};
 use crate::laws::{self, Counterexample, Samples, Verdict};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
-
-/// Embeds the built-in modules from the given directory as `(name, bytes)` pairs. To add one, list
-/// its name here and put its source in `reconcilers/built-in/`.
-macro_rules! embedded {
-    ($folder:literal) => {
-        embedded!($folder, "cart-union" "counter" "list" "lww" "lww-map" "or-cart" "or-set" "pn-counter" "text" "yjs")
-    };
-    ($folder:literal, $($name:literal)*) => {
-        &[$((
-            $name,
-            include_bytes!(concat!("prebuilt/", $folder, $name, ".wasm")),
-        )),*]
-    };
-}
-
-/// The built-in modules as first released. Catalogs refer to the digests of these binaries.
-static BUILT_INS: &[(&str, &[u8])] = embedded!("released/");
-
-/// The latest builds of the built-in modules, which run in place of the released binaries.
-pub(super) static LATEST_BUILT_INS: &[(&str, &[u8])] = embedded!("");
-
-/// The name of the only built-in module that is compiled on first use.
-pub const YJS: &str = "yjs";
-
-/// The digests of `BUILT_INS`, in the same order.
-static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
-    LazyLock::new(|| BUILT_INS.iter().map(|(_, bytes)| digest_of(bytes)).collect());
-
-/// Returns the digest of a module. A built-in module is hashed only once per process.
-pub(crate) fn digest_of(bytes: &[u8]) -> Digest {
-    static DIGESTS: LazyLock<Vec<(&[u8], OnceLock<Digest>)>> = LazyLock::new(|| {
-        let builds = BUILT_INS.iter().chain(LATEST_BUILT_INS);
-        builds.map(|(_, build)| (*build, OnceLock::new())).collect()
-    });
-    match DIGESTS.iter().find(|(build, _)| *build == bytes) {
-        Some((_, digest)) => *digest.get_or_init(|| Digest::of(bytes)),
-        None => Digest::of(bytes),
-    }
-}
-
-/// Returns the name and released binary of each built-in module.
-pub fn built_ins() -> &'static [(&'static str, &'static [u8])] {
-    BUILT_INS
-}
-
-/// Returns true if `name` is a built-in reconciler.
-pub fn is_built_in(name: &str) -> bool {
-    BUILT_INS.iter().any(|(built_in, _)| *built_in == name)
-}
-
-/// Returns the binary of the built-in module with this digest, or `None` if there is none.
-fn built_in_binary(digest: Digest) -> Option<&'static [u8]> {
-    let index = BUILT_IN_DIGESTS.iter().position(|candidate| *candidate == digest)?;
-    Some(BUILT_INS[index].1)
-}
 
 /// An error reading or storing a module binary.
 #[derive(Debug, thiserror::Error)]
@@ -132,6 +82,8 @@ pub struct ValidatedUpload {
 pub struct Registry {
     dir: PathBuf,
     sandbox: Arc<Sandbox>,
+    /// Held while a built-in module is loaded, which several tasks request at its first use.
+    built_in_lock: Mutex<()>,
 }
 
 impl Registry {
@@ -139,7 +91,7 @@ impl Registry {
     pub fn open(dir: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
         fs::create_dir_all(&dir)
             .map_err(|source| RegistryError::Io { path: dir.clone(), source })?;
-        Ok(Registry { dir, sandbox })
+        Ok(Registry { dir, sandbox, built_in_lock: Mutex::default() })
     }
 
     /// Returns the sandbox that runs the modules.
@@ -211,6 +163,7 @@ impl Registry {
             return Ok(module);
         }
         let bytes = self.bytes(digest)?.ok_or(LoadError::NotFound(digest))?;
+        let _guard = built_in_binary(digest).map(|_| self.built_in_lock.lock());
         Ok(self.sandbox.load(&bytes)?)
     }
 
@@ -256,31 +209,6 @@ impl Registry {
             law_check = add_table_verdict(law_check, &report.verdict, check)?;
         }
         Ok(ValidatedUpload { info: describe_module(&loaded_module, law_check), is_cut_short })
-    }
-
-    /// Returns the metadata of the built-in modules, and loads all except [`YJS`].
-    ///
-    /// Skips the law check, which kinfold's test suite runs on the same binaries.
-    pub fn load_built_ins(&self) -> Result<Vec<(&'static str, ModuleInfo)>, LoadError> {
-        let load = |(name, bytes): &(&'static str, &[u8])| {
-            if *name == YJS {
-                return Ok((*name, describe_yjs(bytes)));
-            }
-            let module = self.load(digest_of(bytes))?;
-            Ok((*name, describe_module(&module, LawCheckResult::BuiltIn)))
-        };
-        BUILT_INS.iter().map(load).collect()
-    }
-}
-
-/// Returns the metadata of the module [`YJS`] without compiling it.
-fn describe_yjs(bytes: &[u8]) -> ModuleInfo {
-    ModuleInfo {
-        eager: true,
-        summary: "A Yjs document, which several people edit".into(),
-        law_check: LawCheckResult::BuiltIn,
-        built_in: true,
-        ..ModuleInfo::new(digest_of(bytes), bytes.len() as u64, ModuleKind::DataType, "0.1.0")
     }
 }
 
@@ -408,12 +336,11 @@ mod tests {
 
     #[test]
     #[ignore = "full tier"]
-    fn only_yjs_is_loaded_on_demand_and_its_metadata_is_accurate() {
+    fn metadata_of_built_ins_is_accurate() {
         let dir = tempfile::tempdir().expect("a folder");
         let registry = registry(&dir);
-        for (name, info) in registry.load_built_ins().expect("built-in modules") {
-            assert_eq!(info.is_loaded_on_demand(), name == YJS);
-            assert_eq!(registry.sandbox().get_module(info.digest).is_none(), name == YJS);
+        for (name, info) in describe_built_ins() {
+            assert_eq!(info.is_large_built_in(), name == YJS);
             let module = registry.load(info.digest).expect("a built-in module");
             assert_eq!(describe_module(&module, LawCheckResult::BuiltIn), info);
         }

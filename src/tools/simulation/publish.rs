@@ -5,12 +5,13 @@
 
 use bytes::Bytes;
 use kinfold_causality::id::NodeId;
-use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest, ModuleInfo};
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 use kinfold_protocol::effect::{Address, Input, RequestId};
 use kinfold_protocol::message::Message;
 use kinfold_reconcile::native::COUNTER_DIGEST;
 
 use crate::random::Choose;
+use crate::tables::BUILT_IN_DIGESTS;
 use crate::{SimEvent, Simulation};
 
 #[cfg(test)]
@@ -33,14 +34,13 @@ impl Simulation {
         request
     }
 
-    /// Reports the modules on disk to the state machine of a starting node.
+    /// Reports the simulated tables' modules, and those on disk, to a starting node.
     pub(super) fn report_stored_modules(&mut self, node: usize) {
         let digests = vec![COUNTER_DIGEST];
         self.step(node, Input::DeduplicatingModules { digests });
-        let digests: Vec<Digest> = self.nodes[node].disk.stored_modules.iter().copied().collect();
-        if !digests.is_empty() {
-            self.step(node, Input::ModulesLoaded { digests });
-        }
+        let stored_digests = self.nodes[node].disk.stored_modules.iter().copied();
+        let digests = stored_digests.chain(BUILT_IN_DIGESTS).collect();
+        self.step(node, Input::ModulesLoaded { digests });
     }
 
     pub(super) fn store_module(&mut self, node: usize, digest: Digest) {
@@ -56,8 +56,7 @@ impl Simulation {
         self.schedule(delay_ms, node, SimEvent::ModulePersisted(digest));
     }
 
-    /// Responds to a peer's request for a module. Ignores the built-in modules that every node
-    /// loads at startup.
+    /// Responds to a peer's request for a module. A built-in one needs no file.
     pub(super) fn serve_module(
         &mut self,
         node: usize,
@@ -66,15 +65,13 @@ impl Simulation {
         digest: Digest,
     ) {
         let catalog = self.machine(node).map(|machine| machine.catalog());
-        let is_preloaded = catalog
+        let is_built_in = catalog
             .into_iter()
             .flat_map(Catalog::reconcilers)
             .filter_map(|(_, reconciler)| reconciler.module(digest))
-            .any(ModuleInfo::is_preloaded);
-        if !is_preloaded {
-            let is_stored = self.nodes[node].disk.stored_modules.contains(&digest);
-            let bytes = is_stored.then(|| Bytes::copy_from_slice(&digest.0));
-            self.send(node, to, address, Message::FetchModuleResponse { digest, bytes });
-        }
+            .any(|module| module.built_in);
+        let has_module = is_built_in || self.nodes[node].disk.stored_modules.contains(&digest);
+        let bytes = has_module.then(|| Bytes::copy_from_slice(&digest.0));
+        self.send(node, to, address, Message::FetchModuleResponse { digest, bytes });
     }
 }

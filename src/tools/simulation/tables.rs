@@ -35,6 +35,9 @@ const COUNTER_TABLE: &str = "counter";
 /// Placeholder module digest for the native reconciler that merges values into the union of their
 /// lines. The digest's value is arbitrary.
 const LINES_DIGEST: Digest = Digest([0x6b; 32]);
+const SET_DIGEST: Digest = Digest([0x73; 32]);
+/// The modules of the simulated tables.
+pub(super) const BUILT_IN_DIGESTS: [Digest; 3] = [LINES_DIGEST, SET_DIGEST, COUNTER_DIGEST];
 /// Maximum number of actors in a causal context of the table `short`.
 const SHORT_CONTEXT_MAX_ACTORS: u32 = 2;
 /// Change feed retention, chosen to outlast any simulation run.
@@ -189,7 +192,7 @@ pub(super) fn propose_replicated_tables(catalog: &mut Catalog) {
 fn propose_catalog(catalog: &mut Catalog, change_feed_tables: &[&str]) {
     let lines_module = module_info(LINES_DIGEST, ModuleKind::Reconciler, "union of lines");
     catalog.propose_reconciler("lines", lines_module);
-    let set_module = module_info(Digest([0x73; 32]), ModuleKind::DataType, "set of lines");
+    let set_module = module_info(SET_DIGEST, ModuleKind::DataType, "set of lines");
     catalog.propose_reconciler("set", set_module);
     let counter_module = module_info(COUNTER_DIGEST, ModuleKind::DataType, "counter");
     catalog.propose_reconciler("counter", counter_module);

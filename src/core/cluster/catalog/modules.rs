@@ -13,10 +13,10 @@ use super::{Catalog, Digest, Register, Table, TableDefinition};
 pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
 /// The format version that introduced [`ModuleInterfaces`] and [`ModuleKind::Validator`].
 const INTERFACES_FORMAT_VERSION: u32 = 6;
-/// The size above which a built-in module is loaded on demand. Those of earlier releases are smaller.
-const MAX_PRELOADED_BYTES: u64 = 256 << 10;
-/// The feature of a module that is loaded on demand, and the format version that introduced it.
-const ON_DEMAND_FEATURE: (&str, u32) = ("this built-in data type", 7);
+/// The size above which a built-in module is large. Those of releases before 0.5 are smaller.
+const MAX_SMALL_BUILT_IN_BYTES: u64 = 256 << 10;
+/// The feature of a large built-in module, and the format version that introduced it.
+const LARGE_BUILT_IN_FEATURE: (&str, u32) = ("this built-in data type", 7);
 
 /// The role that a WASM module declares: merging values, applying operations to a data type, or
 /// validating writes. See `wit/reconciler.wit`.
@@ -138,15 +138,9 @@ impl ModuleInfo {
         }
     }
 
-    /// Returns whether nodes compile this module only while a table uses it, because it is a built-in
-    /// one that would delay every startup.
-    pub fn is_loaded_on_demand(&self) -> bool {
-        self.built_in && self.size_bytes > MAX_PRELOADED_BYTES
-    }
-
-    /// Returns whether every node compiles this module at startup.
-    pub fn is_preloaded(&self) -> bool {
-        self.built_in && !self.is_loaded_on_demand()
+    /// Returns whether this is a built-in module that takes several seconds to compile.
+    pub fn is_large_built_in(&self) -> bool {
+        self.built_in && self.size_bytes > MAX_SMALL_BUILT_IN_BYTES
     }
 
     /// Returns the newest feature that the module uses and the format version that introduced it,
@@ -154,8 +148,8 @@ impl ModuleInfo {
     pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {
         if self.is_law_check_cut_short {
             Some(("a module whose law check was cut short", Self::CUT_SHORT_FORMAT_VERSION))
-        } else if self.is_loaded_on_demand() {
-            Some(ON_DEMAND_FEATURE)
+        } else if self.is_large_built_in() {
+            Some(LARGE_BUILT_IN_FEATURE)
         } else if self.interfaces.validate {
             Some(("a module that exports `validate`", INTERFACES_FORMAT_VERSION))
         } else if self.interfaces.migration {
@@ -242,8 +236,8 @@ impl Catalog {
     pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<(&'static str, u32)> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
         let modules = &reconciler.value.as_ref()?.modules;
-        if modules.iter().any(ModuleInfo::is_loaded_on_demand) {
-            return Some(ON_DEMAND_FEATURE);
+        if modules.iter().any(ModuleInfo::is_large_built_in) {
+            return Some(LARGE_BUILT_IN_FEATURE);
         }
         let feature = modules.iter().find_map(|module| module.kind.gated_feature())?;
         Some((feature, STRICT_TYPES_FORMAT_VERSION))

@@ -71,15 +71,8 @@ impl ModuleTracker {
                     })
             })
         };
-        let digests_in_use = membership.catalog().module_digests();
-        let reconcilers = membership.catalog().reconcilers();
-        let mut modules = reconcilers.flat_map(|(_, reconciler)| &reconciler.modules);
-        modules.any(|module| {
-            !module.is_preloaded()
-                && !self.is_loaded(module.digest)
-                && digests_in_use.contains(&module.digest)
-                && may_arrive(module.digest)
-        })
+        let mut digests = membership.catalog().module_digests().into_iter();
+        digests.any(|digest| !self.is_loaded(digest) && may_arrive(digest))
     }
 
     /// Marks modules as ready to run.

@@ -46,7 +46,10 @@ impl CatalogAdmin {
         }
         // Only the current version of a module is imported, so a pinned one may be missing.
         let mut definition = definition.clone();
-        definition.reconciler_digest.take_if(|digest| !catalog.module_digests().contains(digest));
+        let reconciler = definition.reconciler.as_ref().and_then(|name| catalog.reconciler(name));
+        definition
+            .reconciler_digest
+            .take_if(|digest| reconciler.is_none_or(|entry| entry.module(*digest).is_none()));
         self.driver.update_local_catalog(|local| local.propose_table(name, definition)).await?;
         Ok(true)
     }

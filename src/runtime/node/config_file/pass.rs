@@ -65,6 +65,12 @@ impl<'p> Pass<'p> {
             self.apply_tables(is_strict, applied).await;
         }
         applied.retain(&self.file.tables);
+
+        // If another node has created the tables, load their modules before this node reports ready.
+        let digests = self.node.cluster.catalog().module_digests();
+        if let Err(error) = self.node.modules.load_built_ins(&digests).await {
+            tracing::warn!(%error, "failed to load a built-in module");
+        }
         self.unapplied
     }
 

@@ -279,16 +279,14 @@ fn rebuild_waits_for_each_uploaded_module_unless_it_is_lost() {
 }
 
 #[test]
-fn rebuild_waits_for_an_on_demand_module_only_if_a_table_uses_it() {
+fn rebuild_waits_for_a_built_in_module_only_if_a_table_uses_it() {
     let mut sim = start_cluster(1, settings(3));
-    let digest = Digest::of(b"large");
-    let module =
-        ModuleInfo { size_bytes: 1 << 20, ..module_info(digest, ModuleKind::Reconciler, "") };
-    assert!(module.is_loaded_on_demand());
-    publish(&mut sim, CatalogChange::SetReconciler { name: "large".into(), module });
+    let digest = Digest::of(b"built-in");
+    let module = module_info(digest, ModuleKind::Reconciler, "");
+    publish(&mut sim, CatalogChange::SetReconciler { name: "built-in".into(), module });
     sim.nodes[2].compile_delay_ms = 3 * SETTLE_MS;
     for is_used in [false, true] {
-        let reconciler = is_used.then(|| "large".into());
+        let reconciler = is_used.then(|| "built-in".into());
         let definition = TableDefinition { reconciler, ..TableDefinition::default() };
         let name = format!("table-{is_used}").into();
         publish(
