@@ -22,7 +22,7 @@ use kinfold_cluster::membership::admission::{
 };
 use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
 use kinfold_cluster::membership::{
-    BootstrapOptions, MemberStatus, MembershipFault, MembershipRecord, NodeIdentity,
+    BootstrapOptions, MemberStatus, MembershipFault, MembershipRecord, NodeIdentity, StartupPhase,
 };
 use kinfold_node::Node;
 use kinfold_protocol::effect::Address;
@@ -327,6 +327,11 @@ impl AdmissionController {
             }
         };
         let standalone_flags = (dir_state.is_forked(), is_pinned);
+        let admission_check =
+            self.admission_check(stored_identity.as_ref(), standalone_flags, false);
+        if !was_removed && !admission_check.initial_addresses().is_empty() {
+            placeholder.report_phase(StartupPhase::QueryingPeers);
+        }
         let (decision, responses) = self
             .wait_until_admitted(stored_identity.as_ref(), standalone_flags, report_rejection)
             .await;

@@ -151,9 +151,11 @@ pub async fn serve(
             startup_state = admission.wait_for_admission(&mut placeholder) => startup_state?,
             () = supervisor::notify_waiting() => unreachable!("the notification loop never returns"),
         };
-        let peer_gate = placeholder.into_peer_gate().await;
+        placeholder.close_transport().await;
         let config = reloads.borrow().clone();
-        let components = start::start(&config, &admission, &startup_state, &host).await?;
+        let components =
+            start::start(&config, &admission, &startup_state, &host, &placeholder).await?;
+        let peer_gate = placeholder.into_peer_gate();
         let node = &components.node;
         peer_gate.serve_queries(node, admission.admission_status(&startup_state));
         peer_gate.accept_connections(components.transport.clone());

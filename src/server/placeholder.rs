@@ -9,7 +9,7 @@ use std::sync::Arc;
 use kinfold_api::Api;
 use kinfold_base::clock::{Clock, SeededRng};
 use kinfold_cluster::membership::{
-    GossipTiming, Member, MembershipFault, MembershipRecord, NodeIdentity,
+    GossipTiming, Member, MembershipFault, MembershipRecord, NodeIdentity, StartupPhase,
 };
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{NoModules, Node, NodeServices};
@@ -43,7 +43,7 @@ fn create_in_memory_node(
         Box::new(move || rng.next_u64()),
     );
     if !was_removed {
-        machine.exclude_from_cluster(MembershipFault::AdmissionPending);
+        machine.exclude_from_cluster(MembershipFault::Starting(StartupPhase::ReadingData));
     }
     let services = NodeServices {
         clock,
@@ -122,6 +122,7 @@ impl<'a> StartupPlaceholder<'a> {
     /// Rejects client requests with 503, and holds the requests of peers for the real node. Only
     /// that node has the membership needed to decide whether a peer's data directory is stale.
     pub fn report_starting(&self) {
+        self.report_phase(StartupPhase::ReadingData);
         self.peer_gate.hold();
         if self.router.is_starting() {
             // Keep the route, because replacing it would close the held peer connections.
@@ -130,6 +131,11 @@ impl<'a> StartupPlaceholder<'a> {
         // The data directory may not have been read yet, so use the lenient `Host` check of release
         // 0.1. No data is served in this state.
         self.router.route_to(Arc::new(self.api(true).for_starting_node()));
+    }
+
+    /// Gives `phase` as the reason for the wait, in the log and to clients.
+    pub fn report_phase(&self, phase: StartupPhase) {
+        self.node.members.deny_admission(MembershipFault::Starting(phase));
     }
 
     /// Responds to the admission queries of peers, so that nodes that start together do not wait
@@ -170,10 +176,14 @@ impl<'a> StartupPlaceholder<'a> {
         self.router.route_to(Arc::new(self.api(created_by_v0_1)));
     }
 
-    /// Closes the placeholder's transport, and returns the gate at which peers wait for the real
-    /// node. Clients get 503 until their connections are routed to that node.
-    pub async fn into_peer_gate(self) -> PeerGate {
+    /// Closes the placeholder's transport, before the real node contacts any peer.
+    pub async fn close_transport(&self) {
         self.transport.close().await;
+    }
+
+    /// Returns the gate at which peers wait for the real node. Clients get 503 until their
+    /// connections are routed to that node.
+    pub fn into_peer_gate(self) -> PeerGate {
         self.peer_gate
     }
 }

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use kinfold_base::clock::{Clock, SeededRng};
 use kinfold_cluster::catalog::{Catalog, Digest};
-use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
+use kinfold_cluster::membership::{GossipTiming, MembershipRecord, StartupPhase};
 use kinfold_node::config_file::ConfigApplier;
 use kinfold_node::host::spawn_compilation;
 use kinfold_node::metrics::Metrics;
@@ -41,6 +41,7 @@ use tokio::runtime::Handle;
 
 use super::admission::{self, AdmissionController, StartupState};
 use super::host::{self, Host};
+use super::placeholder::StartupPlaceholder;
 use super::{
     EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload, sole_replicas,
 };
@@ -343,6 +344,7 @@ pub(super) async fn start(
     admission: &AdmissionController,
     startup_state: &StartupState,
     host: &Arc<dyn Host>,
+    placeholder: &StartupPlaceholder<'_>,
 ) -> anyhow::Result<NodeComponents> {
     let clock = host.clock();
     let mut rng = SeededRng::from_system();
@@ -378,7 +380,10 @@ pub(super) async fn start(
         is_new_node,
     )
     .await?;
-    load_modules(registry.clone(), digests).await?;
+    if !digests.is_empty() {
+        placeholder.report_phase(StartupPhase::LoadingModules);
+        load_modules(registry.clone(), digests).await?;
+    }
     let services = NodeServices {
         clock: clock.clone(),
         store: store.clone(),

@@ -52,13 +52,13 @@ pub fn assert_dynamodb_error(response: &str, status: u16, name: &str) {
     }
 }
 
-fn assert_responds_as_starting(node: &Node) {
+fn assert_responds_as_starting(node: &Node, reason: &str) {
     // A keep-alive connection would still get 503 after the node has become ready.
     assert_eq!(node.http().get("/healthz").assert_status(200).header("connection"), Some("close"));
     let item = item_url("raw", "k");
     for path in ["/readyz", "/metrics", "/v1/cluster", "/v1/tables", "/v1/reconcilers", &item] {
         let detail = node.http().get(path).assert_error(503, "not_ready");
-        assert!(detail.contains("is starting"), "{path}: {detail}");
+        assert!(detail.contains(&format!("is starting: {reason}")), "{path}: {detail}");
     }
     let response = node.http().put(&item, vec![0_u8; 500_000]).assert_status(503);
     assert_eq!(response.json_body()["stored"], "no");
@@ -74,7 +74,7 @@ fn node_responds_while_it_reads_its_data_directory() {
     replace_with_fifo(&node.data_dir().join("lock"));
     node.start();
     wait_until("the port is bound", || TcpStream::connect(node.address()).is_ok());
-    assert_responds_as_starting(node);
+    assert_responds_as_starting(node, "reading the data directory");
 }
 
 /// Restarts `node` and blocks it in the phase that loads modules, while the returned file is open.
@@ -96,7 +96,9 @@ fn node_responds_while_it_loads_modules() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
     let node = &cluster.nodes[0];
     let _blocked = restart_and_block_module_loading(node);
-    assert_responds_as_starting(node);
+    assert_responds_as_starting(node, "loading the modules");
+    node.wait_for_log("not ready: loading the modules");
+    assert!(!node.log_text().contains("identity with its peers"), "the node has no peers");
 }
 
 #[test]

@@ -33,7 +33,9 @@ impl Api {
         {
             return None;
         }
-        let detail = "this node is starting; retry shortly or on another node";
+        let reason = self.node.readiness.check().err();
+        let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let detail = format!("this node is starting{reason}; retry shortly or on another node");
         let mut response =
             self.rejection_response(parts, Problem::new(ErrorCode::NotReady, detail));
         // Signals that no endpoint of this node works yet, so any request may fail over.

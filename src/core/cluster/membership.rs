@@ -64,7 +64,7 @@ use bootstrap::BootstrapState;
 use clock::ClockFilter;
 pub use data_sync::SyncGoal;
 use data_sync::{CatalogSource, DataSync};
-pub use fault::{LeaveError, MembershipFault, NotReadyReason, RemoveError};
+pub use fault::{LeaveError, MembershipFault, NotReadyReason, RemoveError, StartupPhase};
 pub use gossip::{DigestAck, GossipDelta, GossipDigest, GossipMessage, RequestedState};
 use history::LayoutHistory;
 pub use history::MAX_LAYOUTS;

@@ -65,8 +65,8 @@ pub enum MembershipFault {
     DataDirTooOld { hours: u64 },
     #[error("{address} and the cluster use features of a newer release; upgrade this node")]
     ReleaseTooOld { address: Address },
-    #[error("verifying this node's identity with its peers")]
-    AdmissionPending,
+    #[error("{0}")]
+    Starting(StartupPhase),
     #[error("{address} sent an impossible incarnation of this node; it was ignored")]
     InvalidIncarnation { address: Address },
     #[error(
@@ -74,6 +74,17 @@ pub enum MembershipFault {
          directory, start it"
     )]
     Removed,
+}
+
+/// What a node is doing before it takes part in the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
+pub enum StartupPhase {
+    #[error("reading the data directory")]
+    ReadingData,
+    #[error("verifying this node's identity with its peers")]
+    QueryingPeers,
+    #[error("loading the modules")]
+    LoadingModules,
 }
 
 /// The reason why a node is not ready to serve clients.
