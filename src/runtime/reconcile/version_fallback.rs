@@ -179,6 +179,10 @@ impl VersionFallbackRunner {
             return callback(original_response, fuel_consumed);
         }
         let is_data_type = is_for_data_type(&request);
+        // Other versions run on plain values only to classify a failure, and there was none.
+        if !is_data_type && matches!(original_response, ModuleResponse::Quarantined(_)) {
+            return callback(original_response, fuel_consumed);
+        }
         let cached_is_regressed =
             lock(&self.tracker).cached_is_regressed(&request, self.clock.now());
         // Return the failure without trying other module versions if the item was checked recently
@@ -240,6 +244,10 @@ impl VersionFallbackRunner {
     }
 
     fn record_rejection(&self, pending_fallback: &PendingFallback, is_regressed: bool) {
+        // A quarantined module has not run, so it may well accept this item.
+        if matches!(pending_fallback.original_response, ModuleResponse::Quarantined(_)) {
+            return;
+        }
         let error = failure_reason(&pending_fallback.original_response).unwrap_or_default();
         let now = self.clock.now();
         lock(&self.tracker).record_rejection(&pending_fallback.request, error, is_regressed, now);
@@ -279,15 +287,18 @@ mod tests {
     use super::*;
     use crate::samples;
 
-    /// Rejects every item in the current version, and gives a preset response in the others.
-    struct StubRunner(Mutex<ModuleResponse>);
+    /// Gives one preset response in the current version, and another in the other versions.
+    struct StubRunner {
+        current: ModuleResponse,
+        fallback: Mutex<ModuleResponse>,
+    }
 
     impl ModuleRunner for StubRunner {
         fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
             let response = if request.is_fallback_module {
-                self.0.lock().unwrap().clone()
+                self.fallback.lock().unwrap().clone()
             } else {
-                ModuleResponse::Rejected("unknown state".to_owned())
+                self.current.clone()
             };
             callback(response, 0);
         }
@@ -295,7 +306,10 @@ mod tests {
 
     #[test]
     fn unavailable_version_does_not_count_as_rejecting_the_state() {
-        let stub = Arc::new(StubRunner(Mutex::new(ModuleResponse::Missing)));
+        let stub = Arc::new(StubRunner {
+            current: ModuleResponse::Rejected("unknown state".to_owned()),
+            fallback: Mutex::new(ModuleResponse::Missing),
+        });
         let runner = VersionFallbackRunner::new(stub.clone(), Arc::new(ManualClock::default()));
         let request = ModuleRequest {
             render: true,
@@ -304,10 +318,35 @@ mod tests {
         };
         let done = ModuleResponse::Done { value: None, view: None };
         for response in [ModuleResponse::Missing, ModuleResponse::Overloaded, done] {
-            *stub.0.lock().unwrap() = response.clone();
+            *stub.fallback.lock().unwrap() = response.clone();
             let (sender, receiver) = mpsc::channel();
             runner.submit(request.clone(), Box::new(move |reply, _| sender.send(reply).unwrap()));
             assert_eq!(receiver.recv(), Ok(response));
+        }
+    }
+
+    #[test]
+    fn item_that_a_quarantine_skips_is_not_a_regression() {
+        let done = ModuleResponse::Done { value: None, view: None };
+        let failed = ModuleResponse::Failed("trap".to_owned(), None);
+        let skipped = ModuleResponse::Quarantined("trap".to_owned());
+        for (current, render) in
+            [(&failed, false), (&failed, true), (&skipped, false), (&skipped, true)]
+        {
+            let stub = StubRunner { current: current.clone(), fallback: Mutex::new(done.clone()) };
+            let runner =
+                VersionFallbackRunner::new(Arc::new(stub), Arc::new(ManualClock::default()));
+            let request = ModuleRequest {
+                render,
+                fallback_digests: [Digest::of(b"old")].into(),
+                ..samples::merge(Digest::of(b"new"), Vec::new())
+            };
+            let (sender, receiver) = mpsc::channel();
+            runner.submit(request, Box::new(move |reply, _| sender.send(reply).unwrap()));
+            assert_eq!(&receiver.recv().unwrap(), if render { &done } else { current });
+            let health = runner.module_health();
+            let is_regressed = health.values().any(|health| !health.regressed_items.is_empty());
+            assert_eq!(is_regressed, *current == failed);
         }
     }
 }
