@@ -142,6 +142,7 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
   await page.getByRole('button', { name: 'Roll back anyway' }).click();
   const current = page.getByRole('row').filter({ hasText: previousDigest });
   await current.getByText('current').waitFor();
+  await page.getByText(`rolled back to ${previousDigest}`).waitFor();
   await check();
 });
 

@@ -278,6 +278,25 @@ test('siblings are listed with their origin and can be resolved', async () => {
   await check();
 });
 
+test('a sibling names the replicas that were not read', async () => {
+  await send(a, 'PUT', `${itemPath('raw', 'everywhere')}?w=3`, 1);
+  const { page, check } = await open(browser, a, '#/tables/raw/items/everywhere');
+  const storedOn = page.locator('dt:text-is("Stored on") + dd');
+  assert.match(await storedOn.textContent(), /^\w, \w \(not read: \w\)$/u);
+  await page.getByRole('link', { name: 'Read from all replicas' }).click();
+  await storedOn.filter({ hasText: /^\w, \w, \w$/u }).waitFor();
+  await check();
+});
+
+test('the item list says that it is loading', async () => {
+  const { page, check } = await open(browser, a);
+  const scan = '**/v1/tables/raw/items?*';
+  await page.route(scan, () => {});
+  await Promise.all([page.waitForRequest(scan), page.goto(`${a.page}/console#/tables/raw`)]);
+  assert.match(await page.locator('main').innerText(), /Loading…/u);
+  await check();
+});
+
 test('items are paginated and can be searched by key prefix', async () => {
   const requests = Array.from({ length: 120 }, (_, index) => ({
     put: {

@@ -80,18 +80,20 @@ async function renderYjsDocument(name, keys, signal) {
  * Renders one sibling as a card.
  * @param {ExplainedSibling} sibling
  * @param {StoredSibling | undefined} stored
+ * @param {string[]} unreadNodes the replicas whose state the read did not get
  * @param {{ isDataType: boolean, hideValue: boolean, onKeep: (() => void) | null }} options `hideValue`
  *   is set if the page already shows this value
  */
-function renderSibling(sibling, stored, { isDataType, hideValue, onKeep }) {
+function renderSibling(sibling, stored, unreadNodes, { isDataType, hideValue, onKeep }) {
   const { node, written_at: written, deleted, size_bytes: size, held_by: holders } = sibling;
   const origin = sibling.made_by_fold ? 'Merged on' : deleted ? 'Deleted via' : 'Written via';
   const title = h('h3', {}, `${origin} ${node}`);
+  const unread = unreadNodes.length > 0 ? ` (not read: ${unreadNodes.join(', ')})` : '';
   const details = definitionList([
     ['Content type', deleted ? null : renderText(sibling.content_type)],
     ['Size', deleted ? null : formatBytes(size)],
     ['Expires', stored?.expires ? renderTime(stored.expires) : null],
-    ['Stored on', holders.join(', ')],
+    ['Stored on', holders.join(', ') + unread],
     ['Dot', h('code', {}, sibling.dot)],
   ]);
   let value = null;
@@ -274,12 +276,15 @@ async function showEventualItem(view, definition, keys, container) {
     ]),
   );
   const sorted = [...siblings].sort((left, right) => (left.written_at < right.written_at ? -1 : 1));
+  const unreadNodes = explanation.replicas
+    .filter(({ saw }) => saw === 'silent' || saw === 'failed')
+    .map(({ node }) => node);
   const siblingCards = sorted.map((sibling) => {
     const storedSibling = stored.siblings?.find(({ dot }) => dot === sibling.dot);
     const isSelectable = siblings.length > 1 && !isDataType && storedSibling?.value;
     const isText = isSelectable && decodeUtf8(decodeBase64(storedSibling.value ?? '')) !== null;
     const hideValue = onlySibling !== undefined;
-    return renderSibling(sibling, storedSibling, {
+    return renderSibling(sibling, storedSibling, unreadNodes, {
       isDataType,
       hideValue,
       onKeep: isText ? resolveWith(storedSibling) : null,

@@ -102,7 +102,7 @@ async function showPage(view, { name }, container) {
   /** @type {Item[]} */
   const items = [];
   let next = query.get('cursor');
-  const message = h('p', { class: 'muted' });
+  const message = h('p', { class: 'muted' }, 'Loading…');
   const rows = h('div');
   replace(container, message, rows);
   // A node returns a short page if it is busy or skips many tombstones, so keep fetching.

@@ -202,9 +202,10 @@ export function showModule({ main, path, signal }) {
       renderedFingerprint = fingerprint;
       const history = [...module.history]
         .reverse()
-        .map(({ at, deed: action, digest: versionDigest, node }) =>
-          h('li', {}, renderTime(at), ` ${action} `, digest(versionDigest), ` via ${node}`),
-        );
+        .map(({ at, deed, digest: versionDigest, node }) => {
+          const action = deed === 'rolled back' ? 'rolled back to' : deed;
+          return h('li', {}, renderTime(at), ` ${action} `, digest(versionDigest), ` via ${node}`);
+        });
       replace(
         versions,
         section('Versions', versionsTable(module)),
