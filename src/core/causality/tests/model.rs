@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 
 use crate::context::Context;
 use crate::dot::{Dot, Epoch};
@@ -179,7 +180,10 @@ impl CausalityModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
+        ..ProptestConfig::with_cases(512)
+    })]
 
     #[test]
     fn sibling_sets_agree_with_full_histories(steps in steps()) {

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
+use proptest::test_runner::{FileFailurePersistence, RngSeed};
 use tempfile::TempDir;
 
 mod change_feed;
@@ -57,6 +57,7 @@ pub fn proptest_config(cases: u32) -> ProptestConfig {
     ProptestConfig {
         cases: env_var("KINFOLD_RUNS").unwrap_or(cases),
         rng_seed: RngSeed::Fixed(env_var("KINFOLD_SEED").unwrap_or(1)),
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
         ..ProptestConfig::default()
     }
 }
