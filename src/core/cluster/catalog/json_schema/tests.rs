@@ -147,6 +147,14 @@ fn patterns_are_charged_only_the_steps_that_they_take() {
 }
 
 #[test]
+fn nested_repetitions_do_not_multiply_the_size_of_a_pattern() {
+    for core in ["a", "a?", "a|$"] {
+        let pattern = format!("^(?!b){}{core}{}$", "(".repeat(23), ")+".repeat(23));
+        assert_verdicts(&json!({"pattern": pattern}), &[r#""a""#, r#""aaa""#], &[r#""aab""#]);
+    }
+}
+
+#[test]
 fn nullable_has_no_meaning_in_a_declared_draft() {
     for draft in DRAFTS {
         let text = json!({"type": "string", "nullable": true});

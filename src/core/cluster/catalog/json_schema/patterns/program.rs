@@ -196,25 +196,34 @@ impl Compiler<'_> {
         if self.next_slot > first_slot {
             body.insert(0, Instruction::Clear(first_slot, self.next_slot));
         }
+        let (min, max) = size::bounds(&repetition.op.kind);
+        let is_greedy = repetition.greedy != mode.swaps_greed;
+        let split = |exit| {
+            if is_greedy { Instruction::Split(1, exit) } else { Instruction::Split(exit, 1) }
+        };
+
+        // Loop over the required copy, because a second one would double the code at each level of
+        // nesting. That allows a last, empty iteration, which only a backreference can observe.
+        if (min, max) == (1, None) && !always_consumes && self.slots.is_empty() {
+            let restart = Instruction::Jump(-(body.len() as i32 + 3));
+            let tail = [split(4), Instruction::EndIteration, Instruction::BeginIteration, restart];
+            self.charge(tail.len())?;
+            body.extend(tail);
+            return Ok(body);
+        }
+
         let optional = if always_consumes {
             body.clone()
         } else {
             enclose(Instruction::BeginIteration, &body, Instruction::EndIteration)
         };
 
-        let (min, max) = size::bounds(&repetition.op.kind);
         let (optional_count, stride) = (max.map_or(1, |max| max - min), optional.len() + 1);
         let length = min * body.len() + optional_count * stride + usize::from(max.is_none());
         self.charge(length.saturating_sub(body.len()))?;
         let mut code = body.repeat(min);
         for _ in 0..optional_count {
-            let exit = (length - code.len()) as i32;
-            let is_greedy = repetition.greedy != mode.swaps_greed;
-            code.push(if is_greedy {
-                Instruction::Split(1, exit)
-            } else {
-                Instruction::Split(exit, 1)
-            });
+            code.push(split((length - code.len()) as i32));
             code.extend(&optional);
         }
         if max.is_none() {
