@@ -49,12 +49,12 @@ fn compiled_file_inodes(dir: &Path) -> BTreeMap<String, u64> {
 fn built_in_module_is_compiled_when_a_table_first_uses_it() {
     let dir = tempfile::tempdir().unwrap();
     with_one_node(dir.path(), &["--empty"], |node| {
-        node.create_table("plain", json!({}));
+        node.create_table("plain", json!({"n": 1}));
         node.put(&item_url("plain", "k"), "1").assert_status(204);
         node.get("/v1/reconcilers/or-cart").assert_status(200);
         assert_eq!(compiled_file_inodes(dir.path()), BTreeMap::new());
 
-        node.create_table("carts", json!({"reconciler": "or-cart"}));
+        node.create_table("carts", json!({"n": 1, "reconciler": "or-cart"}));
         let cart = node.apply_operation(&item_url("carts", "alice"), json!({"add": "apple"}));
         assert_eq!(cart, json!({"apple": 1}));
         assert_eq!(compiled_file_inodes(dir.path()).len(), 1);
