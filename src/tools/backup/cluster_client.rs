@@ -517,10 +517,12 @@ impl ClusterClient {
         let operation = format!("creating table {name}");
         let is_from_this_run = |table: &TableInfo| {
             let run_id = json.get("restoring").and_then(Value::as_str);
-            table.name == name && table.definition.restoring.as_deref() == run_id
+            let existing_id = table.definition.restoring.as_deref();
+            table.name == name && existing_id.map(resumable_part) == run_id.map(resumable_part)
         };
         match self.send(&operation, create) {
-            // An earlier attempt created the table, but may not have reached a majority.
+            // An earlier attempt created the table, but may not have reached a majority. If it only
+            // reserved a strict table's name, this request has completed that creation.
             Err(BackupError::Rejected { problem, .. })
                 if problem.code == "precondition_failed"
                     && self.tables()?.iter().any(is_from_this_run) =>
@@ -690,6 +692,12 @@ pub fn parse_definition(json: &Map<String, Value>) -> Result<TableDefinition, Ba
              kinfold release as the nodes"
         ))
     })
+}
+
+/// Returns the part of a run id that all attempts of a restore share: all but the start time. The id
+/// of a table copy has no slash, and is returned whole.
+fn resumable_part(run_id: &str) -> &str {
+    run_id.rsplit_once('/').map_or(run_id, |(prefix, _)| prefix)
 }
 
 fn table_path(table: &str) -> String {
