@@ -122,8 +122,9 @@ fn schemas_of_0_5_keep_their_verdicts_or_are_reported() {
         pattern(r"^(?=.)\p{Alnum}\p{^Lu}$", "1a", "1A"),
         pattern(r"(?i)^(.)\k<-1>$", "aA", "ab"),
         pattern(r"^(?!(\w+\s?)*$)", &format!("{}!", "a".repeat(100)), "a"),
+        pattern(&format!("(?=a){}", nested_repetitions()), "a", "b"),
     ];
-    let too_large = format!("(?=a){}", nested_repetitions());
+    let too_large = format!(r"(?=a){}\1", nested_repetitions());
     create_table(&cluster, "unusable", &json!({"pattern": too_large}));
     cluster.expect_errors(&["table unusable rejects all values"]);
     upgrade_with(&cluster, &cases);
