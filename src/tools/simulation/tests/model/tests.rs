@@ -226,7 +226,7 @@ fn tombstone_gc_with_crashes_preserves_invariants() {
     check_model("tombstone GC with crashes", GC_CRASH_BOUNDS);
 }
 
-// Long exhaustive runs: `cargo test --release --lib at_length -- --ignored --nocapture`. The full
+// Long exhaustive runs: `cargo test --lib at_length -- --ignored --nocapture`. The full
 // tier skips them. They are separate tests because their run times differ by orders of magnitude.
 // Runs of around 100,000 states finish in minutes even in a debug build; each `ignore` reason gives
 // the size.
@@ -251,15 +251,15 @@ at_length! {
     ModelBounds { anti_entropy_syncs: 1, ..EPOCH_CONTEXT_BOUNDS };
     two_clients_at_length, "long tier: explores 42,391 states, max depth 11":
     ModelBounds { sessions: 2, ..CONTEXT_BOUNDS };
-    hedges_at_length, "long tier: explores millions of states; use a release build":
+    hedges_at_length, "long tier: explores millions of states":
     ModelBounds { writes: 2, concurrent_puts: 1, losses: 0, lost_acks: false, ..HEDGING_BOUNDS };
     gc_with_hints_and_rewrite_at_length,
-    "long tier: explores millions of states; use a release build":
+    "long tier: explores millions of states":
     ModelBounds { writes: 3, duplicates: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_HINT_BOUNDS };
     gc_with_timed_out_writes_at_length,
-    "long tier: explores millions of states; use a release build":
+    "long tier: explores millions of states":
     ModelBounds { timeouts: true, anti_entropy_syncs: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_CONCURRENT_WRITE_BOUNDS };
-    gc_with_any_crash_at_length, "long tier: explores millions of states; use a release build":
+    gc_with_any_crash_at_length, "long tier: explores millions of states":
     ModelBounds {
         crash_kinds: ALL_CRASH_KINDS,
         down_sets: &[&[], &[1]],

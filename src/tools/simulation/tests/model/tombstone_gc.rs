@@ -57,6 +57,18 @@ impl ReplicationModel {
         if round > 1 {
             return false;
         }
+        // The grace period has passed before the vote begins, so the original write cannot still be
+        // on its way to the fallback node, and become a hint after that node has voted.
+        let is_late_write = |message: &ModelMessage| {
+            matches!(message, ModelMessage::Store { to: FALLBACK, .. })
+                && Self::predates_tombstone(proposal, message)
+        };
+        if proposal.yes_vote_count == 0
+            && state.network.iter().any(is_late_write)
+            && !self.has_bug(ModelBug::GcIgnoresLateMessages)
+        {
+            return false;
+        }
         let node = proposal.vote_order[index];
         let is_primary = node < PRIMARIES;
         let has_expected_state =
