@@ -35,7 +35,7 @@ from pathlib import Path
 
 ROOT = Path(sys.argv[1]).resolve()
 # Files that only tests include need not be packaged.
-TEST_PATH = re.compile(r"(^|/)tests?(/|\.rs$)")
+TEST_PATH = re.compile(r"(^|/|_)tests?(/|\.rs$)")
 # Captures the included path, or its prefix if the path is built with concat!.
 INCLUDED = re.compile(r'include_(?:str|bytes)!\(\s*(?:concat!\(\s*)?"([^"]+)"')
 missing = []
