@@ -49,9 +49,9 @@ pub struct UploadOptions {
     pub keep_current_version: bool,
 }
 
-/// The time that peers get to compile a large built-in module on its first use, even on a busy
-/// machine.
-const FIRST_USE_TIMEOUT_MS: u64 = 60_000;
+/// The time that peers get to compile a large built-in module, or several, on first use, even on a
+/// busy machine.
+pub(crate) const FIRST_USE_TIMEOUT_MS: u64 = 60_000;
 
 /// Fails if `module` is unchecked, and the current version of `name` has passed the law check.
 fn ensure_stays_checked(

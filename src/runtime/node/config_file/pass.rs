@@ -14,6 +14,7 @@ use kinfold_cluster::config_file::{
 
 use super::status::{Unapplied, UnappliedSections};
 use super::{ConfigFile, ConfigModule, ConfigTarget};
+use crate::admin::FIRST_USE_TIMEOUT_MS;
 use crate::table_names::TableNameError;
 use crate::{AdminError, MissingNodes, UploadCheck, cluster_events};
 
@@ -321,7 +322,12 @@ impl<'p> Pass<'p> {
         if let Some(failure) = &self.quorum_failure {
             return Err(failure.clone());
         }
-        match self.node.admin.publish_as_member(change, TABLE_TIMEOUT_MS).await {
+        // One change can be the first to use several built-in modules, which the peers must compile.
+        let catalog = self.node.cluster.catalog();
+        let (needed, in_use) = (catalog.validate_change(&change), catalog.module_digests());
+        let has_new_module = needed.iter().flatten().any(|digest| !in_use.contains(digest));
+        let timeout_ms = if has_new_module { FIRST_USE_TIMEOUT_MS } else { TABLE_TIMEOUT_MS };
+        match self.node.admin.publish_as_member(change, timeout_ms).await {
             // If another node has created the table first, the next plan takes that into account.
             Ok(_) | Err(AdminError::TableName(TableNameError::AlreadyTaken)) => Ok(()),
             Err(error) => {
