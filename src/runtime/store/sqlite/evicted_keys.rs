@@ -31,7 +31,7 @@ const EXPIRY_BATCH_SIZE: i64 = 8_192;
 /// idempotency keys.
 const GENERATION_PROPERTY: &str = "older_keys_turn";
 
-const SCHEMA: &str = "
+pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS older_keys(
         turn INTEGER NOT NULL,
         key INTEGER NOT NULL,

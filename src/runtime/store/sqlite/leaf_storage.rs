@@ -26,7 +26,7 @@ use crate::row;
 /// The store property that exists if another program has changed a row.
 const FOREIGN_WRITE_PROPERTY: &str = "foreign_write";
 
-const SCHEMA: &str = "
+pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS derived(key BLOB NOT NULL UNIQUE, value BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS leaf_journal(sequence INTEGER PRIMARY KEY, entries BLOB NOT NULL);
 ";

@@ -344,6 +344,8 @@ impl RecoveredIndexState {
 pub enum FileCorruption {
     #[error("row {id} has an invalid key")]
     InvalidKey { id: i64 },
+    #[error("the definition of {0} is damaged")]
+    Definition(String),
     /// The first problem that the integrity check reported.
     #[error("{0}")]
     IntegrityCheck(String),

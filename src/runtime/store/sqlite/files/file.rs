@@ -72,7 +72,7 @@ pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of prepared statements that a connection caches: more than the store has in regular use.
 const CACHED_STATEMENTS: usize = 48;
 
-const SCHEMA: &str = "
+pub const SCHEMA: &str = "
     CREATE TABLE items(
         id INTEGER PRIMARY KEY,
         partition INTEGER NOT NULL,

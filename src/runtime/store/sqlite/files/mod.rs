@@ -3,7 +3,8 @@
 //! - [`file`]: schema and connection settings. [`vfs`]: SQLite VFS shims.
 //! - [`open`]: startup validation and clean shutdown. [`prefetch`]: read-ahead after startup.
 //! - [`repair`], [`salvage`] and [`wal`]: handling of corrupt files at startup. [`corruption`]:
-//!   tracking of corruption found at runtime.
+//!   tracking of corruption found at runtime. [`definitions`]: detection of damaged table
+//!   definitions.
 //! - [`generations`]: detection of a file that was replaced by an older copy.
 //! - [`page_cache`]: eviction of cached pages that a previous process failed to persist.
 //! - [`peek`]: reading metadata without side effects. [`archive`]: moving a store into a
@@ -13,6 +14,7 @@
 
 pub mod archive;
 pub mod corruption;
+pub mod definitions;
 pub mod disk_full_marker;
 pub mod file;
 pub mod generations;

@@ -9,6 +9,7 @@
 //!
 //! A file is quarantined if:
 //! - SQLite reports on open that it is corrupt or not a database;
+//! - the [definition](definitions) of a table is damaged;
 //! - its unindexed rows have invalid keys;
 //! - it is empty although it held items; or
 //! - it fails the integrity check, which runs if the file is marked as suspect or its WAL lost
@@ -29,7 +30,7 @@ use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::salvage::{Damage, Source, wrong_type_condition};
 use super::vfs::read_errors;
-use super::{page_cache, system, vacuum, wal};
+use super::{definitions, page_cache, system, vacuum, wal};
 use crate::leaf_index::LeafIndex;
 use crate::sqlite::strict::salvage::{Verdict, repair_copy};
 use crate::sqlite::strict::{StoreKind, unlinked_rows};
@@ -218,6 +219,9 @@ fn load_file(
         return Ok(FileStatus::Empty);
     }
     let check_and_load = || -> rusqlite::Result<Result<_, FileCorruption>> {
+        if let Some(definition) = definitions::find_damaged(&connection)?.pop() {
+            return Ok(Err(FileCorruption::Definition(definition.name)));
+        }
         if needs_integrity_check {
             tracing::warn!(path = %path.display(), "running a full integrity check");
             if let Some(corruption) = check_integrity(&connection)? {

@@ -16,7 +16,7 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Row, params_from_iter};
 
 use super::corruption::is_corruption;
-use super::file;
+use super::{definitions, file};
 use crate::row;
 use crate::sqlite::strict::{encoding, unlinked_rows};
 use crate::sqlite::unindexed::INDEXED_BELOW_PROPERTY;
@@ -93,9 +93,11 @@ impl Source {
         let open = || {
             let connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-            // Despite its name, this setting only makes SQLite tolerate a truncated file here.
+            // This setting also makes SQLite tolerate a truncated file and a malformed schema.
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
-            connection.execute_batch("PRAGMA query_only = ON; PRAGMA cell_size_check = ON")?;
+            connection.execute_batch("PRAGMA cell_size_check = ON")?;
+            unless_corrupt(definitions::override_damaged(&connection))?;
+            connection.execute_batch("PRAGMA query_only = ON")?;
             let schema = connection
                 .prepare(
                     "SELECT type = 'table', tbl_name, sql FROM sqlite_schema

@@ -144,6 +144,43 @@ fn corrupt_pages_are_detected_and_file_is_salvaged_on_restart() {
 }
 
 #[test]
+fn damaged_table_definition_costs_no_item() {
+    // Each case flips one bit. SQLite itself notices only the last three.
+    for (intact, damaged) in [
+        ("row BLOB", "rov BLOB"),
+        ("items(\n        id", "items(J        id"),
+        ("id INTEGER NOT NULL", "id INTEGEP NOT NULL"),
+        ("bytes BLOB", "bytes BLOC"),
+        ("number INTEGER", "numbes INTEGER"),
+        ("entries BLOB", "entriec BLOB"),
+        ("TABLE items", "TABLE itemc"),
+        ("tableplacesplaces", "tableplacesplacec"),
+        ("tablemetameta", "tablemetcmeta"),
+    ] {
+        let dir = populated_store_dir();
+        corrupt_file(&path(&dir, 0), |bytes| {
+            let offset = bytes.windows(intact.len()).position(|text| text == intact.as_bytes());
+            bytes[offset.expect(intact)..][..intact.len()].copy_from_slice(damaged.as_bytes());
+        });
+        let damaged_bytes = fs::read(path(&dir, 0)).expect("reads");
+
+        let store = reopen(&dir);
+        assert_eq!(count_items(&store, 0), (ITEMS_PER_PARTITION, 0), "{damaged}");
+        assert_eq!(store.read_metadata("record"), Ok(Some(b"of the node".to_vec())), "{damaged}");
+        assert!(!store.needs_rebuild() && store.incarnation() == 7, "{damaged}");
+        put(&*store, 0, "new", "x");
+        store.close();
+        drop(store);
+
+        // The salvage has corrected the definition, and has not changed its source.
+        reopen(&dir).close();
+        let names = quarantined_files(&dir);
+        assert_eq!(names, ["items-00.db.damaged-0000000000000008"], "{damaged}");
+        assert!(fs::read(dir.path().join(&names[0])).expect("reads") == damaged_bytes, "{damaged}");
+    }
+}
+
+#[test]
 fn rebuild_flag_survives_restarts_until_the_store_is_rebuilt() {
     let dir = populated_store_dir();
     corrupt_file(&path(&dir, 1), Vec::clear);

@@ -32,7 +32,7 @@ const EXPIRY_BATCH_SIZE: i64 = 4_096;
 /// are deleted.
 const LAST_SEQUENCE_PROPERTY: &str = "last_change";
 
-const SCHEMA: &str = "
+pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS changes(
         table_id INTEGER NOT NULL,
         sequence INTEGER NOT NULL,
