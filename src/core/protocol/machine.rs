@@ -77,6 +77,7 @@ pub use crate::item::rendering::{merged_content_type, module_siblings};
 pub use crate::repair::change_log::CLOCK_STEP_DELAY_MS;
 pub use crate::repair::rebuild::TransferProgress;
 pub use crate::repair::saved_cursors::CURSORS_RECORD;
+pub use crate::repair::tombstone_gc::REQUIRED_GC_VOTES;
 pub use crate::repair::{
     DEFAULT_BACKGROUND_PERCENT, DEFAULT_TRANSFER_BYTES_PER_SECOND, RepairSettings,
 };

@@ -48,7 +48,7 @@ use crate::replication_reports::REPLICATION_FORMAT_VERSION;
 use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 
 /// Number of unanimous votes that a tombstone must pass before it is purged.
-const REQUIRED_VOTES: u32 = 3;
+pub const REQUIRED_GC_VOTES: u32 = 3;
 /// Maximum number of tombstones per GC vote request: about 25 KB with typical item keys.
 const GC_BATCH_SIZE: usize = 512;
 
@@ -197,7 +197,7 @@ impl TombstoneGc {
             agreed_indexes: (0..items.len() as u32).collect(),
             tombstones: items.clone(),
             vote_history: VoteHistory {
-                votes_passed: if skip_vote { REQUIRED_VOTES } else { history.votes_passed },
+                votes_passed: if skip_vote { REQUIRED_GC_VOTES } else { history.votes_passed },
                 ..history
             },
             pending_nodes: members.clone(),
@@ -276,7 +276,7 @@ impl TombstoneGc {
     }
 
     /// Records a unanimous GC vote, and sends the purge request once the tombstones have passed
-    /// `REQUIRED_VOTES` votes.
+    /// `REQUIRED_GC_VOTES` votes.
     fn finish_vote(&mut self, io: &mut Io<'_>) {
         let Some(round) = self.round.take() else {
             return;
@@ -299,7 +299,7 @@ impl TombstoneGc {
         if confirmed_tombstones.is_empty() {
             return;
         }
-        if history.votes_passed < REQUIRED_VOTES {
+        if history.votes_passed < REQUIRED_GC_VOTES {
             let state_hashes = confirmed_tombstones.iter().map(|(_, hash)| *hash);
             return self.votes.insert(rows, history, state_hashes);
         }

@@ -169,10 +169,12 @@ pub enum ModelBug {
     /// Planted bug: the tombstone GC vote compares only the primaries' states and ignores pending
     /// hints.
     GcIgnoresHints,
-    /// Planted bug: the tombstone GC vote does not check for hints again after in-flight writes
-    /// have finished.
+    /// Planted bug: a tombstone is purged after one vote, while the deleted value may be in flight.
     GcInOneRound,
-    /// Planted bug: tombstone GC does not wait for in-flight messages that predate the tombstone.
+    /// Planted bug: a tombstone is purged after two votes. During the second, a fallback node may
+    /// hand the deleted value to a primary that has voted and then lost its disk.
+    GcInTwoRounds,
+    /// Planted bug: a tombstone GC vote does not wait for requests from before the previous one.
     GcIgnoresLateMessages,
     /// Planted bug: a node purges a tombstone without checking that the row is unchanged since the
     /// GC vote.

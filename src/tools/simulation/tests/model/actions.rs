@@ -228,7 +228,7 @@ impl ReplicationModel {
                     yes_vote_count: Default::default(),
                 });
             }
-            ModelAction::VoteOnGc => state.gc_proposal.as_mut()?.yes_vote_count += 1,
+            ModelAction::VoteOnGc => Self::vote_on_gc(&mut state)?,
             ModelAction::CommitGc => self.commit_gc(&mut state)?,
         }
         let counts_to_limit =
@@ -239,7 +239,7 @@ impl ReplicationModel {
 
     fn deliver(&self, state: &mut ModelState, message: ModelMessage, is_ack_delivered: bool) {
         match message {
-            ModelMessage::Store { from, to, set, covered_writes, hint_for, reason } => {
+            ModelMessage::Store { from, to, set, covered_writes, hint_for, reason, .. } => {
                 let set = self.interpret_delta(state, to, &set.set);
                 let hints = hint_for.filter(|primary| *primary != id(to));
                 let sync_mutation = Mutation::Sync { set, max_actors: usize::MAX };
@@ -394,6 +394,7 @@ impl ModelState {
             covered_writes: self.nodes[from].observed_writes,
             hint_for: None,
             reason,
+            delays_gc: false,
         });
     }
 }

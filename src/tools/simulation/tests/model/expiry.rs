@@ -43,6 +43,7 @@ impl ReplicationModel {
             covered_writes,
             hint_for: None,
             reason: SendReason::AntiEntropy,
+            delays_gc: false,
         });
         state.network.extend(messages);
     }

@@ -72,6 +72,8 @@ pub enum ModelMessage {
         covered_writes: WriteMask,
         hint_for: Option<NodeId>,
         reason: SendReason,
+        /// Whether the message must arrive before the next round of the GC vote.
+        delays_gc: bool,
     },
     /// Sent by the target of a hinted handoff after it has stored the state.
     HintAck { from: usize, to: usize, hint: HintId, delivered_hash: StateHash },
@@ -224,16 +226,16 @@ type MessageKey = (u8, usize, usize, Option<SendReason>, Option<NodeId>, WriteMa
 impl ModelMessage {
     fn canonical_key(&self) -> MessageKey {
         match self {
-            ModelMessage::Store { from, to, set, covered_writes, hint_for, reason } => {
+            ModelMessage::Store { from, to, set, covered_writes, hint_for, reason, delays_gc } => {
                 let reason = Some(*reason);
-                (0, *from, *to, reason, *hint_for, *covered_writes, set.hash)
+                (u8::from(*delays_gc), *from, *to, reason, *hint_for, *covered_writes, set.hash)
             }
             ModelMessage::HintAck { from, to, hint, delivered_hash } => {
                 let reason = Some(SendReason::Hint(*hint, *delivered_hash));
-                (1, *from, *to, reason, None, WriteMask::default(), *delivered_hash)
+                (2, *from, *to, reason, None, WriteMask::default(), *delivered_hash)
             }
             ModelMessage::PurgeTombstone { to, expected_hash } => {
-                (2, 0, *to, None, None, WriteMask::default(), *expected_hash)
+                (3, 0, *to, None, None, WriteMask::default(), *expected_hash)
             }
         }
     }

@@ -112,6 +112,17 @@ const GC_CONCURRENT_WRITE_BOUNDS: ModelBounds =
 const GC_CRASH_BOUNDS: ModelBounds =
     ModelBounds { writes: 2, max_crashes: 1, crash_kinds: &[CrashKind::Restore], ..GC_BOUNDS };
 
+/// Model bounds for tombstone GC when the fallback node votes last, gets a late copy of the deleted
+/// value, and a node loses its disk.
+const GC_WIPE_BOUNDS: ModelBounds = ModelBounds {
+    down_sets: &[&[1]],
+    max_in_flight_messages: 3,
+    max_crashes: 1,
+    crash_kinds: &[CrashKind::Wipe],
+    gc_vote_orders: &[[0, 1, 2, 3]],
+    ..GC_DUPLICATE_BOUNDS
+};
+
 /// Model bounds in which an item expires concurrently with writes and merges.
 const EXPIRY_BOUNDS: ModelBounds = ModelBounds {
     max_in_flight_messages: 5,
@@ -224,6 +235,7 @@ fn tombstone_gc_with_concurrent_writes_preserves_invariants() {
 #[ignore = "full tier"]
 fn tombstone_gc_with_crashes_preserves_invariants() {
     check_model("tombstone GC with crashes", GC_CRASH_BOUNDS);
+    check_model("tombstone GC with a lost disk", GC_WIPE_BOUNDS);
 }
 
 // Long exhaustive runs: `cargo test --lib at_length -- --ignored --nocapture`. The full
@@ -291,6 +303,7 @@ planted_bug_tests! {
     detects_gc_by_age_only: GcWithoutVote within GC_BOUNDS breaks NO_RESURRECTION;
     detects_gc_ignoring_hints: GcIgnoresHints within GC_HINT_BOUNDS breaks NO_RESURRECTION;
     detects_single_round_gc: GcInOneRound within GC_CONCURRENT_WRITE_BOUNDS breaks NO_RESURRECTION;
+    detects_two_round_gc: GcInTwoRounds within GC_WIPE_BOUNDS breaks NO_RESURRECTION;
     detects_gc_with_delayed_messages: GcIgnoresLateMessages within GC_DUPLICATE_BOUNDS breaks NO_RESURRECTION;
     detects_gc_without_comparison: GcWithoutCompare within GC_BOUNDS breaks NO_LOST_WRITES;
     detects_expiry_covering_unseen_writes: RemovalCoversUnseen within EXPIRY_BOUNDS breaks EXACT_CONTEXTS;

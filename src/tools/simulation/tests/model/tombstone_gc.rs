@@ -1,26 +1,24 @@
 //! Models the tombstone GC protocol step by step.
 //!
-//! 1. **Propose.** A primary that holds only tombstones older than `reap_after` proposes to purge
-//!    that state.
-//! 2. **First round.** Every member confirms that it has no write of the item in flight.
-//! 3. **Second round.** Every primary confirms that it holds exactly the proposed state. Every
-//!    member confirms that it has no hint and no misplaced row for the item.
-//! 4. **Commit.** Once all have voted and no message from before the tombstone is in flight, each
-//!    primary is sent a purge command.
-//! 5. **Purge.** Each primary deletes the row if it still has the proposed state.
+//! 1. **Propose.** A primary that holds only tombstones proposes to purge that state.
+//! 2. **Vote,** [`REQUIRED_GC_VOTES`] times. Every primary confirms that it holds exactly the
+//!    proposed state. Every member confirms that it has no hint and no misplaced row for the item.
+//! 3. **Commit.** After the last vote, each primary is sent a purge command.
+//! 4. **Purge.** Each primary deletes the row if it still has the proposed state.
 //!
-//! Nothing is locked: writes, hinted handoff and crashes interleave with these steps, so a vote can
-//! be stale by the time of the next one.
+//! Nothing is locked: writes, hinted handoff and crashes interleave with these steps, so a member's
+//! response can be stale by the time of the next one.
 //!
-//! Two rounds are needed because a coordinator could send an in-flight write to a fallback node
-//! that has already reported having no hints. Step 4 waits because a primary that has purged the
-//! tombstone would accept an older message as a new write.
+//! Votes are `reap_after` apart, and no request lasts that long. The model has no clock, so a vote
+//! waits instead until the requests that were in progress at the previous vote have ended. A real
+//! member also votes no if it has restarted since the first vote, which the model does not rely on.
 
 use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::machine::REQUIRED_GC_VOTES;
 
 use super::ghost::WriteMask;
 use super::node::{FALLBACK, NODES, PRIMARIES};
-use super::state::{ModelMessage, ModelState};
+use super::state::{ModelMessage, ModelState, SendReason};
 use super::{ModelBug, ReplicationModel};
 
 /// A tombstone GC proposal that is being voted on.
@@ -32,8 +30,17 @@ pub struct GcProposal {
     pub covered_writes: WriteMask,
     /// Order in which the members vote.
     pub vote_order: [usize; NODES],
-    /// Number of yes votes so far, across both rounds.
+    /// Number of members that have voted yes so far, across all rounds.
     pub yes_vote_count: usize,
+}
+
+impl GcProposal {
+    /// Returns true if these writes include one that the tombstone deletes, but not the tombstone
+    /// itself.
+    fn supersedes(&self, writes: WriteMask) -> bool {
+        writes.intersects(self.covered_writes)
+            && writes.0 & self.covered_writes.0 != self.covered_writes.0
+    }
 }
 
 impl ReplicationModel {
@@ -48,68 +55,61 @@ impl ReplicationModel {
             && set.is_absent()
     }
 
+    /// Returns the number of rounds that a proposal must pass.
+    fn required_rounds(&self) -> usize {
+        match self.bug {
+            ModelBug::GcInOneRound => 1,
+            ModelBug::GcInTwoRounds => 2,
+            _ => REQUIRED_GC_VOTES as usize,
+        }
+    }
+
     /// Returns true if the next member to vote would approve the GC proposal.
     pub(super) fn next_vote_is_yes(&self, state: &ModelState) -> bool {
         let Some(proposal) = &state.gc_proposal else {
             return false;
         };
         let (round, index) = (proposal.yes_vote_count / NODES, proposal.yes_vote_count % NODES);
-        if round > 1 {
+        let must_wait = round > 0
+            && index == 0
+            && has_request_from_last_round(state, proposal)
+            && !self.has_bug(ModelBug::GcIgnoresLateMessages);
+        if must_wait || round == self.required_rounds() {
             return false;
         }
-        // The grace period has passed before the vote begins, so the original write cannot still be
-        // on its way to the fallback node, and become a hint after that node has voted.
-        let is_late_write = |message: &ModelMessage| {
-            matches!(message, ModelMessage::Store { to: FALLBACK, .. })
-                && Self::predates_tombstone(proposal, message)
-        };
-        if proposal.yes_vote_count == 0
-            && state.network.iter().any(is_late_write)
-            && !self.has_bug(ModelBug::GcIgnoresLateMessages)
-        {
-            return false;
-        }
+
         let node = proposal.vote_order[index];
         let is_primary = node < PRIMARIES;
         let has_expected_state =
             !is_primary || state.nodes[node].replica_state.hash == proposal.expected_hash;
-        let has_no_pending_writes = !state.pending_puts.iter().any(|put| put.coordinator == node)
-            && !state.pending_merges.iter().any(|merge| merge.coordinator == node);
         let has_no_hints = state.nodes[node].hints.is_empty()
             && (is_primary || state.nodes[FALLBACK].row.is_none());
         match self.bug {
             ModelBug::GcWithoutVote => true,
             ModelBug::GcIgnoresHints => has_expected_state,
-            ModelBug::GcInOneRound => {
-                round == 1 || (has_expected_state && has_no_pending_writes && has_no_hints)
-            }
-            _ if round == 0 => has_no_pending_writes,
             _ => has_expected_state && has_no_hints,
         }
     }
 
-    /// Returns true if the message carries a write that the tombstone deletes, but not the
-    /// tombstone itself.
-    pub(super) fn predates_tombstone(proposal: &GcProposal, message: &ModelMessage) -> bool {
-        match message {
-            ModelMessage::Store { covered_writes, .. } => {
-                covered_writes.intersects(proposal.covered_writes)
-                    && covered_writes.0 & proposal.covered_writes.0 != proposal.covered_writes.0
+    /// Counts the next member's vote. If that ends a round, marks the deleted values in flight.
+    /// Returns `None` if there is no proposal.
+    pub(super) fn vote_on_gc(state: &mut ModelState) -> Option<()> {
+        let proposal = state.gc_proposal.as_mut()?;
+        proposal.yes_vote_count += 1;
+        if proposal.yes_vote_count % NODES == 0 {
+            for message in &mut state.network {
+                if let ModelMessage::Store { covered_writes, delays_gc, .. } = message {
+                    *delays_gc = proposal.supersedes(*covered_writes);
+                }
             }
-            ModelMessage::HintAck { .. } | ModelMessage::PurgeTombstone { .. } => false,
         }
+        Some(())
     }
 
-    /// Returns true if both voting rounds are complete and no message from before the tombstone is
-    /// in flight.
+    /// Returns true if all voting rounds are complete.
     pub(super) fn may_commit_gc(&self, state: &ModelState) -> bool {
-        let Some(proposal) = &state.gc_proposal else {
-            return false;
-        };
-        let is_stale = |message: &ModelMessage| Self::predates_tombstone(proposal, message);
-        let must_wait = state.network.iter().any(is_stale);
-        proposal.yes_vote_count == 2 * NODES
-            && (!must_wait || self.has_bug(ModelBug::GcIgnoresLateMessages))
+        let required_votes = self.required_rounds() * NODES;
+        state.gc_proposal.as_ref().is_some_and(|proposal| proposal.yes_vote_count == required_votes)
     }
 
     /// Sends the purge command to every primary. Returns `None` if there is no proposal.
@@ -123,4 +123,18 @@ impl ReplicationModel {
         state.network.extend(purge_messages);
         Some(())
     }
+}
+
+/// Returns true if a request that carries a deleted value began before the last round ended, and is
+/// still in progress. That holds for any client write of such a value, which preceded the tombstone.
+fn has_request_from_last_round(state: &ModelState, proposal: &GcProposal) -> bool {
+    let is_from_last_round = |message: &ModelMessage| match message {
+        ModelMessage::Store { reason: SendReason::Write(_), covered_writes, .. } => {
+            proposal.supersedes(*covered_writes)
+        }
+        ModelMessage::Store { delays_gc, .. } => *delays_gc,
+        ModelMessage::HintAck { .. } | ModelMessage::PurgeTombstone { .. } => false,
+    };
+    state.network.iter().any(is_from_last_round)
+        || state.pending_puts.iter().any(|put| proposal.supersedes(put.covered_writes))
 }

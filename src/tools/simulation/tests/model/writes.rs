@@ -241,6 +241,7 @@ impl ReplicationModel {
                     covered_writes: pending_put.covered_writes,
                     hint_for,
                     reason: SendReason::Write(write),
+                    delays_gc: false,
                 }),
                 // Store the write together with the hint, as the real node does.
                 PutAction::StoreLocalHint { primary }
