@@ -25,7 +25,7 @@ import { json } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { parseArgs } from 'node:util';
 
-import { Cluster, DEFAULT_PARTITIONS } from '../tests/common/cluster.mjs';
+import { Cluster, DEFAULT_PARTITIONS, WITH_REAL_CORES } from '../tests/common/cluster.mjs';
 import { start, until } from '../tests/common/processes.mjs';
 
 const VALUE_BYTES = 900;
@@ -99,7 +99,7 @@ async function startProxy(url) {
 /** A three-node cluster. */
 class Site {
   static async start(name, cores) {
-    const command = ['taskset', '-c', cores, binary];
+    const command = [...WITH_REAL_CORES, 'taskset', '-c', cores, binary];
     const cluster = await Cluster.start({ command, partitions: DEFAULT_PARTITIONS });
     await cluster.waitUntilHealthy();
     const { nodes, urls } = cluster;

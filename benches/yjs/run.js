@@ -26,7 +26,7 @@ import * as decoding from "lib0/decoding";
 import * as encoding from "lib0/encoding";
 import WebSocket from "ws";
 import * as Y from "yjs";
-import { Cluster, DEFAULT_PARTITIONS } from "../../tests/common/cluster.mjs";
+import { Cluster, DEFAULT_PARTITIONS, WITH_REAL_CORES } from "../../tests/common/cluster.mjs";
 import { eventually, freeAddresses, start, tempDir, until } from "../../tests/common/processes.mjs";
 
 /** The time in which the JIT compiler and the caches warm up. It is not measured. */
@@ -80,7 +80,7 @@ function createUpdates() {
 }
 
 async function startKinfold(count) {
-  const command = [...ON_SERVER_CORE, binary];
+  const command = [...WITH_REAL_CORES, ...ON_SERVER_CORE, binary];
   const cluster = await Cluster.start({ count, command, partitions: DEFAULT_PARTITIONS });
   await cluster.waitUntilHealthy();
   const limit = `${Math.max(2, Math.ceil((1.5 * kilobytes) / 1_000))}MiB`;

@@ -7,7 +7,7 @@ import http2 from "node:http2";
 import { connect } from "node:net";
 import { delimiter, join } from "node:path";
 
-import { Cluster, DEFAULT_PARTITIONS } from "../../tests/common/cluster.mjs";
+import { Cluster, DEFAULT_PARTITIONS, WITH_REAL_CORES } from "../../tests/common/cluster.mjs";
 import { eventually, freeAddresses, start, tempDir } from "../../tests/common/processes.mjs";
 import { send } from "./http.mjs";
 import { KEYS, VALUE } from "./measure.mjs";
@@ -40,8 +40,7 @@ export function findRedis() {
  * @param {{count?: number, config?: string}} options
  */
 export async function startDefaultNodes(program, options) {
-  // Size the threads and database files for this machine, which test clusters do not.
-  const command = ["env", "-u", "KINFOLD_TEST_MIN_CORES", program];
+  const command = [...WITH_REAL_CORES, program];
   const cluster = await Cluster.start({ ...options, partitions: DEFAULT_PARTITIONS, command });
   await cluster.waitUntilHealthy();
   return cluster;
@@ -53,7 +52,7 @@ export async function startKinfold(program, withAuth = false) {
   const command = (...args) => execFileSync(program, args, { stdio: "pipe" });
   if (withAuth) command("access", "init", secret);
   const config = withAuth ? `[access]\nmode = "enforce"\nsecret_file = "${secret}"\n` : "";
-  const cluster = await Cluster.start({ config, partitions: DEFAULT_PARTITIONS, command: [program] });
+  const cluster = await Cluster.start({ config, partitions: DEFAULT_PARTITIONS, command: [...WITH_REAL_CORES, program] });
   const { nodes: members, urls } = cluster;
   const [first] = urls;
   const create = ["access", "create", "all", "--allow", "read,write,define,observe:*", "--aws", "--json"];

@@ -17,6 +17,8 @@ const MODULE_CACHE = join(ROOT, "target/tmp/kinfold/compiled");
 const TEST_PARTITIONS = 16;
 /** The server's default partition count, for benchmarks. */
 export const DEFAULT_PARTITIONS = 256;
+/** A command prefix for benchmarks: the node sizes its threads and database files for this machine. */
+export const WITH_REAL_CORES = ["env", "-u", "KINFOLD_TEST_MIN_CORES"];
 
 class Node {
   #command;
