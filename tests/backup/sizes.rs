@@ -5,9 +5,7 @@ use serde_json::json;
 
 use super::proxy::{PAYLOAD_TOO_LARGE_RESPONSE, TestProxy, content_length};
 use super::{BackupFixture, query, table_contents};
-use crate::common::{
-    Cluster, ClusterConfig, ResponseExt, item_url, output_of, wait_fully_replicated, wait_until,
-};
+use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, output_of, wait_until};
 
 /// Enough siblings to exceed the size of one restore batch.
 const SIBLING_COUNT: usize = 17;
@@ -65,12 +63,15 @@ fn item_with_the_siblings_of_isolated_nodes_is_rebuilt_and_restored() {
     cluster.nodes[2].kill9();
     cluster.nodes[2].wipe_data();
     cluster.nodes[2].start_and_wait();
-    wait_fully_replicated(&cluster.nodes[2]);
+    wait_until("the wiped node is rebuilt", || {
+        cluster.nodes[2].try_cluster_status().is_ok_and(|status| status["under_replicated"] == 0)
+    });
 
     let fixture = BackupFixture::new(&cluster);
     fixture.run(&["backup", "all.backup"], 0);
     fixture.run(&["restore", "all.backup", "--table", "notes", "--as", "again"], 0);
-    assert_eq!(cluster.client(2).siblings(&url("again", "r=all")).len(), 9);
+    let response = cluster.client(2).get(&url("again", "r=all&siblings=true"));
+    assert_eq!(response.assert_status(200).siblings().len(), 9);
 }
 
 #[test]

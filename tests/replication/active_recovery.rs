@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::{Link, add, send_json, start_site, wait_caught_up, wait_for_status};
-use crate::common::{Cluster, HttpClient, ResponseExt, item_url, wait_for_response};
+use crate::common::{Cluster, HttpClient, ResponseExt, item_url, wait_for_response, wait_until};
 use crate::identity::copy_dir;
 
 /// Two single-node sites that replicate the table `t` from each other.
@@ -144,7 +144,7 @@ fn cart_that_expired_at_one_site_keeps_its_products_if_the_other_extended_it() {
 
 #[test]
 #[ignore = "long tier"]
-fn oversized_item_is_named_and_replicates_after_its_siblings_are_resolved() {
+fn large_siblings_of_both_sites_replicate_and_can_be_resolved() {
     let sites = Sites::start("changes = '1h'\nmax_value_bytes = 16000000");
     let item = format!("{}?timeout_ms=30000", item_url("t", "big"));
     sites.links.iter().for_each(Link::cut);
@@ -153,10 +153,13 @@ fn oversized_item_is_named_and_replicates_after_its_siblings_are_resolved() {
     }
     sites.links.iter().for_each(Link::heal);
     for http in sites.clients() {
-        wait_for_error(http, r#"the item \"big\" cannot be replicated"#);
+        wait_caught_up(http, "peer");
+        wait_until("the site has the siblings of both", || {
+            let response = http.get(&format!("{item}&siblings=true"));
+            response.assert_status(200).siblings().len() == 4
+        });
     }
-    for http in sites.clients() {
-        http.put_with_context(&item, "merged", &http.get(&item).context_token()).assert_status(204);
-    }
+    let [east, _] = sites.clients();
+    east.put_with_context(&item, "merged", &east.get(&item).context_token()).assert_status(204);
     sites.assert_converged("big", "merged");
 }
