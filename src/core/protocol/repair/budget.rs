@@ -22,7 +22,7 @@ use super::transfer_rate::RateLimiter;
 use crate::anti_entropy::MAX_BATCH_BYTES;
 
 /// Default percentage of store time for background work under continuous client load. The goal is
-/// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.
+/// to raise client p99 latency by at most 20%; the `background` benchmark measures that.
 pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
 /// The default for copying whole replicas. Until that ends, another failure can lose data, so it may
 /// about double client p99 latency.

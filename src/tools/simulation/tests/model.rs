@@ -38,7 +38,7 @@
 //!
 //! The tests set the bounds: one to three writes, at most four messages in flight, one crash and
 //! one tombstone GC. Within them the search is complete, with no depth limit. It reaches a depth of
-//! 37 steps and about 100,000 states in total. Larger searches have names ending in `at_length`.
+//! about 40 steps. Larger searches have names ending in `at_length`.
 //! With the same bounds, the search must detect every planted [`ModelBug`].
 //!
 //! # Not covered

@@ -266,12 +266,12 @@ at_length! {
     hedges_at_length, "long tier: explores millions of states":
     ModelBounds { writes: 2, concurrent_puts: 1, losses: 0, lost_acks: false, ..HEDGING_BOUNDS };
     gc_with_hints_and_rewrite_at_length,
-    "long tier: explores millions of states":
+    "long tier: explores 397,331 states, max depth 45":
     ModelBounds { writes: 3, duplicates: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_HINT_BOUNDS };
     gc_with_timed_out_writes_at_length,
     "long tier: explores millions of states":
     ModelBounds { timeouts: true, anti_entropy_syncs: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_CONCURRENT_WRITE_BOUNDS };
-    gc_with_any_crash_at_length, "long tier: explores millions of states":
+    gc_with_any_crash_at_length, "long tier: explores 208,753 states, max depth 37":
     ModelBounds {
         crash_kinds: ALL_CRASH_KINDS,
         down_sets: &[&[], &[1]],
