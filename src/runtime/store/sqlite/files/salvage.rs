@@ -93,7 +93,7 @@ impl Source {
         let open = || {
             let connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-            // This setting also makes SQLite tolerate a truncated file and a malformed schema.
+            // Lets `override_damaged` edit the schema, and tolerates a truncated file or a malformed schema.
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
             connection.execute_batch("PRAGMA cell_size_check = ON")?;
             unless_corrupt(definitions::override_damaged(&connection))?;

@@ -145,7 +145,7 @@ fn corrupt_pages_are_detected_and_file_is_salvaged_on_restart() {
 
 #[test]
 fn damaged_table_definition_costs_no_item() {
-    // Each case flips one bit. SQLite itself notices only the last three.
+    // Each case flips one bit: in a column's definition, or in a copy of the table's name.
     for (intact, damaged) in [
         ("row BLOB", "rov BLOB"),
         ("items(\n        id", "items(J        id"),
