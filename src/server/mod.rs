@@ -255,7 +255,7 @@ async fn run_admitted_node(
 impl NodeComponents {
     /// Drains in-flight requests, closes client connections through `stop`, and closes the
     /// transport and the store.
-    async fn stop(self, stop: watch::Sender<bool>) -> anyhow::Result<()> {
+    async fn stop(mut self, stop: watch::Sender<bool>) -> anyhow::Result<()> {
         let node = self.node;
         tracing::info!(node = %node.name(), "draining");
         node.begin_shutdown();
@@ -274,6 +274,7 @@ impl NodeComponents {
         // Keep peer connections open briefly, so that requests already forwarded to this node get a
         // rejection instead of being lost. The rejections also tell peers of the shutdown.
         tokio::time::sleep(connections::SHUTDOWN_LINGER).await;
+        self.monitors.shutdown().await;
         self.transport.close().await;
         let (workers, store) = (self.workers, self.store);
         let close_task = host::spawn_blocking(move || {

@@ -38,6 +38,7 @@ use kinfold_store::startup::Startup;
 use kinfold_transport::DeliverFn;
 use kinfold_transport::http::HttpTransport;
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 
 use super::admission::{self, AdmissionController, StartupState};
 use super::host::{self, Host};
@@ -157,6 +158,8 @@ pub(super) struct NodeComponents {
     pub workers: Arc<WorkerPool>,
     pub metrics: Arc<Metrics>,
     pub config_applier: Arc<ConfigApplier>,
+    /// Tasks that use the store or watch the peers. They are cancelled before either is closed.
+    pub monitors: JoinSet<()>,
 }
 
 /// Interval between checks of whether the node has finished rebuilding lost data from its peers.
@@ -401,16 +404,17 @@ pub(super) async fn start(
     let built_ins = if config.node.has_built_ins { describe_built_ins() } else { Vec::new() };
     node.admin.propose_built_ins(built_ins).await?;
     let config_applier = Arc::new(reload::start_applier(&node, config).await?);
+    let mut monitors = JoinSet::new();
     if store.needs_rebuild() || store.has_strict_loss() {
-        tokio::spawn(record_rebuild_completion(node.clone(), store.clone()));
+        monitors.spawn(record_rebuild_completion(node.clone(), store.clone()));
     }
     let (name, weak_node) = (config.node.name.to_string(), Arc::downgrade(&node));
     tokio::spawn(exit_if_data_dir_lost(host.clone(), name, data_dir.clone(), weak_node));
-    tokio::spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
+    monitors.spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
     node.storage.set_importing(!stores_to_import.is_empty());
     tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));
-    Ok(NodeComponents { node, store, transport, workers, metrics, config_applier })
+    Ok(NodeComponents { node, store, transport, workers, metrics, config_applier, monitors })
 }
 
 /// Creates the peer transport and starts the node, executing the effects that the state machine

@@ -229,6 +229,11 @@ impl Cluster {
         }
     }
 
+    /// Makes a host's processes exit only `delay` after their server has stopped.
+    pub fn set_exit_delay(&self, index: usize, delay: Duration) {
+        self.host(index).exit_delay.set(delay);
+    }
+
     /// Ends a host's server at once, if it runs, and applies the crash to its disk.
     pub fn crash(&self, index: usize, crash: Crash) {
         self.trace(format_args!("host {index} is down: {crash:?}"));

@@ -23,6 +23,7 @@ mod replication;
 mod scenario;
 mod scheduler;
 mod settings;
+mod shutdown;
 mod site;
 mod stream_procedures;
 mod strict;

@@ -92,7 +92,10 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
                 node.driver.step(Input::LocalUsage { usage });
             }
         }
-        if now_ms >= last_liveness_check_ms + LIVENESS_LOG_INTERVAL_MS {
+        // A stopping node closes its connections, so all peers seem down while its store closes.
+        if now_ms >= last_liveness_check_ms + LIVENESS_LOG_INTERVAL_MS
+            && !node.readiness.is_shutting_down()
+        {
             last_liveness_check_ms = now_ms;
             let liveness = cluster_events::peer_liveness(&node.cluster.machine());
             cluster_events::log_liveness_changes(&previous_liveness, &liveness);

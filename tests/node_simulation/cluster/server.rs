@@ -16,7 +16,7 @@ use kinfold_store::sqlite::{OpenError, SqliteStore, StoreOptions};
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
-use tokio::time::{Instant, advance, sleep_until};
+use tokio::time::{Instant, advance, sleep, sleep_until};
 
 use super::sockets::Interface;
 use super::{START_TIME, runtime};
@@ -48,6 +48,8 @@ pub struct Host {
     pub server: RefCell<Option<Server>>,
     /// Whether the process has halted the disk itself, by exiting.
     pub has_exited: Cell<bool>,
+    /// How long a process's tasks keep running after its server has stopped.
+    pub exit_delay: Cell<Duration>,
     store_limits: StoreOptions,
     /// The start of the simulation on the clock of the process's runtime.
     origin: Cell<Instant>,
@@ -66,6 +68,7 @@ impl Host {
             clock_offset_ms: Cell::default(),
             server: RefCell::default(),
             has_exited: Cell::default(),
+            exit_delay: Cell::default(),
             store_limits,
             origin: Instant::now().into(),
         }
@@ -171,6 +174,10 @@ impl Server {
             let result = kinfold::server::serve(handle, config, listener, signal, configs).await;
             if let Err(error) = result {
                 tracing::error!("{error:#}");
+            }
+            let exit_delay = expect_host().exit_delay.get();
+            if !exit_delay.is_zero() {
+                sleep(exit_delay).await;
             }
             expect_host().exit();
         });

@@ -1,0 +1,69 @@
+//! A node that is told to stop logs no errors, whatever it was doing and however long it takes.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use kinfold_node::host::{self, Delay, DelayCause, Scheduler};
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, simulate};
+use crate::config_files;
+use crate::site::Site;
+
+/// Delays blocking work for so long that a node without connections considers its peers down.
+struct SlowBlockingWork;
+
+impl Scheduler for SlowBlockingWork {
+    fn is_multi_threaded(&self) -> bool {
+        true
+    }
+
+    fn delay(&self, cause: DelayCause) -> Option<Delay> {
+        (cause == DelayCause::Blocking).then(|| Box::pin(sleep(Duration::from_secs(10))) as Delay)
+    }
+}
+
+async fn start_cluster(cluster: &Cluster) {
+    config_files::bootstrap(&Site::new(cluster.clone(), false), 3).await;
+    sleep(Duration::from_secs(2)).await;
+}
+
+/// Overwrites the item files of a stopped node, which must then rebuild them from its peers.
+fn destroy_items(cluster: &Cluster, node: usize) {
+    let disk = cluster.disk(node);
+    for (path, size) in disk.files() {
+        let name = path.file_name().expect("a file has a name").to_string_lossy();
+        if name.starts_with("items-") && !name.contains(".damaged-") {
+            disk.replace(&path, Some(&vec![0xa5; size as usize]));
+        }
+    }
+}
+
+#[test]
+fn stop_at_any_point_of_a_rebuild_logs_no_error() {
+    simulate(1, async |cluster| {
+        start_cluster(&cluster).await;
+        cluster.stop(2).await;
+        cluster.set_exit_delay(2, Duration::from_secs(1));
+        for run_ms in (100..1_500).step_by(100) {
+            destroy_items(&cluster, 2);
+            cluster.start(2);
+            sleep(Duration::from_millis(run_ms)).await;
+            cluster.stop(2).await;
+        }
+        let (quarantines, others): (Vec<_>, Vec<_>) =
+            cluster.error_logs().into_iter().partition(|line| line.contains("was quarantined"));
+        assert!(!quarantines.is_empty(), "the node had nothing to rebuild");
+        assert!(others.is_empty(), "{others:#?}");
+    });
+}
+
+#[test]
+fn node_that_closes_its_store_slowly_does_not_report_its_peers_down() {
+    simulate(1, async |cluster| {
+        start_cluster(&cluster).await;
+        host::set_scheduler(Some(Rc::new(SlowBlockingWork)));
+        cluster.stop(2).await;
+        assert_eq!(cluster.error_logs(), [""; 0]);
+    });
+}
