@@ -249,7 +249,9 @@ impl Raft {
         }
         let (index, last_term) = self.log.last_index_and_term();
         let is_up_to_date = (last_log.1, last_log.0) >= (last_term, index);
-        if !is_up_to_date && self.leader().is_none_or(|leader| leader == from) {
+        // The leader's request for the current term is only late. For a later term, it has resigned.
+        let has_resigned = |leader| leader == from && term > self.hard_state.term;
+        if !is_up_to_date && self.leader().is_none_or(has_resigned) {
             // The candidate's log is behind the local log, so start an election on this member,
             // even if `MAX_ELECTION_ATTEMPTS` has been reached.
             self.needs_leader = true;

@@ -4,8 +4,8 @@
 use kinfold_causality::planted_bugs;
 
 use super::simulation::RaftSimulation;
-use crate::raft::Raft;
 use crate::raft::election::ELECTION_TIMEOUT_MS;
+use crate::raft::{Message, MessageBody, Raft};
 
 /// Injects a fault into the leader of an active or idle Raft group. Returns the longest time until
 /// a new leader can serve requests, over 200 random seeds.
@@ -121,5 +121,28 @@ fn deferred_campaign_starts_if_the_candidate_crashes() {
         sim.with_raft(leader, Raft::campaign);
         sim.run_until(sim.now + ELECTION_TIMEOUT_MS);
         assert!(raft(&sim, leader).can_serve(), "seed {seed}");
+    }
+}
+
+#[test]
+fn late_vote_request_of_the_leader_starts_no_election() {
+    for seed in 0..20 {
+        let mut sim = RaftSimulation::new(seed, 3, 3);
+        let (leader, target) = start_transfer(&mut sim);
+        let last_log = raft(&sim, leader).last_log();
+        sim.run_until(sim.now + ELECTION_TIMEOUT_MS);
+        assert!(raft(&sim, target).can_serve(), "seed {seed}");
+
+        // The winner's first entry has overtaken its vote request, whose log now seems to be behind.
+        let (winner, term) = (sim.nodes[target].me, raft(&sim, target).hard_state().term);
+        let body = MessageBody::RequestVote { last_log, pre_vote: false, transfer: true };
+        let follower = (target + 1) % 3;
+        sim.with_raft(follower, |raft, now, actions| {
+            raft.on_message(now, winner, Message { term, body }, actions)
+        });
+        for _ in 0..ELECTION_TIMEOUT_MS {
+            sim.run_until(sim.now + 1);
+            assert_eq!(raft(&sim, follower).leader(), Some(winner), "seed {seed}");
+        }
     }
 }
