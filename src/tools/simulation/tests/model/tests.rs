@@ -245,6 +245,14 @@ fn tombstone_gc_with_crashes_preserves_invariants() {
 
 const BOTH_GC_ORDERS: &[[usize; 4]] = &[[3, 0, 1, 2], [0, 1, 2, 3]];
 
+/// Model bounds for tombstone GC with concurrent writes, to which timeouts or anti-entropy are added.
+/// With both, and four messages in flight, the search needs more than 10 GB of memory.
+const GC_RACE_BOUNDS: ModelBounds = ModelBounds {
+    max_in_flight_messages: 3,
+    gc_vote_orders: BOTH_GC_ORDERS,
+    ..GC_CONCURRENT_WRITE_BOUNDS
+};
+
 macro_rules! at_length {
     ($($test:ident, $why:literal: $bounds:expr;)*) => {
         $(#[test]
@@ -263,14 +271,19 @@ at_length! {
     ModelBounds { anti_entropy_syncs: 1, ..EPOCH_CONTEXT_BOUNDS };
     two_clients_at_length, "long tier: explores 42,391 states, max depth 11":
     ModelBounds { sessions: 2, ..CONTEXT_BOUNDS };
-    hedges_at_length, "long tier: explores millions of states":
+    hedges_at_length, "long tier: explores 2,530,108 states, max depth 32":
     ModelBounds { writes: 2, concurrent_puts: 1, losses: 0, lost_acks: false, ..HEDGING_BOUNDS };
     gc_with_hints_and_rewrite_at_length,
     "long tier: explores 397,331 states, max depth 45":
     ModelBounds { writes: 3, duplicates: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_HINT_BOUNDS };
     gc_with_timed_out_writes_at_length,
-    "long tier: explores millions of states":
-    ModelBounds { timeouts: true, anti_entropy_syncs: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_CONCURRENT_WRITE_BOUNDS };
+    "long tier: explores 1,124,755 states, max depth 51":
+    ModelBounds { timeouts: true, ..GC_RACE_BOUNDS };
+    gc_with_anti_entropy_at_length, "long tier: explores 101,406 states, max depth 41":
+    ModelBounds { anti_entropy_syncs: 1, ..GC_RACE_BOUNDS };
+    gc_with_timed_out_writes_and_anti_entropy_at_length,
+    "long tier: explores 105,231 states, max depth 43":
+    ModelBounds { timeouts: true, anti_entropy_syncs: 1, max_in_flight_messages: 2, ..GC_RACE_BOUNDS };
     gc_with_any_crash_at_length, "long tier: explores 208,753 states, max depth 37":
     ModelBounds {
         crash_kinds: ALL_CRASH_KINDS,
