@@ -528,6 +528,14 @@ fn fuzz_percent_encoded_paths() {
 }
 
 #[test]
+fn catalog_with_an_impossible_format_version_is_rejected() {
+    let mut membership_record = sample_membership_record();
+    membership_record.catalog.require_format_version(256);
+    let decoded = Machine::decode_membership_record(&encode_newest_record(&membership_record));
+    assert_eq!(decoded.err(), Some(record::RecordError::Corrupt));
+}
+
+#[test]
 fn fuzz_membership_records() {
     fuzz(
         "membership records",

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::definition::TableDefinitionV3;
@@ -126,6 +127,10 @@ impl<'de> Deserialize<'de> for Catalog {
         if super::active_version() > super::FIRST_VERSION {
             let (min_format_version, decoded, keys) =
                 <(u32, DecodedCatalog<CatalogEntry>, AccessKeys)>::deserialize(deserializer)?;
+            // The membership record stores this version in one byte.
+            if u8::try_from(min_format_version).is_err() {
+                return Err(D::Error::custom("the minimum format version is out of range"));
+            }
             return Ok(decoded.into_catalog(min_format_version.max(super::FIRST_VERSION), keys));
         }
         let decoded = DecodedCatalog::<Register<TableDefinitionV3>>::deserialize(deserializer)?;
