@@ -1,25 +1,35 @@
-//! A node that is told to stop logs no errors, whatever it was doing and however long it takes.
+//! A node that shuts down logs no errors, whatever it was doing and however long that takes.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use kinfold_node::host::{self, Delay, DelayCause, Scheduler};
+use serde_json::json;
 use tokio::time::sleep;
 
+use crate::client::Request;
 use crate::cluster::{Cluster, simulate};
 use crate::config_files;
 use crate::site::Site;
 
 /// Delays blocking work for so long that a node without connections considers its peers down.
-struct SlowBlockingWork;
+#[derive(Default)]
+struct SlowMachine {
+    /// How long inputs wait for a serving thread.
+    preemption: Option<Duration>,
+}
 
-impl Scheduler for SlowBlockingWork {
+impl Scheduler for SlowMachine {
     fn is_multi_threaded(&self) -> bool {
         true
     }
 
     fn delay(&self, cause: DelayCause) -> Option<Delay> {
-        (cause == DelayCause::Blocking).then(|| Box::pin(sleep(Duration::from_secs(10))) as Delay)
+        let duration = match cause {
+            DelayCause::Blocking | DelayCause::Compilation => Duration::from_secs(10),
+            DelayCause::Preemption => self.preemption?,
+        };
+        Some(Box::pin(sleep(duration)))
     }
 }
 
@@ -62,8 +72,28 @@ fn stop_at_any_point_of_a_rebuild_logs_no_error() {
 fn node_that_closes_its_store_slowly_does_not_report_its_peers_down() {
     simulate(1, async |cluster| {
         start_cluster(&cluster).await;
-        host::set_scheduler(Some(Rc::new(SlowBlockingWork)));
+        host::set_scheduler(Some(Rc::new(SlowMachine::default())));
         cluster.stop(2).await;
         assert_eq!(cluster.error_logs(), [""; 0]);
     });
+}
+
+#[test]
+fn raft_groups_that_outlast_the_store_log_no_error() {
+    for preemption_ms in [500, 750, 1_000, 1_250] {
+        simulate(1, async |cluster| {
+            let site = Site::new(cluster.clone(), false);
+            config_files::bootstrap(&site, 1).await;
+            // The first strict table starts the groups, which takes several rounds of writes.
+            let create = Request::new("PUT", "/v1/tables/accounts");
+            let create = create.json(json!({"consistency": "strict"}));
+            let preemption = Some(Duration::from_millis(preemption_ms));
+            host::set_scheduler(Some(Rc::new(SlowMachine { preemption })));
+            let (_unknown_outcome, ()) = tokio::join!(site.send(0, &create), async {
+                sleep(Duration::from_secs(1)).await;
+                cluster.stop(0).await;
+            });
+            assert_eq!(cluster.error_logs(), [""; 0], "preemptions of {preemption_ms} ms");
+        });
+    }
 }
