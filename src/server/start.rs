@@ -158,7 +158,7 @@ pub(super) struct NodeComponents {
     pub workers: Arc<WorkerPool>,
     pub metrics: Arc<Metrics>,
     pub config_applier: Arc<ConfigApplier>,
-    /// Tasks that use the store or watch the peers. They are cancelled before either is closed.
+    /// The rebuild and health monitors, which are cancelled before the transport and store close.
     pub monitors: JoinSet<()>,
 }
 

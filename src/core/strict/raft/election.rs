@@ -249,7 +249,8 @@ impl Raft {
         }
         let (index, last_term) = self.log.last_index_and_term();
         let is_up_to_date = (last_log.1, last_log.0) >= (last_term, index);
-        // The leader's request for the current term is only late. For a later term, it has resigned.
+        // A leader that requests votes for a later term has stepped down. Its request for the
+        // current term is a delayed message from the election that it won.
         let has_resigned = |leader| leader == from && term > self.hard_state.term;
         if !is_up_to_date && self.leader().is_none_or(has_resigned) {
             // The candidate's log is behind the local log, so start an election on this member,

@@ -20,6 +20,7 @@ fn start_cluster(seed: u64) -> TestCluster {
     let config = SimulationConfig { partitions: 24, max_delay_ms, ..SimulationConfig::NO_FAULTS };
     let mut cluster = TestCluster::new(config, seed);
     write_all_partitions(&mut cluster, 0);
+    // Vary where in a rate window the load starts. Seeds can be as large as a Unix time.
     cluster.run_until(cluster.now_ms + 5_000 + 1_700 * (seed % 8));
     assert_eq!(hot_leader_counts(&cluster), [8, 0, 0]);
     cluster
