@@ -11,6 +11,7 @@
 //! | 6 | 0.4 | strict group messages report a full disk; status reports include replica health |
 //! | 7 | 0.5 | key ranges in comparisons of Merkle leaves; gossip carries failing repairs and the cluster's origin |
 //! | 8 | 0.6 | requests for a node's config drift and storage report; responses for a missing leaf index or row copy; reads for a group commit; operations without a view; gossip reports a full disk |
+//! | 9 | 0.7 | which write set an item's expiry; replicas truncate long dot clouds |
 //!
 //! Guarantees:
 //!
@@ -53,7 +54,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 9 } else { 8 };
+pub const NEWEST: u32 = if cfg!(feature = "next-release") { 10 } else { 9 };
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {
@@ -64,7 +65,8 @@ pub fn release_name(version: u32) -> &'static str {
         6 => "0.4",
         7 => "0.5",
         8 => "0.6",
-        _ => "newer than 0.6",
+        9 => "0.7",
+        _ => "newer than 0.7",
     }
 }
 
