@@ -58,6 +58,8 @@ class Simulation:
         self.wall = 1.8e9
         """Offset of the wall clock from the monotonic clock."""
         self.tried: list[str] = []
+        self.requests: list[Request] = []
+        """The request that was sent to each endpoint in `tried`."""
         self.pauses: list[float] = []
         self.latency = DEFAULT_LATENCY
         self.probes = 0
@@ -100,6 +102,7 @@ class Simulation:
                         result, latency = OK, DEFAULT_LATENCY
                     else:
                         self.tried.append(step.endpoint)
+                        self.requests.append(step.request)
                         self.attempt_headers.append(step.attempts.head() if step.attempts else "")
                         result, latency = next(script), self.latency
                         if result is None:

@@ -13,9 +13,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::call::new_idempotency_key;
+use crate::endpoint_health::QuorumFailures;
 use crate::headers::is_json;
 use crate::item_json::ItemJson;
 use crate::{Call, Client, ClientError, Context, Item, Key, MAX_TRIES, Problem, Reply, Request};
@@ -237,6 +238,7 @@ impl Client {
         let pending_requests = requests.iter().enumerate().filter(|(_, request)| !request.is_no_op);
         let mut pending_requests: Vec<PendingRequest<'_>> =
             pending_requests.map(|(index, request)| (index, request, request.to_json())).collect();
+        let mut quorum_failures = vec![QuorumFailures::new(); requests.len()];
         for attempt in 1..=MAX_TRIES {
             let mut unsent_requests: Vec<&PendingRequest<'_>> = pending_requests.iter().collect();
             while let Some((index, request, text)) = unsent_requests.first() {
@@ -249,7 +251,7 @@ impl Client {
                 let count = batch_len(unsent_requests.iter().map(|(_, _, text)| text.len()));
                 let later_requests = unsent_requests.split_off(count);
                 let chunk = std::mem::replace(&mut unsent_requests, later_requests);
-                match self.send_batch(&chunk).await? {
+                match self.send_batch(&chunk, &mut quorum_failures).await? {
                     Ok(chunk_results) => {
                         for ((index, request, _), response) in chunk.iter().zip(chunk_results) {
                             responses[*index] = Some(match response {
@@ -294,21 +296,35 @@ impl Client {
     }
 
     /// Sends one batch. Returns the per-request results, or the error response if the node rejected
-    /// the entire batch.
+    /// the entire batch. `quorum_failures` has an element for each request in the caller's list.
     async fn send_batch(
         &self,
         chunk: &[&PendingRequest<'_>],
+        quorum_failures: &mut [QuorumFailures],
     ) -> Result<Result<Vec<BatchResult>, Reply>, ClientError> {
         let texts: Vec<&str> = chunk.iter().map(|(_, _, text)| &**text).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
-        let request = Request::post("/v1/batch", body).content_type("application/json")?;
-        let reply = self.send_with_retries(&request).await?;
+        let mut request = Request::post("/v1/batch", body).content_type("application/json")?;
+        request.avoid.extend(chunk.iter().flat_map(|(index, ..)| &quorum_failures[*index]));
+        let outcome = self.run_attempts(&request, true).await;
+        let reply = outcome.result?;
         // A partly failed batch returns a `batch_incomplete` error that still contains all results.
         if !reply.status.is_success() && reply.problem().code != "batch_incomplete" {
             return Ok(Err(reply));
         }
         self.log_first_warning(&reply);
-        parse_responses(&reply, chunk.iter().map(|(_, request, _)| *request)).map(Ok)
+        let results = parse_responses(&reply, chunk.iter().map(|(_, request, _)| *request))?;
+        if let Some(endpoint_index) = outcome.served_by {
+            let (health, now) = (&self.inner.health, Instant::now());
+            for ((index, ..), result) in chunk.iter().zip(&results) {
+                let problem = match result {
+                    BatchResult::Failed(problem) => Some(problem),
+                    _ => None,
+                };
+                health.record_outcome(&mut quorum_failures[*index], endpoint_index, problem, now);
+            }
+        }
+        Ok(Ok(results))
     }
 
     /// Sends one batch entry as an ordinary single-item request.

@@ -163,9 +163,13 @@ impl Client {
         }
     }
 
-    /// Returns the index of the endpoint that responded most recently.
+    /// Returns the index of the endpoint that responded most recently or, if that one is demoted,
+    /// of the next one that is not.
     pub(crate) fn preferred_endpoint(&self) -> usize {
-        self.inner.preferred_endpoint.load(Ordering::Relaxed)
+        let inner = &*self.inner;
+        let latest = inner.preferred_endpoint.load(Ordering::Relaxed);
+        let mut candidates = (latest..inner.endpoints.len()).chain(0..latest);
+        candidates.find(|index| inner.health.demoted_at(*index).is_none()).unwrap_or(latest)
     }
 
     /// Logs the response's warning about a write, if it is the first that this client receives.

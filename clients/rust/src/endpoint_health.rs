@@ -1,12 +1,16 @@
 //! Tracks endpoint latency and liveness to decide when to hedge a request.
 //!
 //! Guarantees: a hung node delays a request by only a few times its usual latency. A hedging budget
-//! keeps the extra load small when the entire cluster is slow.
+//! keeps the extra load small when the entire cluster is slow. A node that fails to reach a quorum
+//! is demoted only if another node serves the same request.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::Problem;
 
 /// Hedge delay before any latency has been measured. Allows for an intercontinental round trip with
 /// TLS.
@@ -20,6 +24,12 @@ pub const HEDGE_RATIO: f64 = 0.1;
 /// Capacity of the hedging token bucket, for the burst when a node starts to hang. Once one hedge
 /// succeeds, the node is known to be hung, and other requests fail over without a token.
 pub const MAX_HEDGE_TOKENS: f64 = 10.0;
+/// Minimum time for which a demoted endpoint is tried last. An isolated node reports ready until it
+/// detects that its peers are unreachable, and a needless demotion costs only one forwarding hop.
+pub const MIN_DEMOTION: Duration = Duration::from_secs(10);
+
+/// The indices of the endpoints that failed to reach a quorum for one request.
+pub type QuorumFailures = BTreeSet<usize>;
 
 /// Classes of requests with similar latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +100,9 @@ struct EndpointStatus {
     /// When the endpoint stopped responding, if it is suspected to be down. A suspected endpoint is
     /// tried last until it responds again.
     suspected_since: Option<Instant>,
+    /// When the endpoint last failed to reach a quorum that another one reached. While this is set,
+    /// only suspected endpoints are tried later.
+    demoted_at: Option<Instant>,
     latency_estimates: [LatencyEstimator; RequestClass::COUNT],
 }
 
@@ -130,6 +143,43 @@ impl EndpointHealth {
         if let Some((request_class, latency)) = latency {
             status.latency_estimates[request_class as usize].add_sample(latency.as_secs_f64());
         }
+    }
+
+    /// Records an endpoint's response to one request. `quorum_failures` collects the endpoints that
+    /// failed to reach a quorum for that request, which are demoted if another endpoint serves it.
+    pub fn record_outcome(
+        &self,
+        quorum_failures: &mut QuorumFailures,
+        endpoint_index: usize,
+        problem: Option<&Problem>,
+        now: Instant,
+    ) {
+        if problem.is_some_and(|problem| problem.code == "quorum_unmet") {
+            quorum_failures.insert(endpoint_index);
+            return;
+        }
+        let is_served = problem.is_none_or(|problem| problem.status < 500 && problem.status != 429);
+        // If this endpoint failed too, the quorum was unavailable to it as well.
+        if is_served && !quorum_failures.contains(&endpoint_index) {
+            for failed_index in quorum_failures.iter() {
+                self.state().endpoints[*failed_index].demoted_at = Some(now);
+            }
+        }
+    }
+
+    /// Returns when the endpoint was demoted, or `None` if it is not demoted.
+    pub fn demoted_at(&self, endpoint_index: usize) -> Option<Instant> {
+        self.state().endpoints[endpoint_index].demoted_at
+    }
+
+    /// Returns true if any endpoint is demoted.
+    pub fn is_any_demoted(&self) -> bool {
+        self.state().endpoints.iter().any(|status| status.demoted_at.is_some())
+    }
+
+    /// Ends the demotion that began at `demoted_at`, unless the endpoint was demoted again since.
+    pub fn restore(&self, endpoint_index: usize, demoted_at: Instant) {
+        self.state().endpoints[endpoint_index].demoted_at.take_if(|latest| *latest == demoted_at);
     }
 
     /// Marks an endpoint as suspected after a connection failure or timeout.

@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 
 use crate::ClientError;
-use crate::endpoint_health::RequestClass;
+use crate::endpoint_health::{QuorumFailures, RequestClass};
 use crate::headers::CONTEXT;
 use crate::path::segment;
 use crate::ring::RingPosition;
@@ -25,6 +25,8 @@ pub struct Request {
     /// Position of the item on the hash ring, used to route the request to a replica.
     pub(crate) ring_position: Option<RingPosition>,
     pub(crate) key_source: IdempotencyKeySource,
+    /// Endpoints to try last, because they failed to reach a quorum for part of a batch.
+    pub(crate) avoid: QuorumFailures,
 }
 
 /// Origin of the idempotency key of a single-item write. `Unset` for all other requests.
@@ -76,6 +78,7 @@ impl Request {
             headers: Vec::new(),
             body: Bytes::new(),
             ring_position: None,
+            avoid: QuorumFailures::new(),
             key_source: IdempotencyKeySource::Unset,
         }
     }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::call::new_idempotency_key;
 use crate::client::{SendError, is_from_node, round_trip};
 use crate::cluster_time::AttemptCounter;
+use crate::endpoint_health::QuorumFailures;
 use crate::headers::IDEMPOTENCY_KEY;
 use crate::request::IdempotencyKeySource;
 use crate::retry_policy::{AttemptFailure, AttemptKind, RequestProfile, RetryState};
@@ -52,6 +53,8 @@ pub(crate) struct CallOutcome {
     pub result: Result<Reply, ClientError>,
     /// Whether any attempt of a write may have been applied, even if `result` is an error.
     pub may_be_stored: bool,
+    /// Index of the endpoint that sent the final response, or `None` if no response was final.
+    pub served_by: Option<usize>,
 }
 
 impl Client {
@@ -78,7 +81,7 @@ impl Client {
     ) -> CallOutcome {
         // Reject an invalid request up front, so that it does not count as an endpoint failure.
         if let Err(error) = self.build_http_request(request) {
-            return CallOutcome { result: Err(error), may_be_stored: false };
+            return CallOutcome { result: Err(error), may_be_stored: false, served_by: None };
         }
         let inner = &*self.inner;
         let profile = RequestProfile {
@@ -96,16 +99,17 @@ impl Client {
         let mut retry_state = RetryState::new(&inner.health, profile, Instant::now(), jitter);
         let mut in_flight = InFlightAttempts::default();
         let mut attempt_endpoints = Vec::new();
+        let (mut quorum_failures, mut served_by) = (QuorumFailures::new(), None);
         self.refresh_ring_if_due();
         while let Some(step) =
-            retry_state.next_step(Instant::now(), || self.endpoint_order(request))
+            retry_state.next_step(Instant::now(), || self.endpoint_order(request, &quorum_failures))
         {
             if let Some((endpoint_index, attempt_kind)) = step.send {
                 let (outgoing_request, attempts) = match attempt_kind {
                     AttemptKind::Request => (request, attempts),
                     AttemptKind::HealthProbe => (&health_probe, None),
                 };
-                attempt_endpoints.push(endpoint_index);
+                attempt_endpoints.push((endpoint_index, attempt_kind));
                 let future = self.send_to(endpoint_index, outgoing_request, attempts);
                 in_flight.0.push(Some(Box::pin(future)));
             }
@@ -113,23 +117,35 @@ impl Client {
             else {
                 continue;
             };
-            let endpoint_index = result.is_ok().then_some(attempt_endpoints[attempt_index]);
-            if retry_state.on_result(attempt_index, result, Instant::now()) {
-                endpoint_index
-                    .into_iter()
-                    .for_each(|endpoint_index| self.set_preferred_endpoint(endpoint_index));
+            let ((endpoint_index, attempt_kind), now) =
+                (attempt_endpoints[attempt_index], Instant::now());
+            if let (Ok(reply), AttemptKind::Request) = (&result, attempt_kind) {
+                let problem = (reply.status.as_u16() >= 429).then(|| reply.problem());
+                inner.health.record_outcome(
+                    &mut quorum_failures,
+                    endpoint_index,
+                    problem.as_ref(),
+                    now,
+                );
+            }
+            let is_response = result.is_ok();
+            if retry_state.on_result(attempt_index, result, now) {
+                if is_response {
+                    self.set_preferred_endpoint(endpoint_index);
+                    served_by = Some(endpoint_index);
+                }
                 break;
             }
         }
         let may_be_stored = retry_state.may_be_stored();
         let result = retry_state.result().unwrap_or_else(|| {
-            let last_endpoint_index = attempt_endpoints.last().copied().unwrap_or_default();
+            let last_endpoint_index = attempt_endpoints.last().map_or(0, |(index, _)| *index);
             Err(ClientError::TimedOut {
                 endpoint: inner.endpoints[last_endpoint_index].url.clone(),
                 after: inner.timeout,
             })
         });
-        CallOutcome { result, may_be_stored }
+        CallOutcome { result, may_be_stored, served_by }
     }
 
     /// Sends one attempt to one endpoint. If `attempts` is given, adds the attempt number and

@@ -12,13 +12,14 @@ use md5::{Digest, Md5};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout};
 
+use crate::endpoint_health::{MIN_DEMOTION, QuorumFailures};
 use crate::{Client, Reply, Request};
 
 /// Interval between ring refreshes. Membership changes are rare, and a stale ring costs only a
 /// forwarding hop.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between hash ring refreshes while an endpoint is suspected to be down, so that the
-/// endpoint is used again soon after it recovers.
+/// Interval between hash ring refreshes while an endpoint is suspected to be down or is demoted, so
+/// that it is used again soon after it recovers.
 const REFRESH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// Timeout for fetching the ring from one endpoint. A healthy node needs only milliseconds.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -120,9 +121,13 @@ fn primaries_by_partition(ring: &RingResponse, node_names: &[Option<String>]) ->
 }
 
 impl Client {
-    /// Returns all endpoint indices in the order to try them: the item's primaries first and
-    /// suspected endpoints last.
-    pub(crate) fn endpoint_order(&self, request: &Request) -> Vec<usize> {
+    /// Returns all endpoint indices in the order to try them: the item's primaries first, and
+    /// last those that are demoted, failed to reach a quorum for this request, or are suspected.
+    pub(crate) fn endpoint_order(
+        &self,
+        request: &Request,
+        quorum_failures: &QuorumFailures,
+    ) -> Vec<usize> {
         let inner = &*self.inner;
         let count = inner.endpoints.len();
         let first = self.preferred_endpoint();
@@ -135,21 +140,51 @@ impl Client {
                 order.push(endpoint_index);
             }
         }
-        order.sort_by_key(|endpoint_index| inner.health.is_suspected(*endpoint_index));
+        // Read each endpoint's health once, because other calls may change it during the sort.
+        order.sort_by_cached_key(|index| {
+            let is_avoided = quorum_failures.contains(index) || request.avoid.contains(index);
+            (
+                inner.health.is_suspected(*index),
+                is_avoided,
+                inner.health.demoted_at(*index).is_some(),
+            )
+        });
         order
     }
 
     /// Starts a background ring refresh if one is due.
     pub(crate) fn refresh_ring_if_due(&self) {
         let inner = &*self.inner;
-        if inner.endpoints.len() > 1 && inner.ring.claim_refresh(inner.health.is_any_suspected()) {
+        let has_failed = || inner.health.is_any_suspected() || inner.health.is_any_demoted();
+        if inner.endpoints.len() > 1 && inner.ring.claim_refresh(has_failed()) {
             let client = self.clone();
-            tokio::spawn(crate::simulated::inherit(async move { client.refresh_ring().await }));
+            tokio::spawn(crate::simulated::inherit(async move {
+                client.refresh_ring().await;
+                client.restore_ready_endpoints(Instant::now()).await;
+            }));
+        }
+    }
+
+    /// Ends each demotion that has lasted [`MIN_DEMOTION`] at `now` if the node reports ready.
+    pub(crate) async fn restore_ready_endpoints(&self, now: Instant) {
+        let health = &self.inner.health;
+        for endpoint_index in 0..self.inner.endpoints.len() {
+            let demoted_at = health.demoted_at(endpoint_index);
+            let Some(demoted_at) = demoted_at.filter(|since| now >= *since + MIN_DEMOTION) else {
+                continue;
+            };
+            let request = Request::get("/readyz");
+            let response =
+                timeout(FETCH_TIMEOUT, self.send_to(endpoint_index, &request, None)).await;
+            // Accept a 4xx, because a proxy may not expose this route.
+            if matches!(response, Ok(Ok(reply)) if !reply.status.is_server_error()) {
+                health.restore(endpoint_index, demoted_at);
+            }
         }
     }
 
     /// Fetches the hash ring from every endpoint whose node name is unknown or that is suspected to
-    /// be down. If there is no such endpoint, asks the preferred endpoint.
+    /// be down. If there is no such endpoint and none is demoted, asks the preferred endpoint.
     async fn refresh_ring(&self) {
         let (ring, health) = (&self.inner.ring, &self.inner.health);
         let mut node_names = ring.node_names(self.inner.endpoints.len());
@@ -158,7 +193,7 @@ impl Client {
         };
         let mut endpoints_to_query: Vec<usize> =
             (0..node_names.len()).filter(needs_query).collect();
-        if endpoints_to_query.is_empty() {
+        if endpoints_to_query.is_empty() && !health.is_any_demoted() {
             endpoints_to_query.push(self.preferred_endpoint());
         }
         let mut latest_ring = None;

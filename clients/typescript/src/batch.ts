@@ -100,6 +100,8 @@ interface PendingRequest {
   request: BatchRequest;
   text: string;
   isUncertain: boolean;
+  /** URLs of the endpoints that failed to reach a quorum for this request. */
+  quorumFailures: Set<string>;
 }
 
 export async function batch(
@@ -113,9 +115,11 @@ export async function batch(
     etag: "",
     version: undefined,
   }));
-  let pending = requests.flatMap((request, index): PendingRequest[] =>
-    isNoOp(request) ? [] : [{ index, request, text: encodeRequest(request), isUncertain: false }],
-  );
+  let pending = requests.flatMap((request, index): PendingRequest[] => {
+    if (isNoOp(request)) return [];
+    const text = encodeRequest(request);
+    return [{ index, request, text, isUncertain: false, quorumFailures: new Set() }];
+  });
   for (let tries = 1; pending.length > 0; tries++) {
     const retries: PendingRequest[] = [];
     while (pending.length > 0) {
@@ -142,6 +146,7 @@ export async function batch(
         const text = resultTexts[position] ?? "{}";
         const fields = JSON.parse(text) as Problem;
         const status = fields.status ?? 0;
+        delivery.recordOutcome(entry.quorumFailures, reply, fields);
         entry.isUncertain ||=
           !("get" in entry.request) && status >= 400 && mayBeStored(status, fields);
         results[entry.index] = parseResult(entry.request, text, entry.isUncertain);
@@ -192,6 +197,7 @@ function send(
     path: `/v1/batch${query({ timeout_ms: timeoutMs })}`,
     headers: { "content-type": JSON_TYPE },
     body: `{"requests":[${chunk.map(({ text }) => text).join(",")}]}`,
+    avoid: [...new Set(chunk.flatMap(({ quorumFailures }) => [...quorumFailures]))],
     signal,
   });
 }

@@ -3,7 +3,7 @@
 import { Unavailable } from "./errors.js";
 import type { RequestKind } from "./hedging.js";
 import { Nodes } from "./nodes.js";
-import type { Reply } from "./replies.js";
+import type { Problem, Reply } from "./replies.js";
 import { RetryPlan, type Step } from "./retry.js";
 import type { RoutingKey } from "./ring.js";
 import { type Fetch, type Message, roundTrip, type TransportFailure } from "./transport.js";
@@ -19,6 +19,8 @@ export interface Request extends Omit<Message, "headers"> {
   hasGeneratedKey?: boolean;
   /** Whether the request must not be retried after a node may have received it. */
   sendOnce?: boolean | undefined;
+  /** URLs of endpoints to try last, because they failed to reach a quorum for part of a batch. */
+  avoid?: readonly string[];
 }
 
 export interface Settings {
@@ -38,14 +40,19 @@ export class Delivery {
     const { endpoints, fetch } = settings;
     const headers = new Headers(settings.headers);
     this.#settings = settings;
-    this.#nodes = new Nodes(endpoints, (url, timeoutMs, signal) => {
-      const message = { method: "GET", path: "/v1/cluster/ring", headers, signal } as const;
+    this.#nodes = new Nodes(endpoints, (url, path, timeoutMs, signal) => {
+      const message = { method: "GET", path, headers, signal } as const;
       return roundTrip(fetch, url, message, timeoutMs);
     });
   }
 
   get endpointCount(): number {
     return this.#settings.endpoints.length;
+  }
+
+  /** Records the result of one request in a batch. See `Nodes.recordOutcome`. */
+  recordOutcome(quorumFailures: Set<string>, { endpoint }: Reply, result: Problem): void {
+    if (endpoint !== undefined) this.#nodes.recordOutcome(quorumFailures, endpoint, result);
   }
 
   /** Returns the final response, of any status.
@@ -61,7 +68,7 @@ export class Delivery {
   }
 
   async #send(request: Request, requests: RequestGroup): Promise<Reply> {
-    const { waitMs = 0, routingKey, kind = "many", body, method } = request;
+    const { waitMs = 0, routingKey, kind = "many", body, method, sendOnce, avoid } = request;
     const { timeoutMs } = this.#settings;
     const isWrite = method !== "GET";
     const bodyLength = body?.length ?? 0;
@@ -71,7 +78,7 @@ export class Delivery {
     const info = { kind, routingKey, isWrite, hasGeneratedKey, bodyLength, waitMs, timeoutMs };
     const idempotencyKey = request.headers?.["idempotency-key"];
     const hasKey = idempotencyKey !== undefined;
-    const plan = new RetryPlan(this.#nodes, { ...info, hasKey, sendOnce: request.sendOnce });
+    const plan = new RetryPlan(this.#nodes, { ...info, hasKey, sendOnce, avoid });
     for (;;) {
       void this.#nodes.refresh();
       const step = plan.next();

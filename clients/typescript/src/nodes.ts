@@ -4,11 +4,14 @@
 // reads `/v1/cluster/ring` to learn the ring and each endpoint's node name. It runs more often
 // while an endpoint is down, so that calls need not probe for recovery. Without ring information,
 // such as behind a load balancer, any endpoint works because nodes forward requests.
+//
+// An isolated node responds, but cannot reach a quorum. It is demoted when another node serves a
+// request that it failed, and the refresh restores it once it reports ready.
 
 import { toText } from "./bytes.js";
 import { ClusterTime } from "./clustertime.js";
 import { HedgeBudget, LatencyEstimator, type RequestKind } from "./hedging.js";
-import type { Reply } from "./replies.js";
+import type { Problem, Reply } from "./replies.js";
 import { writeWarning } from "./replies.js";
 import { primariesOf, type Ring, type RoutingKey, toRing } from "./ring.js";
 import { SuspendDetector } from "./suspend.js";
@@ -24,14 +27,18 @@ export const REFRESH_TIMEOUT_MS = 3_000;
 /** How long ring requests may continue after the last call. Enough for a healthy node, without
  * letting a hung node delay process exit. */
 export const REFRESH_GRACE_MS = 100;
+/** Minimum time for which a demoted endpoint is tried last. An isolated node reports ready until it
+ * detects that its peers are unreachable, and a needless demotion costs only one forwarding hop. */
+export const MIN_DEMOTION_MS = 10_000;
 
 /** How long attempt headers are omitted after an endpoint reports them as unknown. Version 0.2
  * nodes log every request that has them. */
 const LEGACY_NODE_TTL_MS = 60_000;
 
-/** Fetches the ring from an endpoint. Rejects if aborted. */
-export type RingFetcher = (
+/** Fetches the ring or the readiness from an endpoint. Rejects if aborted. */
+export type StatusFetcher = (
   url: string,
+  path: string,
   timeoutMs: number,
   signal: AbortSignal,
 ) => Promise<Reply | TransportFailure>;
@@ -44,6 +51,9 @@ export interface Endpoint {
   mayServeRing: boolean;
   /** When the endpoint stopped responding. While this is set, the endpoint is tried last. */
   silentSince: number | undefined;
+  /** When the endpoint last failed to reach a quorum that another one reached. While this is set,
+   * only unresponsive endpoints are tried later. */
+  demotedAt: number | undefined;
   /** Monotonic time of the last response. */
   lastResponseAt: number;
   /** Attempt headers are omitted until this time. */
@@ -54,7 +64,7 @@ export interface Endpoint {
 
 export class Nodes {
   readonly endpoints: readonly Endpoint[];
-  readonly #fetchRing: RingFetcher;
+  readonly #fetchStatus: StatusFetcher;
   readonly #clock: () => number;
   #ring: Ring | undefined;
   /** A token bucket that limits hedged requests. */
@@ -73,7 +83,7 @@ export class Nodes {
 
   constructor(
     urls: readonly string[],
-    fetchRing: RingFetcher,
+    fetchStatus: StatusFetcher,
     clock = () => performance.now(),
     suspendDetector = new SuspendDetector(),
     wall = () => Date.now(),
@@ -83,6 +93,7 @@ export class Nodes {
       node: undefined,
       mayServeRing: true,
       silentSince: undefined,
+      demotedAt: undefined,
       lastResponseAt: Number.NEGATIVE_INFINITY,
       legacyUntil: Number.NEGATIVE_INFINITY,
       latency: {
@@ -93,26 +104,30 @@ export class Nodes {
         table: new LatencyEstimator(),
       },
     }));
-    this.#fetchRing = fetchRing;
+    this.#fetchStatus = fetchStatus;
     this.#clock = clock;
     this.suspendDetector = suspendDetector;
     this.#time = new ClusterTime(clock, wall);
   }
 
-  /** Returns all endpoints in order of preference for the key, breaking ties by round-robin. */
-  order(routingKey?: RoutingKey): Endpoint[] {
+  /** Returns all endpoints in order of preference for the key, breaking ties by round-robin.
+   * `avoid` has the URLs of those that already failed to reach a quorum for this request. */
+  order(routingKey?: RoutingKey, avoid: readonly string[] = []): Endpoint[] {
     const { endpoints } = this;
     const primaries = this.#ring && routingKey ? primariesOf(this.#ring, routingKey) : [];
     const first = this.#roundRobin++ % endpoints.length;
-    const rank = ({ node, silentSince }: Endpoint) => {
+    const rank = ({ node }: Endpoint) => {
       const position = node === undefined ? -1 : primaries.indexOf(node);
-      return (
-        (silentSince !== undefined ? primaries.length + 1 : 0) +
-        (position < 0 ? primaries.length : position)
-      );
+      return position < 0 ? primaries.length : position;
     };
     const rotated = [...endpoints.slice(first), ...endpoints.slice(0, first)];
-    return rotated.sort((one, other) => rank(one) - rank(other));
+    return rotated.sort(
+      (one, other) =>
+        Number(one.silentSince !== undefined) - Number(other.silentSince !== undefined) ||
+        Number(avoid.includes(one.url)) - Number(avoid.includes(other.url)) ||
+        Number(one.demotedAt !== undefined) - Number(other.demotedAt !== undefined) ||
+        rank(one) - rank(other),
+    );
   }
 
   now(): number {
@@ -123,6 +138,22 @@ export class Nodes {
     endpoint.silentSince = undefined;
     endpoint.lastResponseAt = this.#clock();
     this.#lastResponseAt = endpoint.lastResponseAt;
+  }
+
+  /** Records an endpoint's response to one request. `quorumFailures` collects the URLs that failed
+   * to reach a quorum for that request, which are demoted if another endpoint serves it. */
+  recordOutcome(quorumFailures: Set<string>, url: string, { status = 0, code }: Problem): void {
+    if (code === "quorum_unmet") {
+      quorumFailures.add(url);
+      return;
+    }
+    const isServed = status < 500 && status !== 429;
+    // If this endpoint failed too, the quorum was unavailable to it as well.
+    if (quorumFailures.size === 0 || !isServed || quorumFailures.has(url)) return;
+    for (const endpoint of this.endpoints) {
+      if (quorumFailures.has(endpoint.url)) endpoint.demotedAt = this.#clock();
+    }
+    this.#refreshSoon();
   }
 
   /** Updates the clock estimate and legacy status from response headers. */
@@ -169,6 +200,10 @@ export class Nodes {
     // The node may have left the cluster, so refresh the ring as well.
     if (endpoint.silentSince === undefined) this.#nextRing = 0;
     endpoint.silentSince ??= this.#clock();
+    this.#refreshSoon();
+  }
+
+  #refreshSoon(): void {
     this.#nextRefresh = Math.min(this.#nextRefresh, this.#clock() + REFRESH_RETRY_INTERVAL_MS);
   }
 
@@ -187,13 +222,19 @@ export class Nodes {
     if (now >= this.#nextRing) {
       this.#nextRing = now + REFRESH_INTERVAL_MS;
       const healthy = this.endpoints.find(
-        ({ node, silentSince }) => node !== undefined && silentSince === undefined,
+        ({ node, silentSince, demotedAt }) =>
+          node !== undefined && silentSince === undefined && demotedAt === undefined,
       );
       if (healthy) targets.add(healthy);
     }
-    this.#refreshesInFlight += targets.size;
-    await Promise.all([...targets].map((endpoint) => this.#refreshFrom(endpoint)));
-    this.#refreshesInFlight -= targets.size;
+    const demoted = this.endpoints.filter(({ demotedAt }) => demotedAt !== undefined);
+    const requests = [
+      ...[...targets].map((endpoint) => this.#refreshFrom(endpoint)),
+      ...demoted.map((endpoint) => this.#restoreIfReady(endpoint)),
+    ];
+    this.#refreshesInFlight += requests.length;
+    await Promise.all(requests);
+    this.#refreshesInFlight -= requests.length;
   }
 
   /** Schedules cancellation of pending ring requests, unless another call starts soon. */
@@ -209,10 +250,26 @@ export class Nodes {
     (this.#idleTimer as { unref?: () => void }).unref?.();
   }
 
-  async #refreshFrom(endpoint: Endpoint): Promise<void> {
+  /** Sends a background request. Returns undefined if it is aborted. */
+  #get({ url }: Endpoint, path: string): Promise<Reply | TransportFailure | undefined> {
     const { signal } = this.#refreshController;
-    const pending = this.#fetchRing(endpoint.url, REFRESH_TIMEOUT_MS, signal);
-    const response = await pending.catch(() => undefined);
+    return this.#fetchStatus(url, path, REFRESH_TIMEOUT_MS, signal).catch(() => undefined);
+  }
+
+  /** Ends a demotion that has lasted `MIN_DEMOTION_MS` if the node reports ready. Otherwise
+   * schedules another check. */
+  async #restoreIfReady(endpoint: Endpoint): Promise<void> {
+    const { demotedAt } = endpoint;
+    const isDue = demotedAt !== undefined && this.#clock() >= demotedAt + MIN_DEMOTION_MS;
+    const response = isDue ? await this.#get(endpoint, "/readyz") : undefined;
+    // Accept a 4xx, because a proxy may not expose this route.
+    const isReady = response !== undefined && "status" in response && response.status < 500;
+    if (isReady && endpoint.demotedAt === demotedAt) endpoint.demotedAt = undefined;
+    else this.#refreshSoon();
+  }
+
+  async #refreshFrom(endpoint: Endpoint): Promise<void> {
+    const response = await this.#get(endpoint, "/v1/cluster/ring");
     if (response === undefined) {
       // The refresh was aborted, so the next call starts a new one.
       this.#nextRefresh = 0;

@@ -11,6 +11,8 @@ export interface Reply {
   mayBeStored: boolean;
   /** The request's idempotency key. */
   idempotencyKey?: string | undefined;
+  /** The URL of the endpoint that responded. */
+  endpoint?: string;
 }
 
 /** The body of an error response (RFC 9457). */

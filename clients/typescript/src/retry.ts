@@ -47,6 +47,8 @@ export interface RequestProfile {
   hasGeneratedKey?: boolean;
   /** Whether the request must not be retried after a node may have received it. */
   sendOnce?: boolean | undefined;
+  /** URLs of endpoints to try last. */
+  avoid?: readonly string[] | undefined;
   /** Whether the request has an idempotency key from any source. */
   hasKey?: boolean;
   bodyLength: number;
@@ -105,6 +107,8 @@ export class RetryPlan {
   #tries = 0;
   #hasHedged = false;
   #overloadCount = 0;
+  /** URLs of the endpoints that failed to reach a quorum for this request. */
+  readonly #quorumFailures = new Set<string>();
   #backoffMs = INITIAL_BACKOFF_MS;
 
   constructor(nodes: Nodes, request: RequestProfile) {
@@ -138,7 +142,8 @@ export class RetryPlan {
   #start(step: Step, now: number): void {
     if (this.#untried.length === 0) {
       this.#roundDelivered = false;
-      this.#untried = this.#nodes.order(this.#request.routingKey);
+      const { routingKey, avoid = [] } = this.#request;
+      this.#untried = this.#nodes.order(routingKey, [...avoid, ...this.#quorumFailures]);
     }
     const [endpoint, ...untried] = this.#untried as [Endpoint, ...Endpoint[]];
     this.#untried = untried;
@@ -271,16 +276,18 @@ export class RetryPlan {
       return false;
     }
     this.#isUncertain ||= result.mayBeStored;
-    this.response = result;
+    this.response = { ...result, endpoint: endpoint.url };
     const isFinal = !isRetryable(result.status);
+    const code = isFinal ? undefined : jsonBody(result).code;
     this.#nodes.recordResponse(endpoint);
+    this.#nodes.recordOutcome(this.#quorumFailures, endpoint.url, { status: result.status, code });
     if (isFinal) {
       if (this.#request.waitMs === 0) endpoint.latency[this.#request.kind].record(now - startedAt);
       this.#nodes.hedgeBudget.deposit(this.#hasHedged && isNewest ? 1 : undefined);
       return true;
     }
     // A node that is still starting does not indicate cluster overload.
-    this.#overloadCount += jsonBody(result).code === "not_ready" ? 0 : 1;
+    this.#overloadCount += code === "not_ready" ? 0 : 1;
     if (isNewest) {
       // Rate limits are cluster-wide, so immediate failover would not help.
       const shouldBackOff =

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Nodes } from "../src/nodes.js";
+import { MIN_DEMOTION_MS, Nodes, REFRESH_RETRY_INTERVAL_MS } from "../src/nodes.js";
 import type { Reply } from "../src/replies.js";
 import type { TransportFailure } from "../src/transport.js";
 
@@ -31,8 +31,9 @@ function simulation(responses: Record<string, Reply | TransportFailure>) {
   const urls = Object.keys(responses);
   const nodes = new Nodes(
     urls,
-    async (url) => {
+    async (url, path) => {
       requested.push(url);
+      if (path === "/readyz") return responses[url + path] ?? UNREACHABLE;
       return responses[url] ?? UNREACHABLE;
     },
     () => clock.now,
@@ -77,6 +78,35 @@ test("a failed endpoint is tried last until a refresh succeeds", async () => {
   responses[1] = ring("a", "ab");
   clock.now += 1_000;
   await nodes.refresh();
+  assert.deepEqual(order(), ["1", "2"]);
+});
+
+const QUORUM_UNMET = { status: 504, code: "quorum_unmet" };
+
+test("a demotion ends after its minimum duration, once the node is ready", async () => {
+  const { nodes, clock, order, responses } = simulation({ 1: ring("a", "ab"), 2: ring("b", "ab") });
+  await nodes.refresh();
+  const failures = new Set<string>();
+  nodes.recordOutcome(failures, "1", QUORUM_UNMET);
+  nodes.recordOutcome(failures, "2", { status: 204 });
+  for (const [elapsedMs, status, first] of [
+    [REFRESH_RETRY_INTERVAL_MS, 200, "2"],
+    [MIN_DEMOTION_MS, 503, "2"],
+    [REFRESH_RETRY_INTERVAL_MS, 200, "1"],
+  ] as const) {
+    clock.now += elapsedMs;
+    responses["1/readyz"] = reply(status, {});
+    await nodes.refresh();
+    assert.equal(order()[0], first);
+  }
+});
+
+test("a quorum that is unavailable to every node demotes none", async () => {
+  const { nodes, order } = simulation({ 1: ring("a", "ab"), 2: ring("b", "ab") });
+  await nodes.refresh();
+  const failures = new Set<string>();
+  for (const url of ["1", "2"]) nodes.recordOutcome(failures, url, QUORUM_UNMET);
+  nodes.recordOutcome(failures, "2", { status: 204 });
   assert.deepEqual(order(), ["1", "2"]);
 });
 

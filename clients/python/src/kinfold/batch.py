@@ -124,6 +124,8 @@ def batch(
     encoded = [encode_request(request) for request in requests]
     responses: dict[int, BatchResult] = {}
     uncertain: set[int] = set()
+    # The URLs that failed to reach a quorum, for each request that is retried.
+    quorum_failures: dict[int, set[str]] = {}
     pending = [index for index, request in enumerate(requests) if not is_noop(request)]
     for tries in range(MAX_ATTEMPTS):
         if tries:
@@ -137,7 +139,9 @@ def batch(
                 continue
             count = batch_size([len(encoded[index]) for index in pending[:MAX_REQUESTS]])
             chunk, pending = pending[:count], pending[count:]
-            reply = yield from _send(delivery, [encoded[index] for index in chunk], timeout_ms)
+            avoid = frozenset(url for index in chunk for url in quorum_failures.get(index, ()))
+            texts = [encoded[index] for index in chunk]
+            reply = yield from _send(delivery, texts, timeout_ms, avoid)
             # After a partial failure, the error response also contains the per-request results.
             results: list[dict[str, Any]] | None = json_body(reply).get("answers")
             if results is None:
@@ -158,7 +162,10 @@ def batch(
                     and may_have_stored(status, result)
                 ):
                     uncertain.add(index)
+                failures = quorum_failures.pop(index, set())
+                delivery.nodes.record_outcome(failures, reply.endpoint, status, result.get("code"))
                 if status in RETRYABLE_STATUSES:
+                    quorum_failures[index] = failures
                     retries.append(index)
                 responses[index] = parse_result(request, result, index in uncertain)
         pending = retries
@@ -306,13 +313,12 @@ def is_noop(request: BatchRequest | Check) -> bool:
     return isinstance(request, Delete) and context_token(request.context) == ""
 
 
-def _send(delivery: Delivery, encoded: list[bytes], timeout_ms: int | None) -> Steps[Reply]:
+def _send(
+    delivery: Delivery, encoded: list[bytes], timeout_ms: int | None, avoid: frozenset[str]
+) -> Steps[Reply]:
     body = b'{"requests":[' + b",".join(encoded) + b"]}"
-    return delivery.send(
-        Request(
-            "POST", with_query("/v1/batch", timeout_ms=timeout_ms), {"content-type": JSON}, body
-        )
-    )
+    path = with_query("/v1/batch", timeout_ms=timeout_ms)
+    return delivery.send(Request("POST", path, {"content-type": JSON}, body, avoid=avoid))
 
 
 def _batch_error(reply: Reply, indexes: Sequence[int]) -> Rejected:

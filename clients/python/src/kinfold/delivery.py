@@ -103,6 +103,7 @@ class _Call:
         "_nodes",
         "_overload_count",
         "_probe_pending",
+        "_quorum_failures",
         "_random",
         "_reasons",
         "_request",
@@ -143,6 +144,8 @@ class _Call:
         self._max_attempts = MAX_ATTEMPTS if request.is_idempotent else 1
         self._hedges = 0
         self._overload_count = 0
+        self._quorum_failures: set[str] = set()
+        """URLs of the endpoints that failed to reach a quorum for this request."""
         self._backoff = INITIAL_BACKOFF
         self._response: Reply | None = None
         self._reasons: dict[str, str] = {}
@@ -176,7 +179,8 @@ class _Call:
         nodes, request = self._nodes, self._request
         if not self._untried:
             self._round_delivered = False
-            self._untried = nodes.order(request.table, request.partition_key)
+            avoid = request.avoid | self._quorum_failures
+            self._untried = nodes.order(request.table, request.partition_key, avoid)
         endpoint = self._untried.pop(0)
         step.endpoint, step.is_first = endpoint.url, not self._attempts
         if self._attempt_counter and now >= endpoint.legacy_until:
@@ -285,12 +289,14 @@ class _Call:
             attempt.endpoint, request.kind if is_latency_sample else None, now - attempt.started_at
         )
         self._may_be_stored |= request.is_write and is_uncertain(result)
-        self._response = result
+        self._response, result.endpoint = result, attempt.endpoint.url
+        code = None if is_final else json_body(result).get("code")
+        nodes.record_outcome(self._quorum_failures, result.endpoint, result.status, code)
         if is_final:
             nodes.hedge_budget.deposit(1.0 if self._hedges and is_newest else HEDGE_RATIO)
             return True
         # A node that is still starting does not indicate cluster overload.
-        self._overload_count += json_body(result).get("code") != "not_ready"
+        self._overload_count += code != "not_ready"
         if is_newest:
             # Rate limits are cluster-wide, so immediate failover would not help.
             is_cluster_wide = result.status == 429 or self._overload_count >= OVERLOAD_THRESHOLD

@@ -49,6 +49,8 @@ class Request:
     """Whether the idempotency key was generated for this call, so no earlier call has sent it."""
     is_idempotent: bool = True
     """Whether the request may be retried after a node may have received it."""
+    avoid: frozenset[str] = frozenset()
+    """URLs of endpoints to try last, because they failed to reach a quorum for part of a batch."""
 
     @property
     def is_write(self) -> bool:
@@ -98,6 +100,8 @@ class Reply:
     """Whether the request was a write that may have been stored despite an error."""
     idempotency_key: str = ""
     """The request's idempotency key."""
+    endpoint: str = ""
+    """The URL of the endpoint that responded."""
 
 
 @dataclass(slots=True)

@@ -4,6 +4,9 @@ A request goes to the item's first primary among the configured endpoints. A bac
 reads `/v1/cluster/ring` to learn the ring and each endpoint's node name. It runs more often while
 an endpoint is down, so that calls need not probe for recovery. Without ring information, such as
 behind a load balancer, any endpoint works because nodes forward requests.
+
+An isolated node responds, but cannot reach a quorum. It is demoted when another node serves a
+request that it failed, and the refresh restores it once it reports ready.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 
 from .cluster_time import ClusterTime
 from .hedging import HedgeBudget, LatencyEstimator
@@ -27,6 +30,9 @@ REFRESH_RETRY_INTERVAL = 1.0
 """Seconds between ring refreshes while an endpoint is down, to detect its recovery quickly."""
 REFRESH_TIMEOUT = 3.0
 """Timeout of a ring request, in seconds. A healthy node responds in milliseconds."""
+MIN_DEMOTION = 10.0
+"""Minimum seconds for which a demoted endpoint is tried last. An isolated node reports ready until
+it detects that its peers are unreachable, and a needless demotion costs only one forwarding hop."""
 
 LEGACY_NODE_TTL = 60.0
 """Seconds for which attempt headers are omitted after an endpoint reports them as unknown. Version
@@ -39,7 +45,15 @@ _UNAVAILABLE_STATUSES = (502, 503)
 class Endpoint:
     """The observed health and latency of an endpoint."""
 
-    __slots__ = ("last_response_at", "latency", "legacy_until", "name", "silent_since", "url")
+    __slots__ = (
+        "demoted_at",
+        "last_response_at",
+        "latency",
+        "legacy_until",
+        "name",
+        "silent_since",
+        "url",
+    )
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -49,6 +63,9 @@ class Endpoint:
         """Monotonic time of the last response."""
         self.silent_since: float | None = None
         """When the endpoint stopped responding. While this is set, the endpoint is tried last."""
+        self.demoted_at: float | None = None
+        """When the endpoint last failed to reach a quorum that another one reached. While this is
+        set, only unresponsive endpoints are tried later."""
         self.latency = tuple(LatencyEstimator() for _ in RequestKind)
         self.legacy_until = 0.0
         """Attempt headers are omitted until this time."""
@@ -74,8 +91,11 @@ class Nodes:
         self._next_refresh = 0.0
         self._lock = threading.Lock()
 
-    def order(self, table: str = "", partition_key: bytes | None = None) -> list[Endpoint]:
-        """Returns all endpoints in order of preference for the partition key."""
+    def order(
+        self, table: str = "", partition_key: bytes | None = None, avoid: Container[str] = ()
+    ) -> list[Endpoint]:
+        """Returns all endpoints in order of preference for the partition key. `avoid` has the URLs
+        of those that already failed to reach a quorum for this request."""
         endpoints, offset = self.endpoints, next(self._round_robin)
         if len(endpoints) == 1:
             return endpoints[:]
@@ -86,7 +106,13 @@ class Nodes:
             primaries = self._ring.primaries_of(table, partition_key)
             ranks: dict[str | None, int] = {name: rank for rank, name in enumerate(primaries)}
             order.sort(key=lambda candidate: ranks.get(candidate.name, len(primaries)))
-        order.sort(key=lambda candidate: candidate.silent_since is not None)
+        order.sort(
+            key=lambda candidate: (
+                candidate.silent_since is not None,
+                candidate.url in avoid,
+                candidate.demoted_at is not None,
+            )
+        )
         return order
 
     def record_response(
@@ -97,6 +123,25 @@ class Nodes:
         endpoint.silent_since = None
         if kind is not None:
             endpoint.latency[kind].record(seconds)
+
+    def record_outcome(
+        self, quorum_failures: set[str], url: str, status: int, code: object
+    ) -> None:
+        """Records an endpoint's response to one request. `quorum_failures` collects the URLs that
+        failed to reach a quorum for that request. They are demoted if another one serves it."""
+        if code == "quorum_unmet":
+            quorum_failures.add(url)
+            return
+        is_served = status < 500 and status != 429
+        # If this endpoint failed too, the quorum was unavailable to it as well.
+        if not quorum_failures or not is_served or url in quorum_failures:
+            return
+        with self._lock:
+            now = self.clock()
+            for endpoint in self.endpoints:
+                if endpoint.url in quorum_failures:
+                    endpoint.demoted_at = now
+            self._next_refresh = min(self._next_refresh, now + REFRESH_RETRY_INTERVAL)
 
     def observe(self, endpoint: Endpoint, headers: Mapping[str, str]) -> None:
         """Updates the clock estimate and legacy status from response headers."""
@@ -154,16 +199,34 @@ class Nodes:
         return self._refresh()
 
     def _refresh(self) -> Steps[None]:
+        demoted = [candidate for candidate in self.endpoints if candidate.demoted_at is not None]
         unknown = [
             candidate
             for candidate in self.endpoints
             if candidate.name is None or candidate.silent_since
         ]
         # If all endpoints are identified, one request is enough to detect ring changes.
-        for endpoint in unknown or self.order()[:1]:
+        for endpoint in unknown or ([] if demoted else self.order()[:1]):
             request = Request("GET", "/v1/cluster/ring")
             outcome = yield Send(endpoint.url, request, REFRESH_TIMEOUT, is_first=True)
             self._on_ring_response(endpoint, outcome[1] if outcome else None)
+        for endpoint in demoted:
+            yield from self._restore_if_ready(endpoint)
+
+    def _restore_if_ready(self, endpoint: Endpoint) -> Steps[None]:
+        """Ends a demotion that has lasted `MIN_DEMOTION` if the node reports ready. Otherwise
+        schedules another check."""
+        demoted_at, is_ready = endpoint.demoted_at, False
+        if demoted_at is not None and self.clock() >= demoted_at + MIN_DEMOTION:
+            request = Request("GET", "/readyz")
+            outcome = yield Send(endpoint.url, request, REFRESH_TIMEOUT, is_first=True)
+            # Accept a 4xx, because a proxy may not expose this route.
+            is_ready = bool(outcome and isinstance(outcome[1], Reply) and outcome[1].status < 500)
+        with self._lock:
+            if is_ready and endpoint.demoted_at == demoted_at:
+                endpoint.demoted_at = None
+            else:
+                self._next_refresh = min(self._next_refresh, self.clock() + REFRESH_RETRY_INTERVAL)
 
     def _on_ring_response(
         self, endpoint: Endpoint, outcome: Reply | TransportFailure | None

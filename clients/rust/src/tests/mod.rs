@@ -4,6 +4,7 @@
 mod attempts;
 mod definitions;
 mod hedging;
+mod isolation;
 mod lists_and_batches;
 mod raw;
 mod released_names;
