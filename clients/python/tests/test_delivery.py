@@ -20,7 +20,8 @@ from simulation import (
     response,
 )
 
-from kinfold import Unavailable
+from kinfold import Rejected, Unavailable
+from kinfold.calls import TableCalls
 from kinfold.delivery import (
     MAX_ATTEMPTS,
     MAX_RETRY_AFTER,
@@ -55,6 +56,17 @@ def test_transient_failure_fails_over_immediately(
         simulation.now - simulation.started_at
         <= INITIAL_HEDGE_DELAY + WRITE_PROBE_TIMEOUT + 2 * DEFAULT_LATENCY
     )
+
+
+def test_stored_edit_without_context_is_not_repeated() -> None:
+    simulation = Simulation("a")
+    calls = TableCalls(simulation.delivery, "t")
+    absent = response(404, b'{"code": "not_found"}')
+    stored = response(409, b'{"code": "stored_before", "stored": "maybe"}')
+    assert simulation.run(calls.update("k", lambda _: "text"), iter([absent, stored])) == "text"
+    with pytest.raises(Rejected, match="stored_before") as error:
+        simulation.run(calls.put("k", "text"), iter([stored]))
+    assert error.value.may_be_stored
 
 
 def test_rate_limit_backs_off_before_failover() -> None:

@@ -172,7 +172,9 @@ impl Call<Item> {
     }
 
     /// Omits the new value from the response to an operation, which saves rendering and sending it.
-    /// For a text or list, the returned context describes the caller's edited copy.
+    /// For a text or list, the returned context describes the caller's edited copy; see
+    /// [`Table::put`](crate::Table::put) for `stored_before`. For other data types, it covers
+    /// nothing that the caller has not read, so read the item before a `clear` or a delete.
     pub fn minimal(self) -> Call<Context> {
         self.header(PREFER, "return=minimal").parse_with(parse_write_reply)
     }

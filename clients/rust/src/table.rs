@@ -78,6 +78,9 @@ impl Table {
 
     /// Writes a value. The returned causal context covers this write and the item versions that the
     /// write replaced.
+    ///
+    /// In a text or list, the error code `stored_before` means that the edit was stored but has no
+    /// context to continue from. Do not repeat the edit: read the item for a new context.
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Bytes>) -> Call<Context> {
         let key = key.into();
         let request = Request::put(self.path(&key), value);

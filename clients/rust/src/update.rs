@@ -68,6 +68,10 @@ impl Table {
             let put = self.put(key.clone(), body).context(item.context());
             let put = put.expires_if_set(expiry);
             match put.content_type("application/json").await {
+                // The edit of a text or list is stored, and the caller needs no new context.
+                Err(ClientError::Refused(problem)) if problem.code == "stored_before" => {
+                    return Ok(value);
+                }
                 Err(ClientError::Refused(problem))
                     if attempt < max_attempts_for(&problem, &item) => {}
                 result => return result.map(|_| value),

@@ -139,6 +139,9 @@ export class Table<T = unknown> {
   /** Writes a value and returns the causal context for the next write. Without a `context`, the
    * write replaces nothing and becomes a sibling of existing values until they are merged.
    *
+   * In a text or list, the error code `stored_before` means that the edit was stored but has no
+   * context to continue from. Do not repeat the edit: read the item for a new context.
+   *
    * In a strict table, the write replaces the current value. `ifMatch` requires the item to have
    * the given ETag, and `ifAbsent` requires that it does not exist. A conditional write returns the
    * context, ETag and version.
@@ -235,6 +238,8 @@ export class Table<T = unknown> {
         return value;
       } catch (error) {
         const code = error instanceof Rejected ? error.code : "";
+        // The edit of a text or list is stored, and the caller needs no new context.
+        if (code === "stored_before") return value;
         const isRetryable =
           code === "too_many_siblings" ||
           (code === "bad_request" && putOptions.expires === undefined && mayHaveExpired(item));
@@ -248,6 +253,10 @@ export class Table<T = unknown> {
 
   /** Applies a data type operation and returns the updated item. The item has no value if
    * `minimal` is set or the access key lacks read permission.
+   *
+   * With `minimal`, the item's context describes the caller's edited text or list; see `put` for
+   * `stored_before`. For other data types, it covers nothing that the caller has not read, so read
+   * the item before a `clear` or `delete`.
    * @throws PreconditionFailed if a condition does not hold. */
   async operate(
     key: Key,

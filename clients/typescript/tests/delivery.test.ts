@@ -107,6 +107,17 @@ test("a hung node is avoided", async () => {
   assert.equal(sent.length, 7);
 });
 
+test("an edit that is stored without a new context is not repeated", async () => {
+  const { table, sent } = mockClient(({ method }) =>
+    method === "GET"
+      ? problem(404, "not_found")
+      : problem(409, "stored_before", { stored: "maybe" }),
+  );
+  assert.equal(await table.update("k", () => "text"), "text");
+  await assert.rejects(table.put("k", "text"), { code: "stored_before", mayBeStored: true });
+  assert.equal(sent.filter(({ method }) => method === "PUT").length, 2);
+});
+
 test("a final response is not retried", async () => {
   for (const status of [400, 401, 403, 409, 422, 500, 507]) {
     const { table, sent } = mockClient(() => problem(status, "no", { stored: "no" }));

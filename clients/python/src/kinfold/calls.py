@@ -227,6 +227,9 @@ class TableCalls:
                 )
                 return value
             except Rejected as error:
+                if error.code == "stored_before":
+                    # The edit of a text or list is stored, and the caller needs no new context.
+                    return value
                 tries += 1
                 is_retryable = error.code == "too_many_siblings" or (
                     error.code == "bad_request" and expires is None and may_have_expired(item)

@@ -102,6 +102,9 @@ class Table:
         In an eventual table, the write replaces only the siblings that `context` covers. Without a
         context it replaces nothing, so a table without a reconciler gains a sibling.
 
+        In a text or list, the error code `stored_before` means that the edit was stored but has no
+        context to continue from. Do not repeat the edit: read the item for a new context.
+
         In a strict table, the write replaces the current value. `if_match` requires the item to
         have the given ETag, and `if_absent=True` requires that it does not exist. An unmet
         condition raises `PreconditionFailed`.
@@ -156,6 +159,10 @@ class Table:
 
         The result has no value if `minimal` is set or the access key lacks read permission. In a
         text or list, positions refer to the version that `context` covers.
+
+        With `minimal`, the result's context describes the caller's edited text or list; see `put`
+        for `stored_before`. For other data types, it covers nothing that the caller has not read,
+        so read the item before a `clear` or `delete`.
 
         Options: `if_match` and `if_absent` (see `put`), `context`, `expires`, `w`, `quorum`,
         `idempotency_key`.

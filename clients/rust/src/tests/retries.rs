@@ -38,6 +38,22 @@ async fn write_is_retried_with_same_idempotency_key() {
 }
 
 #[tokio::test]
+async fn stored_edit_without_context_is_not_repeated() {
+    let server = MockServer::new(|request| {
+        if request.request_line.starts_with("GET") {
+            mock_response(200, &[(SIBLINGS, "1")], "[]")
+        } else {
+            mock_response(409, &[], r#"{"code":"stored_before","stored":"maybe"}"#)
+        }
+    });
+    let table = Client::new(&server.url).unwrap().table("t");
+    assert_eq!(table.update("k", |_| vec![1]).await.expect("stored"), [1]);
+    let error = table.put("k", "[1]").await.expect_err("no context");
+    assert!(matches!(error, ClientError::Refused(problem) if problem.may_be_stored()));
+    assert_eq!(server.requests().len(), 3);
+}
+
+#[tokio::test]
 async fn retries_are_bounded_and_return_last_error() {
     let server = flaky_server(usize::MAX, 504);
     let client = Client::new(&server.url).unwrap();
