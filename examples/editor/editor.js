@@ -2,6 +2,7 @@
 // version it edited, and the `text` reconciler merges concurrent edits. See `serve.mjs` to run it.
 
 import { Client } from "./client.js";
+import { merge } from "./merge.js";
 import nodes from "./nodes.js";
 
 const area = document.querySelector("textarea");
@@ -20,24 +21,12 @@ let isBehind = true;
 let wake = () => {};
 const pause = (ms) => new Promise((done) => setTimeout(done, ms));
 
-/** Returns the single range in which two texts differ, and its replacement. */
-function difference(old, text) {
-  let [start, end] = [0, 0];
-  while (start < old.length && old[start] === text[start]) start++;
-  const maxSuffix = Math.min(old.length, text.length) - start;
-  while (end < maxSuffix && old.at(-1 - end) === text.at(-1 - end)) end++;
-  return { start, end: old.length - end, text: text.slice(start, text.length - end) };
-}
-
 /** Shows the stored text, reapplies local edits made since `earlier`, and preserves the caret. */
 function show(item, earlier) {
   base = { text: item.value ?? "", context: item.context };
-  const [local, remote] = [difference(earlier, area.value), difference(earlier, base.text)];
-  const growth = base.text.length - earlier.length;
-  const shift = (index) => (index > remote.start && index >= remote.end ? index + growth : index);
-  const [from, to] = [area.selectionStart, area.selectionEnd].map(shift);
-  const at = shift(local.start);
-  area.value = base.text.slice(0, at) + local.text + base.text.slice(at + local.end - local.start);
+  const { text, offsets } = merge(earlier, area.value, base.text);
+  const [from, to] = [offsets[area.selectionStart], offsets[area.selectionEnd]];
+  area.value = text;
   area.setSelectionRange(from, to);
   area.disabled = false;
 }
@@ -56,6 +45,8 @@ async function save() {
       if (!value) base = { text: "", context };
     }
     if (error.code !== "stored_before") throw error;
+    // The text is stored, but there is no context for it: the save was a retry, or the context had
+    // grown too long. Continue from a new read.
     show(await notes.get(name), text);
   }
   pendingSave = undefined;

@@ -14,6 +14,7 @@ const read = (path) => readFileSync(new URL(path, import.meta.url));
 const files = new Map([
   ["/", read("index.html")],
   ["/editor.js", read("editor.js")],
+  ["/merge.js", read("merge.js")],
   ["/client.js", read("../../clients/typescript/dist/index.js")],
   ["/nodes.js", `export default ${JSON.stringify(nodes)};`],
 ]);

@@ -81,6 +81,29 @@ test('a save retried after a lost response is applied once', async () => {
   await (await openEditor('lost')).expectText('> abc');
 });
 
+test('typing during a save that returns no context is merged with concurrent edits', async () => {
+  const ann = await openEditor('grown');
+  const path = 'v1/tables/texts/items/grown';
+  await ann.type('End', 'buy tea');
+  await ann.expectText('buy tea');
+  let isAnswered = false;
+  await ann.page.route(`**/${path}*`, async (route) => {
+    if (isAnswered || route.request().method() !== 'PUT') return route.continue();
+    isAnswered = true;
+    const response = await route.fetch();
+    const node = { url: new URL(route.request().url()).origin };
+    const edits = [{ insert: ' and milk' }, { at: 4, insert: 'green ' }, { at: 0, insert: '1. ' }];
+    await send(node, 'POST', `${path}/operations`, edits, { 'Idempotency-Key': 'k' });
+    await ann.type('Backspace', ',');
+    await ann.type('Home', '> ');
+    return route.fulfill({ response, status: 409, json: { code: 'stored_before', stored: 'maybe' } });
+  });
+  await ann.type('End', '!');
+  const merged = '> 1. buy green tea, and milk';
+  await ann.expectText(merged);
+  await (await openEditor('grown')).expectText(merged);
+});
+
 test('concurrent edits merge, including offline edits during a node failure', async () => {
   const [ann, bob] = [await openEditor('shopping'), await openEditor('shopping')];
   await ann.type('End', 'buy tea');
