@@ -78,3 +78,23 @@ pub fn copy_back(data_dir: &Path, store: &SqliteStore) -> anyhow::Result<()> {
     })?;
     Ok(remove_marker(data_dir)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use kinfold_causality::id::{Partition, TableId};
+
+    use super::*;
+
+    #[test]
+    fn marker_of_release_0_6_is_pinned() {
+        let pinned = r#"{"directory":"old","replicas":{"tables":[1],"partitions":[2]}}"#;
+        let dir = tempfile::tempdir().expect("a directory");
+        let replicas =
+            SoleReplicas { tables: [TableId(1)].into(), partitions: [Partition(2)].into() };
+        mark(dir.path(), "old".into(), replicas.clone()).expect("a write");
+        let stored = fs::read_to_string(dir.path().join("sole-replicas.json")).expect("a file");
+        assert_eq!(stored, pinned);
+        let marker = read_marker(dir.path()).expect("a read").expect("a marker");
+        assert_eq!((&*marker.directory, marker.replicas), ("old", replicas));
+    }
+}

@@ -51,6 +51,14 @@ fn cluster_origin_is_pinned() {
 }
 
 #[test]
+fn sole_replicas_are_pinned() {
+    assert_json_is_pinned::<PeerReport>(concat!(
+        r#"{"name":"a","life":null,"serves":true,"cluster":1,"would_join":["b:8101"],"oldest":8,"#,
+        r#""known":null,"could_refill":false,"sole_replicas":{"tables":[2],"partitions":[3]}}"#,
+    ));
+}
+
+#[test]
 fn history_backup_formats_are_pinned() {
     assert_json_is_pinned::<SettingsLog>(concat!(
         r#"{"settings":{"history":"1h"},"undo_log":{"complete_since_us":1,"#,

@@ -265,3 +265,22 @@ impl ModuleRestore<'_> {
         }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bucket_check::was_checked;
+
+    #[test]
+    fn metadata_of_release_0_6_is_readable() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("all.backup");
+        let file = BackupFile::open_staging(&path).expect("opens");
+        file.set_metadata("modules of 2", r#"{"mine":"sha256:ab"}"#).expect("writes");
+        file.set_metadata("checked run of users", "2").expect("writes");
+
+        let expected = Versions::from([("mine".into(), "sha256:ab".into())]);
+        assert_eq!(recorded_versions(&file, 2).expect("reads"), expected);
+        assert!(was_checked(&file, "users", 2).expect("reads"));
+    }
+}

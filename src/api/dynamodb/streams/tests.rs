@@ -330,6 +330,23 @@ fn iterator_of_release_0_5_keeps_its_encoding() {
 }
 
 #[test]
+fn head_of_release_0_6_keeps_its_encoding() {
+    let mut head = Head::new(2, 4, 3);
+    let retention = Retention { revision: 6, duration_ms: 7 };
+    head.succeed(None, 2, HistoryState { timeline: 5, retention });
+    head.paged_count = 20;
+    let retention = Retention { revision: 11, duration_ms: 12 };
+    head.record_history(HistoryState { timeline: 5, retention });
+    assert_eq!((head.generation(), head.pages_to_extend()), (Some(3), 8..10));
+
+    // The trailer follows the bytes of release 0.5.
+    let pinned: [&[u8]; 2] =
+        [&[2, 20, 0, 0, 0, 1, 3, 4, 0, 16, 0, 0, 0], &[1, 3, 5, 11, 12, 8, 10]];
+    assert_eq!(head.encode(), pinned.concat());
+    assert_eq!(Head::decode(&pinned.concat()), Ok(head));
+}
+
+#[test]
 fn rollover_waits_while_too_many_shards_are_retained() {
     let policy = ShardPolicy { shard_count: 32, rollover_ms: 1, retention_ms: 100 };
     let mut head = Head::new(2, 32, 0);

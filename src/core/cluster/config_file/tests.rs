@@ -99,6 +99,38 @@ impl Cluster {
     }
 }
 
+/// The released binary wrote the expected records and hidden settings, for the same files.
+#[test]
+fn records_of_release_0_6_keep_their_encoding() {
+    let file = json!({"t": {"n": 1, "max_siblings": 7}, "dropped": {"n": 1}});
+    let mut cluster = Cluster::new(&file);
+    cluster.catalog.delete_table("dropped");
+    cluster.start(0, &file);
+    cluster.start(0, &json!({"t": {"n": 1, "max_siblings": 8, "max_actors": 9}}));
+
+    let sections = concat!(
+        r#"{"definitions_digest":"sha256:6aaeb6e24d6472ac47b5bc182ce0d5040d8244d71a087bed5e58615e91a932d9","#,
+        r#""tables":{"dropped":{"settings":null,"generation":1,"positions":{}},"#,
+        r#""t":{"settings":{"max_actors":"9","max_siblings":"8","n":"1"},"generation":1,"#,
+        r#""positions":{"max_actors":1,"max_siblings":2,"n":1}}}}"#,
+    );
+    let definitions = vec![1, 1, 116, 1, 1, 1, 0, 0, 128, 128, 64, 0, 8, 9, 0, 0];
+    assert_eq!(cluster.disks[0], Some(AppliedRecords { definitions, sections: sections.into() }));
+
+    assert_eq!(cluster.catalog.table_revision("dropped"), Some((1, (1 << 48) + 2)));
+    let catalog = format::encode(&cluster.catalog, 8).expect("nothing is newer");
+    for (name, value) in [
+        ("config file", "true"),
+        (
+            "config file max_siblings",
+            r#"{"last":2,"edits":[[8719647946811673230,3198191471355371895],[null,8719647946811673230]]}"#,
+        ),
+    ] {
+        let setting = format::encode(&(name, 2_u64, value), 8).expect("nothing is newer");
+        assert!(catalog.windows(setting.len()).any(|bytes| bytes == setting), "{name}");
+    }
+}
+
 #[test]
 fn new_node_changes_nothing_in_a_catalog_of_an_earlier_release() {
     let mut cluster = Cluster::new(&json!({}));

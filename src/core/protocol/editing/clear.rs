@@ -108,6 +108,9 @@ fn truncation_horizon_us(context: &Context, max_actors: usize) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::dot::Epoch;
+    use kinfold_causality::id::NodeId;
+
     use super::super::tests::{context, edit};
     use super::*;
 
@@ -121,6 +124,15 @@ mod tests {
     fn counters(scope: &ClearScope) -> Vec<[u64; 3]> {
         let actors = scope.actors.iter();
         actors.map(|(actor, entry)| [actor.node.0, entry.last_removed, entry.last_seen]).collect()
+    }
+
+    /// Modules that were built with the SDK of release 0.6 decode these bytes.
+    #[test]
+    fn operation_keeps_its_encoding() {
+        let actor = Actor { node: NodeId(2), epoch: Epoch(3) };
+        let actors = [(actor, Counters { last_removed: 5, last_seen: 4 })].into();
+        let pinned = [&b"\0clear\x01"[..], &[2_u64, 3, 5, 4].map(u64::to_be_bytes).concat()];
+        assert_eq!(ClearScope { actors, keeps_unlisted: true }.encode(), pinned.concat());
     }
 
     #[test]

@@ -81,6 +81,21 @@ fn index_is_built_and_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn completion_record_of_release_0_6_keeps_its_encoding() {
+    let _simulation = enter_simulation(0);
+    let cluster = MemoryCluster::start(setup(0)).await;
+    cluster.set_table("orders", definition(json!({}))).await;
+    cluster.set_table("orders", definition(json!({"history": "1h"}))).await;
+    cluster.wait_for_job("index_cleanup", |job| job.state == JobState::Done).await;
+
+    let node = &cluster.nodes[0];
+    let record = node.strict().record(SystemTable::JobPositions, "index_cleanup/orders");
+    let item = record.get().await.expect("a read").expect("a record");
+    let table_id = node.tables()["orders"].id.0;
+    assert_eq!(item.value, format!(r#"[["{table_id:016x}/0/2",null],"completed"]"#));
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_node_backfills_its_share_and_a_peer_adopts_that_of_a_failed_node() {
     let _simulation = enter_simulation(0);
     for has_failure in [false, true] {

@@ -239,3 +239,13 @@ async fn write_applied(node: &ConfigTarget, applied: &AppliedFile) -> Result<(),
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_keep_their_names() {
+        assert_eq!([DEFINITIONS_RECORD, SECTIONS_RECORD], ["config-tables", "config-sections"]);
+    }
+}

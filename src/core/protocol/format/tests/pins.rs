@@ -6,6 +6,7 @@
 
 mod release_0_4;
 mod release_0_5;
+mod release_0_6;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -33,7 +34,7 @@ use crate::storage_reports::{StorageReport, StorageReportRequest};
 /// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
 /// The format version of the latest release. Golden files up to this version are never regenerated.
-const LAST_RELEASED_VERSION: u32 = 7;
+const LAST_RELEASED_VERSION: u32 = 8;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
@@ -224,6 +225,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         messages.extend((810..).zip(storage_messages()));
         messages.extend((820..).zip(group_commit_messages()));
         messages.extend((830..).zip(file_pull_messages()));
+        messages.extend((840..).zip(release_0_6::messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();
@@ -250,6 +252,17 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let file = record::write_config_tables(&release_0_4::tables());
         lines.push(("config-tables 0.4".into(), hex(&file)));
         lines.push(("backup-stream".into(), hex(&release_0_4::backup_stream())));
+    }
+    if version >= 8 {
+        let membership = release_0_6::persisted_membership();
+        lines.push(("record 0.6".into(), hex(&record::write_membership(&membership))));
+        lines.push(("parts 0.6".into(), format!("{:x?}", membership.catalog.entry_digests())));
+        let row = release_0_6::recreated_row();
+        let mut bytes = Vec::new();
+        row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
+        lines.push(("row recreated".into(), hex(&bytes)));
+        let token = token::encode_for_read(&sample_key(), row.set.context());
+        lines.push(("token recreated".into(), token));
     }
     if version > FIRST_VERSION {
         let digests = persisted_membership.catalog.entry_digests();
@@ -368,6 +381,13 @@ fn golden_files_of_all_versions_decode() {
                         record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
                     assert_eq!(decoded.catalog, release_0_4::persisted_membership().catalog);
                 }
+                "record" if sample_name == "0.6" => {
+                    let decoded =
+                        record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
+                    let expected = release_0_6::persisted_membership();
+                    assert_eq!(decoded.catalog, expected.catalog);
+                    assert_eq!(decoded.members, expected.members);
+                }
                 "record" => {
                     let decoded =
                         record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
@@ -389,8 +409,10 @@ fn golden_files_of_all_versions_decode() {
                 "row" => {
                     let decoded = row::decode(&sample_key(), &from_hex(&encoded))
                         .expect("the sample decodes");
-                    let sample_rows =
-                        golden_rows().into_iter().chain([("expiring", expiring_row())]);
+                    let sample_rows = golden_rows().into_iter().chain([
+                        ("expiring", expiring_row()),
+                        ("recreated", release_0_6::recreated_row()),
+                    ]);
                     let expected = sample_rows.into_iter().find(|(name, _)| *name == sample_name);
                     assert_eq!(Some(decoded), expected.map(|(_, row)| row), "{name}");
                 }

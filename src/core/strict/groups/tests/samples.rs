@@ -201,3 +201,17 @@ pub(crate) fn page_with_group_size(bytes: u64) -> SnapshotMessage {
     let page = Box::new(crate::storage::SnapshotPage { change_records: Vec::new(), ..page() });
     SnapshotMessage::PageResponse { rpc_id: 31, page, group_bytes: Some(bytes), is_partial: false }
 }
+
+/// Returns the messages with a flag that format version 8 introduced, set to `flag`.
+pub(crate) fn messages_with_format_8_flag(flag: bool) -> [SnapshotMessage; 3] {
+    let (from, page) = (snapshot_cursor(), Box::new(page()));
+    [
+        SnapshotMessage::PageRequest { rpc_id: 31, from, applied: 10, accepts_partial: flag },
+        SnapshotMessage::PageResponse { rpc_id: 31, page, group_bytes: Some(99), is_partial: flag },
+        SnapshotMessage::RowResponse {
+            rpc_id: 32,
+            row: FetchedRow::Unavailable,
+            has_no_copy: flag,
+        },
+    ]
+}

@@ -13,6 +13,7 @@ mod attributes;
 mod log;
 mod release_0_4;
 mod release_0_5;
+mod release_0_6;
 mod requests;
 mod rows;
 

@@ -1,6 +1,8 @@
 //! Samples and pins of the messages and records that release 0.5 added or extended.
 
-use kinfold_causality::id::{ItemKey, Partition, TableId};
+use std::collections::BTreeMap;
+
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::ReplicaCounts;
 use serde_json::json;
@@ -74,6 +76,15 @@ fn cursors_record_keeps_its_encoding() {
     // Format 8 appends the passes over peers' files.
     let pinned = [pinned, vec![1, 7, 1, 2, 3, 4, 8, 9, 10]].concat();
     let cursors = CursorWriter::default().load(&pinned);
+    // JSON cannot represent the keys of `trees`.
+    assert_eq!(
+        format!("{:?}", cursors.file_pulls),
+        format!(
+            "[PassCursor {{ peer: {:?}, trees: {:?}, row_ids: 8..9, stored_count: 10 }}]",
+            NodeId(7),
+            BTreeMap::from([((Partition(2), 3), 4)]),
+        )
+    );
     assert!(format::encode(&cursors, 7).is_err());
     assert_eq!(format::encode(&cursors, 8), Ok(pinned));
 }
