@@ -51,6 +51,11 @@ const RELEASE_0_5: ReleaseFixture = ReleaseFixture {
     addresses: ["127.0.0.1:18817", "127.0.0.1:18818", "127.0.0.1:18819"],
 };
 
+const RELEASE_0_6: ReleaseFixture = ReleaseFixture {
+    release: "0.6",
+    addresses: ["127.0.0.1:18821", "127.0.0.1:18822", "127.0.0.1:18823"],
+};
+
 /// Name of the custom module in the archived clusters.
 const UPLOADED_MODULE: &str = "maxbytes";
 
@@ -263,7 +268,18 @@ fn check_operations_on_old_state(cluster: &Cluster, expected: &Value) {
             view["x0"] = json!("new");
         }),
     ];
-    for (index, (item, operation, change)) in changes.into_iter().enumerate() {
+    // Since 0.6, the archives also have states with many operations and idempotency keys.
+    let busy_changes: [(&str, Value, ExpectedChange); 4] = [
+        ("counters/items/busy", json!({"add": 5}), changes[0].2),
+        ("carts/items/busy", json!({"remove": "sku0"}), changes[1].2),
+        ("tags/items/busy", json!({"remove": 299}), |view| {
+            view.as_array_mut().expect("a set").retain(|tag| tag != 299);
+        }),
+        ("fields/items/busy", json!({"set": {"x0": "new"}}), changes[3].2),
+    ];
+    let busy_changes =
+        busy_changes.into_iter().filter(|(item, ..)| expected["items"].get(item).is_some());
+    for (index, (item, operation, change)) in changes.into_iter().chain(busy_changes).enumerate() {
         let (path, _) = recorded_context(expected, item);
         let original = expected["items"][item]["value"].as_str().expect("a value");
         let original = STANDARD.decode(original).expect("base64");
@@ -465,6 +481,11 @@ fn data_from_0_4_is_fully_readable() {
 #[test]
 fn data_from_0_5_is_fully_readable() {
     check_cluster_with_strict_tables(&RELEASE_0_5);
+}
+
+#[test]
+fn data_from_0_6_is_fully_readable() {
+    check_cluster_with_strict_tables(&RELEASE_0_6);
 }
 
 /// Runs all checks on the cluster of release 0.3 or later.
