@@ -120,10 +120,19 @@ fn rolling_upgrade_from_0_5_and_downgrade() {
     }
 }
 
+#[test]
+fn rolling_upgrade_from_0_6_and_downgrade() {
+    if let Some(release) = Release::earlier("0.6") {
+        upgrade_and_downgrade(&release, &Release::under_test());
+    }
+}
+
 /// A rebuild waits until the catalogs are equal, which must also happen between releases.
 #[test]
 fn wiped_node_rebuilds_from_nodes_of_each_earlier_release() {
-    for release in ["0.1", "0.2", "0.3", "0.4", "0.5"].into_iter().filter_map(Release::earlier) {
+    for release in
+        ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6"].into_iter().filter_map(Release::earlier)
+    {
         let cluster = release.start_cluster(ClusterConfig::default());
         let path = item_url("notes", "a");
         cluster.client(0).put("/v1/tables/notes", r#"{"reconciler":"lww"}"#).assert_status(201);

@@ -259,3 +259,13 @@ fn strict_tables_survive_rolling_upgrade_from_0_5_and_downgrade() {
         assert_json_schema_enforced(cluster, index);
     });
 }
+
+#[test]
+fn strict_tables_survive_rolling_upgrade_from_0_6_and_downgrade() {
+    upgrade_and_downgrade("0.6", |cluster, index| {
+        let lookbehind = json!({"json_schema": {"pattern": r"(?<=\d+)px"}}).to_string();
+        let path = format!("/v1/tables/lookbehind{index}?timeout_ms=60000");
+        cluster.client(index).put(&path, lookbehind).assert_status(201);
+        assert_json_schema_enforced(cluster, index);
+    });
+}
