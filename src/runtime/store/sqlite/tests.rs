@@ -16,6 +16,7 @@ use crate::tests::suite::{
     store_options, update, values,
 };
 
+mod change_retention;
 mod cold_reads;
 mod corruption;
 mod deferred_indexing;
