@@ -212,3 +212,28 @@ fn disabled_strict_feed_is_pruned_and_its_cursors_expire() {
     let response = node.read_changes(ChangeQueryStart::After(cursor));
     assert_eq!(response, Response::Rejected(Rejection::CursorExpired));
 }
+
+/// Checks that a backlog is deleted in batches, within less than the regular pruning interval.
+fn check_backlog_is_pruned(mut node: TestNode) {
+    node.run_ticks(3, 10_000);
+    node.insert_backlog();
+    node.run_ticks(1, 1_000);
+    let remaining_count = node.record_count();
+    assert!((BACKLOG_RECORDS / 2..BACKLOG_RECORDS).contains(&remaining_count), "{remaining_count}");
+    node.run_ticks(50, 10);
+    assert_eq!(node.record_count(), 0);
+}
+
+#[test]
+fn backlog_of_eventual_changes_is_pruned_without_delay() {
+    check_backlog_is_pruned(TestNode::new(Consistency::Eventual));
+}
+
+#[test]
+fn backlog_of_strict_changes_is_pruned_without_delay() {
+    let mut node = TestNode::new(Consistency::Strict);
+    // The first read makes the Raft group track the table.
+    let response = node.read_changes(ChangeQueryStart::Now);
+    assert!(matches!(response, Response::Changes(_)), "{response:?}");
+    check_backlog_is_pruned(node);
+}
