@@ -350,3 +350,91 @@ fn send_to_voters(
         io.send_request(node, AntiEntropyCaller::TombstoneGc(round_id), request);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kinfold_causality::id::Partition;
+    use kinfold_causality::time::Now;
+
+    use super::*;
+    use crate::effect::{DuePage, StoreError, StoreReply};
+    use crate::io::tests::test_node::{TestNode, counting_rng};
+
+    const HELD: StateHash = StateHash([1; 16]);
+    const OVERWRITTEN: StateHash = StateHash([2; 16]);
+    const MINUTE_MS: u64 = 60_000;
+
+    /// Returns a single-node cluster and its tombstone GC, in which [`HELD`] and [`OVERWRITTEN`] have
+    /// passed one vote at different times. A linked cluster lacks both.
+    fn node_with_votes() -> (TestNode, TombstoneGc, TablePartition) {
+        let (mut node, mut rng) = (TestNode::new(), counting_rng());
+        while node.cluster.stable_ring().is_none() {
+            node.advance_time(100);
+            let Now { monotonic_ms, wall_us } = node.node_state.now;
+            assert!(monotonic_ms < MINUTE_MS, "the cluster was not bootstrapped");
+            let membership = &mut node.cluster.membership;
+            let _ = membership.tick(monotonic_ms, wall_us, &mut rng);
+            let revision = membership.revision();
+            let _ = membership.on_persisted(revision, monotonic_ms);
+            node.cluster.on_layout_changed();
+        }
+        let rows = (Partition(0), node.cluster.tables()["t"].id);
+        let mut gc = TombstoneGc::default();
+        gc.set_holds([(rows.1, 0)].into());
+        gc.note_tombstone(rows, 0);
+        for hash in [HELD, OVERWRITTEN] {
+            node.advance_time(60 * MINUTE_MS);
+            let now_ms = node.node_state.now.monotonic_ms;
+            let history =
+                VoteHistory { votes_passed: 1, first_vote_ms: now_ms, last_vote_ms: now_ms };
+            gc.votes.insert(rows, history, [hash].into_iter());
+        }
+        (node, gc, rows)
+    }
+
+    /// Runs tombstone GC for ten grace periods, and answers each read of a sweep with `reply`.
+    fn run_sweeps(node: &mut TestNode, gc: &mut TombstoneGc, reply: &StoreResult) {
+        for _ in 0..10 * node.node_state.repair_settings.tombstone_grace_ms / MINUTE_MS {
+            node.advance_time(MINUTE_MS);
+            gc.tick(&mut node.io());
+            for _ in node.take_store_requests() {
+                gc.on_due_rows(&mut node.io(), reply.clone());
+            }
+        }
+    }
+
+    fn page_with_held_tombstone(table: TableId) -> StoreResult {
+        let leaf = MerkleLeaf {
+            key: ItemKey::new(table, b"held", None),
+            hash: Some(HELD),
+            deleted_at_us: Some(0),
+            expiry: Default::default(),
+        };
+        Ok(StoreReply::DueRows(DuePage { rows: vec![(0, leaf)], next: None }))
+    }
+
+    /// Returns how many votes [`HELD`] and [`OVERWRITTEN`] have passed.
+    fn votes_passed(gc: &TombstoneGc, rows: TablePartition) -> [u32; 2] {
+        [HELD, OVERWRITTEN].map(|hash| gc.votes.history_of(rows, hash).votes_passed)
+    }
+
+    #[test]
+    fn votes_of_overwritten_tombstones_expire_but_held_ones_remain() {
+        let (mut node, mut gc, rows) = node_with_votes();
+        let held_history = gc.votes.history_of(rows, HELD);
+        run_sweeps(&mut node, &mut gc, &Err(StoreError::Overloaded));
+        assert_eq!(votes_passed(&gc, rows), [1, 1], "a failed sweep proves nothing");
+        run_sweeps(&mut node, &mut gc, &page_with_held_tombstone(rows.1));
+        assert_eq!(votes_passed(&gc, rows), [1, 0]);
+        assert_eq!(gc.votes.history_of(rows, HELD), held_history);
+    }
+
+    #[test]
+    fn votes_of_dropped_tables_are_discarded() {
+        let (mut node, mut gc, rows) = node_with_votes();
+        let _ = node.cluster.membership.change_catalog(|catalog| catalog.delete_table("t"));
+        node.cluster.on_catalog_changed();
+        run_sweeps(&mut node, &mut gc, &page_with_held_tombstone(rows.1));
+        assert_eq!(votes_passed(&gc, rows), [0, 0]);
+    }
+}

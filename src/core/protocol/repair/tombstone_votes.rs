@@ -165,4 +165,14 @@ mod tests {
         assert_eq!(votes.history_of(partition_a, state_hash(1)), VoteHistory::default());
         assert_eq!(votes.tombstone_count, 1);
     }
+
+    #[test]
+    fn removal_releases_memory() {
+        let (mut votes, partition) = (TombstoneVotes::default(), (Partition(1), TableId(1)));
+        votes.insert(partition, VoteHistory::default(), (0..200).map(state_hash));
+        votes.remove(partition, (1..200).map(state_hash));
+        assert!(votes.cohorts_by_partition[&partition][0].hash_prefixes.capacity() < 10);
+        votes.remove(partition, state_hashes(&[0]));
+        assert!(votes.cohorts_by_partition.is_empty());
+    }
 }
