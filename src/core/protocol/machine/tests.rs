@@ -12,6 +12,7 @@ use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_cluster::catalog::{
     Consistency, Digest, ModuleInfo, ModuleKind, QuorumSize, TableDefinition,
 };
+use kinfold_cluster::membership::Member;
 use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
 
 use super::*;
@@ -36,6 +37,8 @@ struct TestNode {
     strict_responses: Vec<kinfold_strict::request::Response>,
     /// Whether the node has sent any strict table request to the store.
     used_strict_store: bool,
+    /// The timestamps of the strict writes in the Raft logs.
+    strict_write_times_us: Vec<u64>,
     /// The row that every store read returns.
     stored_row: Option<Row>,
     /// Module calls that have not been completed yet.
@@ -54,6 +57,7 @@ impl TestNode {
             responses: Vec::new(),
             strict_responses: Vec::new(),
             used_strict_store: false,
+            strict_write_times_us: Vec::new(),
             stored_row: None,
             module_requests: VecDeque::new(),
         };
@@ -116,6 +120,13 @@ impl TestNode {
             }),
             StoreRequest::Strict(StrictStoreRequest::Read { .. }) => {
                 StoreReply::Strict(StrictStoreReply::Item { item: None, dedup_record: None })
+            }
+            StoreRequest::Strict(StrictStoreRequest::Commit(commit)) => {
+                for entry in &commit.entries_to_append {
+                    let writes = entry.command.writes().iter();
+                    self.strict_write_times_us.extend(writes.map(|write| write.written_at_us));
+                }
+                StoreReply::Strict(StrictStoreReply::Done)
             }
             StoreRequest::Strict(_) => StoreReply::Strict(StrictStoreReply::Done),
             _ => StoreReply::Done,
@@ -204,6 +215,69 @@ fn raft_groups_start_with_first_strict_table() {
     };
     assert!(matches!(outcome, kinfold_strict::request::WriteOutcome::Done { .. }));
     assert_eq!(node.machine.pending_request_count(), 0);
+}
+
+#[test]
+fn clocks_of_removed_nodes_do_not_decide_the_strict_cluster_time() {
+    use kinfold_strict::request as strict;
+    const HOUR_US: u64 = 3_600_000_000;
+    let run_ten_seconds = |node: &mut TestNode| {
+        for _ in 0..1_000 {
+            node.now.monotonic_ms += 10;
+            node.now.wall_us += 10_000;
+            node.step(Input::Tick);
+        }
+    };
+    // Restart the node with two removed members and a strict table.
+    let mut node = TestNode::new();
+    let mut record = node.machine.membership().to_record();
+    let removed_members = ["b", "c"].map(|name| Member {
+        node: NodeId::from_name(name),
+        name: name.into(),
+        address: format!("{name}:1").into(),
+        status: MemberStatus::Removed,
+        ..record.members[0].clone()
+    });
+    record.members.extend(removed_members.clone());
+    let definition =
+        TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
+    record.catalog.set_table("s", definition);
+    let (machine, mut effects) =
+        Machine::new(identity(), GossipTiming::new(100), Some(record), 1, node.now, counting_rng());
+    node.machine = machine;
+    effects.extend(node.machine.load_raft_state(Default::default()));
+    node.execute_effects(effects);
+    run_ten_seconds(&mut node);
+    assert!(node.used_strict_store, "the Raft groups are running");
+
+    // Their last messages are empty, except for a clock that is an hour ahead.
+    let bytes = postcard::to_stdvec(&(0, 0, node.now.wall_us + HOUR_US, [0_u8; 12]));
+    let bytes = bytes.expect("numbers encode");
+    for member in removed_members {
+        let message = postcard::from_bytes(&bytes).expect("the message decodes");
+        let message = Message::Strict { id: MessageId(1), message };
+        node.step(Input::Peer { from: member.node, message });
+    }
+    run_ten_seconds(&mut node);
+
+    let item = StrictItemRequest {
+        partition: Partition(3),
+        key: ItemKey::new(node.machine.tables()["s"].id, b"k", None),
+        kind: strict::RequestKind::Put {
+            value: Bytes::from_static(b"value"),
+            content_type: "a/b".into(),
+            expiry: strict::ExpiryPolicy::Never,
+            condition: strict::Condition::None,
+        },
+        attempt: None,
+        timeout_ms: 5_000,
+    };
+    node.step(Input::Strict { request: RequestId(1), item: Box::new(item) });
+    run_ten_seconds(&mut node);
+    let [written_at_us] = node.strict_write_times_us[..] else {
+        panic!("expected one write: {:?}", node.strict_responses)
+    };
+    assert!(written_at_us <= node.now.wall_us, "the write is from the future: {written_at_us}");
 }
 
 #[test]
