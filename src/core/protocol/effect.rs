@@ -401,6 +401,14 @@ pub enum StoreRequest {
     /// Sets which tables have a change log, and prunes a batch of old entries. Later changes are
     /// logged in the same commit as their row.
     SetChangeRetention(ChangeRetention),
+    /// Deletes a batch of the strict tables' expired change records. A table that is not listed gets
+    /// the longest possible retention.
+    ExpireChangeRecords {
+        /// The current time, in microseconds since the Unix epoch.
+        now_us: u64,
+        /// Retention per table, in microseconds.
+        retention_us_by_table: Vec<(TableId, u64)>,
+    },
     /// Reads the change log of some partitions of a table, starting after a position.
     ReadChanges {
         params: changes::ChangeLogRead,
@@ -479,9 +487,14 @@ pub enum StoreReply {
     Done,
     /// A row's state hash, or `None` if there is no row.
     StateHash(Option<StateHash>),
-    /// The reply to `SetChangeRetention`, with the current change log position. Earlier store
-    /// replies have reported all changes up to that position.
-    RetentionApplied(ChangeLogPosition),
+    /// The reply to `SetChangeRetention`.
+    RetentionApplied {
+        /// The current change log position. Earlier store replies have reported all changes up to
+        /// that position.
+        position: ChangeLogPosition,
+        /// Whether another request may find more entries to prune.
+        has_backlog: bool,
+    },
     /// A batch of changes, or `None` if the changes after the requested position are not retained.
     Changes(Option<changes::ChangeBatch>),
     /// The reply to a strict table request.

@@ -133,6 +133,8 @@ pub(super) enum Job {
     Lease,
     /// Updates the store's change log retention.
     SetChangeRetention,
+    /// Deletes expired change records of strict tables.
+    ExpireChangeRecords,
     /// Records a peer's change log positions, for change feed failover.
     RecordSyncPoints,
     /// Deletes expired idempotency keys.

@@ -51,6 +51,7 @@ use crate::pages::change_feed::ChangeFeedCoordinator;
 use crate::pages::page::ScanCoordinator;
 use crate::repair::anti_entropy_rounds::AntiEntropy;
 use crate::repair::change_log::ChangeLog;
+use crate::repair::change_record_expiry::ChangeRecordExpiry;
 use crate::repair::corrupt_rows::CorruptRows;
 use crate::repair::dropped_tables::DroppedTables;
 use crate::repair::expired_items::ExpiredItems;
@@ -118,6 +119,7 @@ pub struct Machine {
     pub(super) tombstone_gc: TombstoneGc,
     pub(super) expired_items: ExpiredItems,
     pub(super) change_log: ChangeLog,
+    change_record_expiry: ChangeRecordExpiry,
     idempotency_expiry: IdempotencyKeyExpiry,
     modules: ModuleTracker,
     publisher: CatalogPublisher,
@@ -175,6 +177,7 @@ impl Machine {
             tombstone_gc: TombstoneGc::default(),
             expired_items: ExpiredItems::default(),
             change_log: ChangeLog::default(),
+            change_record_expiry: ChangeRecordExpiry::default(),
             idempotency_expiry: IdempotencyKeyExpiry::default(),
             modules: ModuleTracker::default(),
             publisher: CatalogPublisher::default(),
@@ -353,6 +356,7 @@ impl Machine {
         self.bucket_hashes.tick(io!(self));
         self.change_feed.tick(io!(self));
         self.change_log.tick(io!(self));
+        self.change_record_expiry.tick(io!(self), &self.strict);
         self.idempotency_expiry.tick(io!(self));
         self.with_publisher(CatalogPublisher::tick);
         self.try_finish_decommission();

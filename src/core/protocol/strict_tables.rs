@@ -548,6 +548,11 @@ impl StrictTables {
                 || self.groups.as_deref().is_none_or(RaftGroups::has_caught_up))
     }
 
+    /// See [`RaftGroups::tracked_tables`].
+    pub fn tracked_tables(&self) -> BTreeSet<TableId> {
+        self.groups.as_deref().map(RaftGroups::tracked_tables).unwrap_or_default()
+    }
+
     /// Returns the gauges of the Raft groups, which are zero without strict tables.
     pub fn metrics(&self) -> GroupMetrics {
         self.groups.as_deref().map(RaftGroups::metrics).unwrap_or_default()

@@ -394,8 +394,11 @@ impl StoreSnapshot {
             StoreRequest::SetChangeRetention(retention) => {
                 let position = self.change_log.apply_retention(&retention, self.rows.is_empty());
                 let log_id = self.incarnation;
-                Ok(StoreReply::RetentionApplied(ChangeLogPosition { log_id, ..position }))
+                let position = ChangeLogPosition { log_id, ..position };
+                Ok(StoreReply::RetentionApplied { position, has_backlog: false })
             }
+            // This store keeps only the latest change record of each item, and never expires it.
+            StoreRequest::ExpireChangeRecords { .. } => Ok(StoreReply::Done),
             StoreRequest::ExpireIdempotencyKeys { starts_period } => {
                 if starts_period {
                     self.evicted_keys.start_generation();

@@ -83,7 +83,9 @@ reply_payloads! {
     Vec<Vec<MerkleHash>> { StoreReply::ChildHashes(hashes) => hashes }
     ScanResponse { StoreReply::ScanBatch(batch) => batch }
     Vec<LeafChange> { StoreReply::RowsDeleted(changes) => changes }
-    ChangeLogPosition { StoreReply::RetentionApplied(position) => position }
+    (ChangeLogPosition, bool) {
+        StoreReply::RetentionApplied { position, has_backlog } => (position, has_backlog),
+    }
     Option<ChangeBatch> { StoreReply::Changes(batch) => batch }
     StrictStoreReply { StoreReply::Strict(reply) => reply }
     RowOrHash {

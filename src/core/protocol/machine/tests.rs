@@ -109,9 +109,10 @@ impl TestNode {
             StoreRequest::Read { .. } | StoreRequest::ReadForDedup { .. } => {
                 StoreReply::Row(self.stored_row.clone().zip(hash))
             }
-            StoreRequest::SetChangeRetention(_) => {
-                StoreReply::RetentionApplied(ChangeLogPosition::default())
-            }
+            StoreRequest::SetChangeRetention(_) => StoreReply::RetentionApplied {
+                position: ChangeLogPosition::default(),
+                has_backlog: false,
+            },
             StoreRequest::ReadStateHash { .. } => StoreReply::StateHash(hash),
             StoreRequest::CountHints => StoreReply::HintCounts(Vec::new()),
             StoreRequest::LoadTree { .. } => StoreReply::Tree(crate::effect::TreePage::Loaded {

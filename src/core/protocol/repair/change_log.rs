@@ -5,7 +5,7 @@
 //! another replica at a time when their Merkle trees matched.
 //!
 //! Guarantees: the store receives a table's retention setting before any request for that table's
-//! changes. If no table has a change feed, the store gets only one request.
+//! changes. If no table has a change feed, requests stop once the store has deleted all changes.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use crate::trees::ReplicationFactor;
 
 /// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
 /// long.
-const PRUNE_INTERVAL_MS: u64 = 1_000;
+pub(super) const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// Minimum forward step of the clock that delays pruning. Much shorter than any retention.
 const MIN_CLOCK_STEP_US: i64 = 10_000_000;
 /// Delay of pruning after such a step, which can make even the latest changes seem expired. Consumers
@@ -44,6 +44,13 @@ pub(crate) fn now_us(io: &Io<'_>) -> u64 {
     }
 }
 
+/// Returns whether the cluster clock has stepped forward since `last_offset_us`, its offset from the
+/// monotonic clock, was measured. Updates that offset.
+pub(super) fn detect_clock_step(io: &Io<'_>, last_offset_us: &mut i64) -> bool {
+    let offset_us = wall_clock_offset_us(Now { wall_us: now_us(io), ..io.now });
+    offset_us - std::mem::replace(last_offset_us, offset_us) >= MIN_CLOCK_STEP_US
+}
+
 /// Tracks the change log retention settings and sync points that were sent to the store.
 #[derive(Default)]
 pub(crate) struct ChangeLog {
@@ -51,6 +58,8 @@ pub(crate) struct ChangeLog {
     /// request and after a failure.
     applied_retention: Option<Vec<(TableId, u64)>>,
     request_in_flight: bool,
+    /// Whether the store has reported more changes to prune.
+    has_backlog: bool,
     next_prune_ms: u64,
     /// The cluster clock's offset from the monotonic clock when pruning was last due.
     clock_offset_us: i64,
@@ -83,12 +92,12 @@ impl ChangeLog {
         });
         let desired_retention: Vec<(TableId, u64)> = retentions.collect();
         let has_retention_changed = self.applied_retention.as_ref() != Some(&desired_retention);
-        if !has_retention_changed && (desired_retention.is_empty() || self.request_in_flight) {
+        let is_log_empty = desired_retention.is_empty() && !self.has_backlog;
+        if !has_retention_changed && (is_log_empty || self.request_in_flight) {
             return;
         }
-        let offset_us = wall_clock_offset_us(Now { wall_us: now_us(io), ..io.now });
-        let step_us = offset_us - std::mem::replace(&mut self.clock_offset_us, offset_us);
-        if !has_retention_changed && step_us >= MIN_CLOCK_STEP_US {
+        let has_clock_stepped = detect_clock_step(io, &mut self.clock_offset_us);
+        if !has_retention_changed && has_clock_stepped {
             self.next_prune_ms = io.now.monotonic_ms + CLOCK_STEP_DELAY_MS;
             return;
         }
@@ -106,14 +115,16 @@ impl ChangeLog {
     /// `None` if the request failed.
     pub fn on_retention_applied(
         &mut self,
-        reply: StoreResult<ChangeLogPosition>,
+        reply: StoreResult<(ChangeLogPosition, bool)>,
     ) -> Option<ChangeLogPosition> {
         self.request_in_flight = false;
-        if reply.is_err() {
+        let Ok((position, has_backlog)) = reply else {
             // Resend the retention settings on the next tick.
             self.applied_retention = None;
-        }
-        reply.ok()
+            return None;
+        };
+        self.has_backlog = has_backlog;
+        Some(position)
     }
 
     /// Persists the pairs of log positions at which a peer's Merkle trees matched the local ones,
@@ -200,7 +211,7 @@ mod tests {
             node.node_state.now.wall_us += step_us;
             log.tick(&mut node.io());
             assert_eq!(node.take_store_requests().len(), usize::from(prunes));
-            log.on_retention_applied(Ok(ChangeLogPosition::default()));
+            log.on_retention_applied(Ok((ChangeLogPosition::default(), false)));
         }
     }
 }

@@ -15,7 +15,7 @@
 //! - [`tombstone_gc`]: purges tombstones.
 //! - [`dropped_tables`]: deletes the rows of dropped tables.
 //! - [`idempotency_expiry`]: expires evicted idempotency keys.
-//! - [`change_log`]: manages change feed retention.
+//! - [`change_log`], [`change_record_expiry`]: manage change feed retention.
 //!
 //! These tasks share one time [`budget`], so that client requests take priority. Those that move rows
 //! between nodes also share a [`transfer_rate`].
@@ -23,6 +23,7 @@
 pub(super) mod anti_entropy_rounds;
 pub(super) mod budget;
 pub(super) mod change_log;
+pub(super) mod change_record_expiry;
 pub(super) mod corrupt_rows;
 pub(super) mod dropped_tables;
 mod due_sweeps;

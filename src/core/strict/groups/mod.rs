@@ -408,6 +408,13 @@ impl RaftGroups {
         leader.or_else(|| self.router.cached_leader(partition))
     }
 
+    /// Returns the tables for which any of this node's groups stores change records.
+    pub fn tracked_tables(&self) -> BTreeSet<TableId> {
+        let running = self.groups.running.values().map(|group| &group.core.state.tracked_tables);
+        let dormant = self.groups.dormant.values().map(|group| &group.tracked_tables);
+        running.chain(dormant).flat_map(|tables| tables.keys().copied()).collect()
+    }
+
     /// Starts a client request, through a coordinator if it is a transaction.
     fn on_client_request(&mut self, client: u64, request: Arc<Request>, timeout_ms: u64) {
         if self.ctx.bootstrap_id == 0 {

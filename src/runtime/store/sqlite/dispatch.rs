@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use kinfold_causality::id::Partition;
 use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
-use kinfold_protocol::changes::ChangeLogPosition;
+use kinfold_protocol::changes::{ChangeLogPosition, ChangeRetention};
 use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 
 use super::files::disk_full_marker;
@@ -24,11 +24,25 @@ use crate::leaf_index::Task;
 /// Collects the per-file results of a write that was sent to every database file.
 struct FanOutState {
     pending_file_count: usize,
-    /// The numeric result of the write on each database file, such as its last change log sequence
-    /// number.
-    results_per_file: Vec<u64>,
+    /// The reply of each database file's writer.
+    results_per_file: Vec<StoreReply>,
     error: Option<StoreError>,
     responder: Option<Responder>,
+}
+
+/// Combines the files' replies to [`WriteOp::SetChangeRetention`].
+fn combine_retention_replies(shared: &SharedStoreState, replies: Vec<StoreReply>) -> StoreReply {
+    let (mut last_read_sequences, mut has_any_backlog) = (Vec::new(), false);
+    for reply in replies {
+        let StoreReply::RetentionApplied { position, has_backlog } = reply else {
+            unreachable!("unexpected reply from the writer: {reply:?}");
+        };
+        last_read_sequences.extend(position.last_read_sequences);
+        has_any_backlog |= has_backlog;
+    }
+    let log_id = shared.incarnation.load(Ordering::SeqCst);
+    let position = ChangeLogPosition { log_id, last_read_sequences };
+    StoreReply::RetentionApplied { position, has_backlog: has_any_backlog }
 }
 
 impl SqliteStore {
@@ -38,12 +52,12 @@ impl SqliteStore {
         &self,
         write_ops: impl Iterator<Item = WriteOp>,
         callback: ReplyCallback,
-        build_reply: fn(&SharedStoreState, Vec<u64>) -> StoreReply,
+        build_reply: fn(&SharedStoreState, Vec<StoreReply>) -> StoreReply,
     ) {
         let file_count = self.write_queues.len();
         let fan_out = Arc::new(Mutex::new(FanOutState {
             pending_file_count: file_count,
-            results_per_file: vec![0; file_count],
+            results_per_file: vec![StoreReply::Done; file_count],
             error: None,
             responder: Some(Responder(Some(callback))),
         }));
@@ -53,19 +67,18 @@ impl SqliteStore {
                 let mut fan_out = fan_out.lock().unwrap_or_else(PoisonError::into_inner);
                 fan_out.pending_file_count -= 1;
                 match result {
-                    Ok(StoreReply::Count(count)) => fan_out.results_per_file[file as usize] = count,
-                    Ok(_) => {}
+                    Ok(reply) => fan_out.results_per_file[file as usize] = reply,
                     Err(error) => fan_out.error = Some(error),
                 }
                 if fan_out.pending_file_count > 0 {
                     return;
                 }
-                let counts = std::mem::take(&mut fan_out.results_per_file);
-                let result = fan_out.error.take().map_or(Ok(counts), Err);
+                let replies = std::mem::take(&mut fan_out.results_per_file);
+                let result = fan_out.error.take().map_or(Ok(replies), Err);
                 let responder = fan_out.responder.take();
                 drop(fan_out);
                 if let Some(responder) = responder {
-                    responder.send(result.map(|counts| build_reply(&shared, counts)));
+                    responder.send(result.map(|replies| build_reply(&shared, replies)));
                 }
             };
             self.enqueue_write(file, write_op, Box::new(callback));
@@ -207,21 +220,18 @@ impl SqliteStore {
                     responder: Responder(Some(callback)),
                 }),
             StoreRequest::SetChangeRetention(retention) => {
-                if let Some(strict_store) = self.strict_store.get() {
-                    let expire_changes_op =
-                        WriteOp::Strict(StrictWrite::ExpireChangeRecords(retention.clone()));
-                    // Expire the strict tables' change records and ignore errors: the next
-                    // retention request repeats this cleanup.
-                    strict_store.enqueue_write(0, expire_changes_op, Box::new(|_| {}));
-                }
                 let writes =
                     (0..file_count).map(|_| WriteOp::SetChangeRetention(retention.clone()));
-                self.write_to_all_files(writes, callback, |shared, last_sequences| {
-                    StoreReply::RetentionApplied(ChangeLogPosition {
-                        log_id: shared.incarnation.load(Ordering::SeqCst),
-                        last_read_sequences: last_sequences,
-                    })
-                });
+                self.write_to_all_files(writes, callback, combine_retention_replies);
+            }
+            StoreRequest::ExpireChangeRecords { now_us, retention_us_by_table } => {
+                let Some(strict_store) = self.strict_store.get() else {
+                    return callback(Ok(StoreReply::Done));
+                };
+                let retention =
+                    ChangeRetention { now_us, retention_us_by_table, advances_sequence: false };
+                let write_op = WriteOp::Strict(StrictWrite::ExpireChangeRecords(retention));
+                strict_store.enqueue_write(0, write_op, callback);
             }
             StoreRequest::RecordSyncPoints { peer_log_id, period_index, sync_points } => {
                 let writes = (0..file_count as u32).map(|file| {
@@ -239,8 +249,9 @@ impl SqliteStore {
             }
             StoreRequest::ExpireIdempotencyKeys { starts_period: rotate } => {
                 let writes = (0..file_count).map(|_| WriteOp::ExpireEvictedKeys { rotate });
-                self.write_to_all_files(writes, callback, |_, has_more_flags| {
-                    StoreReply::Count(has_more_flags.into_iter().sum())
+                self.write_to_all_files(writes, callback, |_, replies| {
+                    let has_more = |reply: &&StoreReply| matches!(reply, StoreReply::Count(1..));
+                    StoreReply::Count(replies.iter().filter(has_more).count() as u64)
                 });
             }
             StoreRequest::DeleteCorruptRows { partition, keys } => {

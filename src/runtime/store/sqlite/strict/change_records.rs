@@ -30,8 +30,8 @@ pub const SCHEMA: &str = "
         PRIMARY KEY(table_id, partition, at)) WITHOUT ROWID;
 ";
 
-/// Retention of change records whose table is unknown or has no retention setting: the maximum that
-/// a table can configure.
+/// Retention of change records whose table's setting is unknown: the maximum that a table can
+/// configure.
 const MAX_RETENTION_US: u64 = 30 * 24 * 3_600 * 1_000_000;
 /// Number of Raft groups checked for expired change records per call, which takes the writer a
 /// millisecond or two.

@@ -184,8 +184,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::SetChangeRetention(retention) => {
-                let last_sequence = change_log::apply_retention(self.writer, retention)?;
-                Ok(Ok(StoreReply::Count(last_sequence)))
+                change_log::apply_retention(self.writer, retention).map(Ok)
             }
             WriteOp::RecordSyncPoints { peer_log_id, period, sync_points } => {
                 change_log::record_sync_points(

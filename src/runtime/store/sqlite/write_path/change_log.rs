@@ -18,7 +18,8 @@
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::siblings::StateHash;
-use kinfold_protocol::changes::{ChangeRetention, LogSyncPoint};
+use kinfold_protocol::changes::{ChangeLogPosition, ChangeRetention, LogSyncPoint};
+use kinfold_protocol::effect::StoreReply;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::statements::{PreparedStatements, WriterState};
@@ -90,12 +91,12 @@ pub fn open(connection: &Connection) -> rusqlite::Result<u64> {
     Ok(last_sequence)
 }
 
-/// Sets which tables have a change feed, and deletes a batch of expired records. Returns the latest
-/// sequence number.
+/// Sets which tables have a change feed, and deletes a batch of expired records. Returns the reply
+/// for this file, whose position has one sequence number and no log id.
 pub fn apply_retention(
     writer: &mut WriterState<'_>,
     retention: &ChangeRetention,
-) -> rusqlite::Result<u64> {
+) -> rusqlite::Result<StoreReply> {
     let connection = writer.statements.connection;
     if writer.change_feed_tables.is_empty() && !retention.retention_us_by_table.is_empty() {
         // Raise the schema version to lock out older releases, which would write items without
@@ -171,13 +172,15 @@ pub fn apply_retention(
             retention_start(connection, table)?.map_or(0, |(_, sequence)| sequence);
         delete_changes(writer, table, truncated_through)?;
     }
-    delete_disabled_feeds(writer)?;
-    Ok(writer.last_change_sequence)
+    let has_backlog = delete_disabled_feeds(writer)?;
+    let last_read_sequences = vec![writer.last_change_sequence];
+    let position = ChangeLogPosition { log_id: 0, last_read_sequences };
+    Ok(StoreReply::RetentionApplied { position, has_backlog })
 }
 
 /// Cleans up after disabled change feeds: deletes each such table's retention timestamps and one
-/// batch of its change records.
-fn delete_disabled_feeds(writer: &mut WriterState<'_>) -> rusqlite::Result<()> {
+/// batch of its change records. Returns whether more records may remain.
+fn delete_disabled_feeds(writer: &mut WriterState<'_>) -> rusqlite::Result<bool> {
     let connection = writer.statements.connection;
     let has_feed =
         |table: &i64| writer.change_feed_tables.contains(&TableId(table.cast_unsigned()));
@@ -190,7 +193,11 @@ fn delete_disabled_feeds(writer: &mut WriterState<'_>) -> rusqlite::Result<()> {
     }
     let mut disabled_tables = logged_tables(connection)?;
     disabled_tables.retain(|table| !has_feed(table));
-    disabled_tables.into_iter().try_for_each(|table| delete_changes(writer, table, i64::MAX))
+    let mut has_backlog = false;
+    for table in disabled_tables {
+        has_backlog |= delete_changes(writer, table, i64::MAX)?;
+    }
+    Ok(has_backlog)
 }
 
 /// Returns the time (Unix microseconds) and sequence number after which all of a table's changes
@@ -216,13 +223,14 @@ pub fn newest_sequence(connection: &Connection, table: TableId) -> rusqlite::Res
 }
 
 /// Deletes one batch of a table's oldest change records, with sequence numbers of at most `up_to`.
-fn delete_changes(writer: &mut WriterState<'_>, table: i64, up_to: i64) -> rusqlite::Result<()> {
+/// Returns whether the batch was full, so that more may remain.
+fn delete_changes(writer: &mut WriterState<'_>, table: i64, up_to: i64) -> rusqlite::Result<bool> {
     let connection = writer.statements.connection;
     let first_sequence = connection
         .prepare_cached("SELECT min(sequence) FROM changes WHERE table_id = ?1")?
         .query_row([table], |row| row.get::<_, Option<i64>>(0))?;
     if first_sequence.is_none_or(|first_sequence| first_sequence > up_to) {
-        return Ok(());
+        return Ok(false);
     }
     // Persist the latest sequence number first, because the record that holds it may be deleted.
     file::set_property(connection, LAST_SEQUENCE_PROPERTY, writer.last_change_sequence)?;
@@ -233,7 +241,7 @@ fn delete_changes(writer: &mut WriterState<'_>, table: i64, up_to: i64) -> rusql
                   LIMIT 1 OFFSET ?3), ?2))",
         )?
         .execute((table, up_to, EXPIRY_BATCH_SIZE))
-        .map(drop)
+        .map(|deleted_count| deleted_count >= EXPIRY_BATCH_SIZE as usize)
 }
 
 /// Appends a record to the change log.

@@ -54,8 +54,8 @@ pub enum WriteOp {
         /// Whether to fsync the commit regardless of the durability setting.
         force_fsync: bool,
     },
-    /// Sets the change log retention of each table. Responds with the database file's latest change
-    /// log sequence number.
+    /// Sets the change log retention of each table. Responds with the log position and backlog of
+    /// this database file only.
     SetChangeRetention(ChangeRetention),
     RecordSyncPoints {
         peer_log_id: u64,

@@ -16,7 +16,7 @@ pub fn set_retention(store: &impl Store, now_us: u64, tables: &[u64]) -> ChangeL
         advances_sequence: false,
     };
     match execute(store, StoreRequest::SetChangeRetention(retention)) {
-        Ok(StoreReply::RetentionApplied(cursor)) => cursor,
+        Ok(StoreReply::RetentionApplied { position, .. }) => position,
         other => panic!("not the reply to retention: {other:?}"),
     }
 }
