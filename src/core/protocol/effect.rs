@@ -401,8 +401,8 @@ pub enum StoreRequest {
     /// Sets which tables have a change log, and prunes a batch of old entries. Later changes are
     /// logged in the same commit as their row.
     SetChangeRetention(ChangeRetention),
-    /// Deletes a batch of the strict tables' expired change records. A table that is not listed gets
-    /// the longest possible retention.
+    /// Deletes a batch of the strict tables' expired change records, and returns a count of 1 if there
+    /// is a backlog. A table that is not listed gets the longest possible retention.
     ExpireChangeRecords {
         /// The current time, in microseconds since the Unix epoch.
         now_us: u64,
@@ -458,7 +458,8 @@ pub enum StoreReply {
     Hints(Vec<Hint>),
     HintCounts(Vec<(NodeId, u64)>),
     /// A count. For `CountPartitionHints`, the number of hints. For `ExpireIdempotencyKeys`, the
-    /// number of store files that still have expired idempotency keys.
+    /// number of store files that still have expired idempotency keys. For `ExpireChangeRecords`, 1 if
+    /// there is a backlog.
     Count(u64),
     /// Merkle leaves in key order. `done` is true if there are no more.
     MerkleLeaves {

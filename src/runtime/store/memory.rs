@@ -398,7 +398,7 @@ impl StoreSnapshot {
                 Ok(StoreReply::RetentionApplied { position, has_backlog: false })
             }
             // This store keeps only the latest change record of each item, and never expires it.
-            StoreRequest::ExpireChangeRecords { .. } => Ok(StoreReply::Done),
+            StoreRequest::ExpireChangeRecords { .. } => Ok(StoreReply::Count(0)),
             StoreRequest::ExpireIdempotencyKeys { starts_period } => {
                 if starts_period {
                     self.evicted_keys.start_generation();

@@ -133,7 +133,7 @@ impl Machine {
                     self.tree_loader.trees.set_log_position(position);
                 }
             }
-            Job::ExpireChangeRecords => self.change_record_expiry.on_records_expired(),
+            Job::ExpireChangeRecords => self.change_record_expiry.on_records_expired(&reply),
             Job::Strict(job) => self.strict.on_stored(io!(self), job, reply),
             Job::ExpireIdempotencyKeys => {
                 self.idempotency_expiry.on_keys_expired(io!(self), &reply)

@@ -22,7 +22,7 @@ use crate::message::MessageId;
 use crate::trees::ReplicationFactor;
 
 /// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
-/// long.
+/// long. While the store reports a backlog, each tick starts a batch unless one is in flight.
 pub(super) const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// Minimum forward step of the clock that delays pruning. Much shorter than any retention.
 const MIN_CLOCK_STEP_US: i64 = 10_000_000;
@@ -124,6 +124,9 @@ impl ChangeLog {
             return None;
         };
         self.has_backlog = has_backlog;
+        if has_backlog {
+            self.next_prune_ms = 0;
+        }
         Some(position)
     }
 

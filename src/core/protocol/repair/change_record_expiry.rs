@@ -9,7 +9,7 @@
 use kinfold_causality::id::TableId;
 
 use super::change_log::{CLOCK_STEP_DELAY_MS, PRUNE_INTERVAL_MS, detect_clock_step, now_us};
-use crate::effect::StoreRequest;
+use crate::effect::{StoreReply, StoreRequest, StoreResult};
 use crate::io::{Io, Job};
 use crate::strict_tables::StrictTables;
 
@@ -52,9 +52,13 @@ impl ChangeRecordExpiry {
         io.store(Job::ExpireChangeRecords, request);
     }
 
-    /// Handles the store's reply. After a failure, the next request repeats the work.
-    pub fn on_records_expired(&mut self) {
+    /// Continues on the next tick if the store reports a backlog. After a failure, the next regular
+    /// request repeats the work.
+    pub fn on_records_expired(&mut self, reply: &StoreResult) {
         self.request_in_flight = false;
+        if let Ok(StoreReply::Count(1..)) = reply {
+            self.next_prune_ms = 0;
+        }
     }
 }
 

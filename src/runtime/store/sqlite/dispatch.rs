@@ -226,7 +226,7 @@ impl SqliteStore {
             }
             StoreRequest::ExpireChangeRecords { now_us, retention_us_by_table } => {
                 let Some(strict_store) = self.strict_store.get() else {
-                    return callback(Ok(StoreReply::Done));
+                    return callback(Ok(StoreReply::Count(0)));
                 };
                 let retention =
                     ChangeRetention { now_us, retention_us_by_table, advances_sequence: false };

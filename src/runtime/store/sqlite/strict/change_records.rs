@@ -36,6 +36,9 @@ const MAX_RETENTION_US: u64 = 30 * 24 * 3_600 * 1_000_000;
 /// Number of Raft groups checked for expired change records per call, which takes the writer a
 /// millisecond or two.
 const EXPIRY_GROUPS_PER_STEP: usize = 32;
+/// Number of full batches after which a call ends. They take the writer a few milliseconds, and hold
+/// more records than a commit of client writes typically adds.
+const MAX_FULL_BATCHES_PER_STEP: usize = 4;
 const RECORD_BATCH_SIZE: u32 = 1_000;
 
 const CHANGE_KIND_PUT: i64 = 0;
@@ -176,54 +179,75 @@ fn last_expired<'r>(
     Ok(records.iter().rfind(|record| record.changed_at_us < cutoff_us))
 }
 
-/// Deletes change records past their table's retention period in one batch of Raft groups, and
-/// advances `next_group`.
+/// Deletes change records past their table's retention period in some Raft groups, and advances
+/// `next_group`. Stays at a group until its backlog is deleted. Returns whether it found a backlog.
 pub fn expire_records(
     connection: &Connection,
     logs: &mut RaftLogStore,
     next_group: &mut u32,
     retention: &ChangeRetention,
-) -> rusqlite::Result<()> {
-    let groups = logs.groups.range(Partition(*next_group)..);
-    let groups_with_feeds =
-        groups.filter(|(_, group_log)| !group_log.group_record.state.tracked_tables.is_empty());
-    let batch: Vec<Partition> =
-        groups_with_feeds.map(|(group, _)| *group).take(EXPIRY_GROUPS_PER_STEP).collect();
-    *next_group = match batch.last() {
-        Some(last_in_batch) if batch.len() == EXPIRY_GROUPS_PER_STEP => last_in_batch.0 + 1,
-        _ => 0,
-    };
-    for group in batch {
-        let Some(group_log) = logs.groups.get_mut(&group) else {
-            continue;
+) -> rusqlite::Result<bool> {
+    let mut full_batch_count = 0;
+    for _ in 0..EXPIRY_GROUPS_PER_STEP {
+        let group_with_feeds = logs
+            .groups
+            .range(Partition(*next_group)..)
+            .find(|(_, group_log)| !group_log.group_record.state.tracked_tables.is_empty())
+            .map(|(group, _)| *group);
+        let Some(group) = group_with_feeds else {
+            *next_group = 0;
+            break;
         };
-        let mut deleted_any = false;
-        for (table, feed_start) in &mut group_log.group_record.state.tracked_tables {
-            let configured_table = retention
-                .retention_us_by_table
-                .iter()
-                .find(|(configured_table, _)| configured_table == table);
-            let retention_us =
-                configured_table.map_or(MAX_RETENTION_US, |(_, retention_us)| *retention_us);
-            let cutoff_us = retention.now_us.saturating_sub(retention_us);
-            let (records, _) = read(connection, group, (*table, Version(0)), RECORD_BATCH_SIZE)?;
-            let times_us = (cutoff_us, retention.now_us);
-            let Some(last_in_batch) = last_expired(connection, group, &records, times_us)? else {
-                continue;
-            };
-            connection
-                .prepare_cached(
-                    "DELETE FROM notes WHERE table_id = ?1 AND partition = ?2 AND at <= ?3",
-                )?
-                .execute((table.0.cast_signed(), group.0, last_in_batch.version.0.cast_signed()))?;
-            *feed_start = last_in_batch.version.max(*feed_start);
-            deleted_any = true;
-        }
-        if deleted_any {
-            logs.persist_metadata(connection, group, &mut Vec::new())?;
+        let was_full = expire_batch(connection, logs, group, retention)?;
+        *next_group = if was_full { group.0 } else { group.0 + 1 };
+        full_batch_count += usize::from(was_full);
+        if full_batch_count == MAX_FULL_BATCHES_PER_STEP {
+            break;
         }
     }
-    Ok(())
+    Ok(full_batch_count > 0)
+}
+
+/// Deletes one batch of expired change records of each table in a Raft group. Returns whether any
+/// batch was full, so that more may have expired.
+fn expire_batch(
+    connection: &Connection,
+    logs: &mut RaftLogStore,
+    group: Partition,
+    retention: &ChangeRetention,
+) -> rusqlite::Result<bool> {
+    let Some(group_log) = logs.groups.get_mut(&group) else {
+        return Ok(false);
+    };
+    let (mut deleted_any, mut was_full) = (false, false);
+    for (table, feed_start) in &mut group_log.group_record.state.tracked_tables {
+        let configured_table = retention
+            .retention_us_by_table
+            .iter()
+            .find(|(configured_table, _)| configured_table == table);
+        let retention_us =
+            configured_table.map_or(MAX_RETENTION_US, |(_, retention_us)| *retention_us);
+        let cutoff_us = retention.now_us.saturating_sub(retention_us);
+        let (records, reached_end) =
+            read(connection, group, (*table, Version(0)), RECORD_BATCH_SIZE)?;
+        let times_us = (cutoff_us, retention.now_us);
+        let Some(last_in_batch) = last_expired(connection, group, &records, times_us)? else {
+            continue;
+        };
+        connection
+            .prepare_cached(
+                "DELETE FROM notes WHERE table_id = ?1 AND partition = ?2 AND at <= ?3",
+            )?
+            .execute((table.0.cast_signed(), group.0, last_in_batch.version.0.cast_signed()))?;
+        *feed_start = last_in_batch.version.max(*feed_start);
+        deleted_any = true;
+        was_full |= !reached_end
+            && records.last().is_some_and(|last| last.version == last_in_batch.version);
+    }
+    if deleted_any {
+        logs.persist_metadata(connection, group, &mut Vec::new())?;
+    }
+    Ok(was_full)
 }
 
 #[cfg(test)]

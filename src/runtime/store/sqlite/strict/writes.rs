@@ -43,7 +43,8 @@ pub enum StrictWrite {
         /// the entries is slow.
         size_bytes: usize,
     },
-    /// Deletes change records that are past their retention period.
+    /// Deletes change records that are past their retention period. Responds with 1 if there is a
+    /// backlog.
     ExpireChangeRecords(ChangeRetention),
     /// Runs one step of garbage collection of expired responses and orphaned change records.
     CollectGarbage,
@@ -286,13 +287,13 @@ impl StrictBatch {
             }
             StrictWrite::ExpireChangeRecords(retention) => {
                 let StrictWriterState { raft_logs, next_retention_group, .. } = strict_state;
-                change_records::expire_records(
+                let has_backlog = change_records::expire_records(
                     statements.connection,
                     raft_logs,
                     next_retention_group,
                     retention,
                 )?;
-                return done_reply;
+                return Ok(Ok(StoreReply::Count(has_backlog.into())));
             }
             StrictWrite::CollectGarbage => {
                 let has_more =

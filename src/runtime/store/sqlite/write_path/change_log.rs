@@ -119,6 +119,7 @@ pub fn apply_retention(
         writer.last_change_sequence = retention.advance_sequence(writer.last_change_sequence);
         file::set_property(connection, LAST_SEQUENCE_PROPERTY, writer.last_change_sequence)?;
     }
+    let mut has_backlog = false;
     for (table, retention_us) in &retention.retention_us_by_table {
         let (table, retention_us) = (table.0.cast_signed(), retention_us.cast_signed());
         // Remove the samples from a clock that was ahead, which would prevent new ones. If even the
@@ -170,9 +171,9 @@ pub fn apply_retention(
         }
         let truncated_through =
             retention_start(connection, table)?.map_or(0, |(_, sequence)| sequence);
-        delete_changes(writer, table, truncated_through)?;
+        has_backlog |= delete_changes(writer, table, truncated_through)?;
     }
-    let has_backlog = delete_disabled_feeds(writer)?;
+    has_backlog |= delete_disabled_feeds(writer)?;
     let last_read_sequences = vec![writer.last_change_sequence];
     let position = ChangeLogPosition { log_id: 0, last_read_sequences };
     Ok(StoreReply::RetentionApplied { position, has_backlog })
