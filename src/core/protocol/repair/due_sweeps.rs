@@ -107,14 +107,16 @@ impl DueSweeps {
     ///
     /// `due_until_us` returns the latest time that is due now, or `None` if this node must not sweep
     /// those rows. A sweep that found rows is repeated no sooner than `pause_ms` after the call that
-    /// follows its last page.
+    /// follows its last page. That call returns the sweep's rows, provided that it has read all that
+    /// were due.
     pub fn request_page(
         &mut self,
         io: &mut Io<'_>,
         (kind, pause_ms): (DueKind, u64),
         due_until_us: impl Fn(&Io<'_>, TablePartition) -> Option<u64>,
-    ) {
+    ) -> Vec<TablePartition> {
         let now_ms = io.now.monotonic_ms;
+        let mut completed = Vec::new();
         if now_ms >= self.next_poll_ms {
             self.next_poll_ms = now_ms + POLL_INTERVAL_MS;
             self.start_due_sweeps(io, pause_ms, &due_until_us);
@@ -125,11 +127,15 @@ impl DueSweeps {
             let may_continue = !sweep.has_failed && due_until_us(io, sweep.rows).is_some();
             let Some(from) = sweep.next.filter(|next| may_continue && next.at_us <= sweep.until_us)
             else {
+                if !sweep.has_failed && sweep.next.is_none_or(|next| next.at_us > sweep.until_us) {
+                    completed.push(sweep.rows);
+                }
                 self.finish(sweep, now_ms);
                 continue;
             };
             if !io.budget.may_start_step(BackgroundTask::TombstoneGc, now_ms) {
-                return self.sweeps.push_front(sweep);
+                self.sweeps.push_front(sweep);
+                break;
             }
             io.budget.start_step(BackgroundTask::TombstoneGc, now_ms);
             let ((partition, table), until_us) = (sweep.rows, sweep.until_us);
@@ -144,6 +150,7 @@ impl DueSweeps {
             io.store(Job::ReadDueRows(kind), request);
             self.reading = Some((sweep, now_ms));
         }
+        completed
     }
 
     fn start_due_sweeps(

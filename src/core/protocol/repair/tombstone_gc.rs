@@ -51,6 +51,9 @@ use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 pub const REQUIRED_GC_VOTES: u32 = 3;
 /// Maximum number of tombstones per GC vote request: about 25 KB with typical item keys.
 const GC_BATCH_SIZE: usize = 512;
+/// Interval between checks for the votes of dropped tables and moved partitions. They only occupy
+/// memory, and a check visits every table and partition that has votes.
+const VOTE_CLEANUP_INTERVAL_MS: u64 = 60_000;
 
 /// A tombstone GC vote in progress, or the purge that follows the final vote.
 #[derive(Debug)]
@@ -79,6 +82,7 @@ type GcBatch = (TablePartition, VoteHistory, Vec<(ItemKey, StateHash)>);
 #[derive(Default)]
 pub(crate) struct TombstoneGc {
     votes: TombstoneVotes,
+    next_vote_cleanup_ms: u64,
     sweeps: DueSweeps,
     /// The batches from the latest page of a sweep.
     queue: VecDeque<GcBatch>,
@@ -134,6 +138,7 @@ impl TombstoneGc {
         for (key, hash) in
             tombstones.into_iter().filter_map(|(_, leaf)| Some((leaf.key, leaf.hash?)))
         {
+            self.votes.mark_seen(rows, hash);
             let vote_history = self.votes.history_of(rows, hash);
             let must_wait = if vote_history.votes_passed == 0 {
                 self.votes.is_full()
@@ -160,6 +165,10 @@ impl TombstoneGc {
         if self.round.as_ref().is_some_and(is_timed_out) {
             self.abort_round();
         }
+        if now_ms >= self.next_vote_cleanup_ms {
+            self.next_vote_cleanup_ms = now_ms + VOTE_CLEANUP_INTERVAL_MS;
+            self.votes.retain_partitions(|rows| is_coordinator(io, rows));
+        }
         while self.round.is_none()
             && !self.queue.is_empty()
             && io.budget.may_start_step(BackgroundTask::TombstoneGc, now_ms)
@@ -170,7 +179,11 @@ impl TombstoneGc {
         if self.round.is_none() && self.queue.is_empty() {
             // A sweep ends after its last vote, so all its tombstones are ready for the next sweep.
             let pause_ms = io.repair_settings.tombstone_grace_ms;
-            self.sweeps.request_page(io, (DueKind::Tombstone, pause_ms), purgeable_until_us);
+            let swept =
+                self.sweeps.request_page(io, (DueKind::Tombstone, pause_ms), purgeable_until_us);
+            for rows in swept {
+                self.votes.remove_unseen(rows);
+            }
         }
     }
 
@@ -318,6 +331,13 @@ impl TombstoneGc {
             AntiEntropyRequest::PurgeTombstones { partition: rows.0, items: confirmed_tombstones };
         send_to_voters(io, round_id, voters, &purge_request);
     }
+}
+
+/// Returns whether the table exists, and this node is the first primary in the newest layout.
+/// Otherwise no sweep will visit these rows.
+fn is_coordinator(io: &Io<'_>, (partition, table): TablePartition) -> bool {
+    let first_primary = io.cluster.ring().and_then(|ring| primaries(ring, partition, 1).first());
+    io.cluster.table(table).is_some() && first_primary == Some(&io.me)
 }
 
 /// Returns the latest deletion time at which these rows are old enough for a vote. Returns `None`

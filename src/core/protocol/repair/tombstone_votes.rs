@@ -33,6 +33,8 @@ struct TombstoneCohort {
     history: VoteHistory,
     /// Sorted 8-byte prefixes of the tombstones' state hashes.
     hash_prefixes: Vec<u64>,
+    /// Whether one of the tombstones was found or voted on since the last complete sweep.
+    was_seen: bool,
 }
 
 /// Tombstones that have passed at least one GC vote, but not yet enough to be purged.
@@ -63,23 +65,63 @@ impl TombstoneVotes {
         matching_cohort.map(|cohort| cohort.history).unwrap_or_default()
     }
 
+    /// Records that a sweep has found this tombstone, so that its cohort is still needed.
+    pub fn mark_seen(&mut self, partition: TablePartition, state_hash: StateHash) {
+        let prefix = hash_prefix(state_hash);
+        for cohort in self.cohorts_by_partition.get_mut(&partition).into_iter().flatten() {
+            cohort.was_seen =
+                cohort.was_seen || cohort.hash_prefixes.binary_search(&prefix).is_ok();
+        }
+    }
+
+    /// Stops tracking the cohorts of which a complete sweep has found no tombstone. Those tombstones
+    /// were overwritten or purged. Age would not show that, because a linked cluster can delay the
+    /// next vote indefinitely.
+    pub fn remove_unseen(&mut self, partition: TablePartition) {
+        self.retain_cohorts(partition, |cohort| std::mem::take(&mut cohort.was_seen));
+    }
+
+    /// Stops tracking the tombstones of all partitions for which `keep` returns false.
+    pub fn retain_partitions(&mut self, keep: impl Fn(TablePartition) -> bool) {
+        let partitions: Vec<TablePartition> = self.cohorts_by_partition.keys().copied().collect();
+        for partition in partitions.into_iter().filter(|partition| !keep(*partition)) {
+            self.retain_cohorts(partition, |_| false);
+        }
+    }
+
+    /// Keeps those of a partition's cohorts for which `keep`, which may modify them, returns true.
+    fn retain_cohorts(
+        &mut self,
+        partition: TablePartition,
+        keep: impl FnMut(&mut TombstoneCohort) -> bool,
+    ) {
+        let Some(cohorts) = self.cohorts_by_partition.get_mut(&partition) else {
+            return;
+        };
+        let count = |cohorts: &[TombstoneCohort]| -> usize {
+            cohorts.iter().map(|cohort| cohort.hash_prefixes.len()).sum()
+        };
+        let previous_count = count(cohorts.as_slice());
+        cohorts.retain_mut(keep);
+        self.tombstone_count -= previous_count - count(cohorts.as_slice());
+        if cohorts.is_empty() {
+            self.cohorts_by_partition.remove(&partition);
+        }
+    }
+
     /// Discards the recorded replica votes on whether these tombstones may be purged.
     pub fn remove(
         &mut self,
         partition: TablePartition,
         state_hashes: impl Iterator<Item = StateHash>,
     ) {
-        let Some(cohorts) = self.cohorts_by_partition.get_mut(&partition) else {
-            return;
-        };
         let mut removed_prefixes: Vec<u64> = state_hashes.map(hash_prefix).collect();
         removed_prefixes.sort_unstable();
-        for cohort in cohorts.iter_mut() {
-            let previous_len = cohort.hash_prefixes.len();
+        self.retain_cohorts(partition, |cohort| {
             cohort.hash_prefixes.retain(|prefix| removed_prefixes.binary_search(prefix).is_err());
-            self.tombstone_count -= previous_len - cohort.hash_prefixes.len();
-        }
-        cohorts.retain(|cohort| !cohort.hash_prefixes.is_empty());
+            cohort.hash_prefixes.shrink_to_fit();
+            !cohort.hash_prefixes.is_empty()
+        });
     }
 
     /// Records the vote history of tombstones that passed a GC vote. The tombstones must not be
@@ -100,10 +142,11 @@ impl TombstoneVotes {
         let cohort_index = cohorts.iter().position(is_within_window);
         let cohort_index = cohort_index.unwrap_or_else(|| {
             let hash_prefixes = Vec::new();
-            cohorts.push(TombstoneCohort { history, hash_prefixes });
+            cohorts.push(TombstoneCohort { history, hash_prefixes, was_seen: true });
             cohorts.len() - 1
         });
         let cohort = &mut cohorts[cohort_index];
+        cohort.was_seen = true;
         // Widen the shared history to cover both time ranges, which can only delay the purge: no
         // member may have paused since `first_vote_ms`, and a full grace period must follow
         // `last_vote_ms`.
