@@ -506,7 +506,8 @@ impl StrictTables {
         }
     }
 
-    /// Passes the peers' zones and network latencies to the Raft groups, if an update is due.
+    /// Passes the peers' zones and network latencies to the Raft groups, and tells them which peers
+    /// were removed, if an update is due.
     fn update_topology(&mut self, io: &Io<'_>) {
         let is_due = io.now.monotonic_ms >= self.next_topology_update_ms;
         let Some(groups) = self.groups.as_mut().filter(|_| is_due) else {
@@ -522,6 +523,7 @@ impl StrictTables {
             .filter(|(node, allowance_ms)| *allowance_ms > 0 && membership.is_up(*node))
             .collect();
         groups.set_topology(Topology { local_zone: local_zone.collect(), latency_allowances_ms });
+        groups.remove_clock_readings(|node| membership.is_removed(node));
     }
 
     /// Starts a readiness check if one is due. Waits until the node is otherwise ready, because its

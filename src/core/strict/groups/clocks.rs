@@ -42,10 +42,24 @@ impl ClusterClock {
         // latency.
         const JITTER_US: u64 = 1_000;
         if previous_us.is_none_or(|previous_us| previous_us.abs_diff(offset_us) > JITTER_US) {
-            let mut offsets: Vec<u64> = self.offsets_us.values().copied().collect();
-            offsets.sort_unstable();
-            self.median_offset_us = offsets[(offsets.len() - 1) / 2];
+            self.update_median();
         }
+    }
+
+    /// Discards the readings of the nodes for which `is_removed` holds, and updates the median. The
+    /// local node's reading must remain.
+    pub fn remove_readings(&mut self, is_removed: impl Fn(NodeId) -> bool) {
+        let previous_count = self.offsets_us.len();
+        self.offsets_us.retain(|node, _| !is_removed(*node));
+        if self.offsets_us.len() < previous_count {
+            self.update_median();
+        }
+    }
+
+    fn update_median(&mut self) {
+        let mut offsets: Vec<u64> = self.offsets_us.values().copied().collect();
+        offsets.sort_unstable();
+        self.median_offset_us = offsets[(offsets.len() - 1) / 2];
     }
 
     /// Samples the cluster time, and returns the time before which deduplication records may

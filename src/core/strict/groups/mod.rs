@@ -332,6 +332,13 @@ impl RaftGroups {
         self.ctx.topology = topology;
     }
 
+    /// Excludes the peers for which `is_removed` holds from the cluster time. Call it periodically,
+    /// because a late message adds its sender again.
+    pub fn remove_clock_readings(&mut self, is_removed: impl Fn(NodeId) -> bool) {
+        let me = self.ctx.me.node;
+        self.clocks.remove_readings(|node| node != me && is_removed(node));
+    }
+
     /// Processes the messages and replies that this node addressed to itself, until none remain.
     fn drain_local_messages(&mut self) {
         loop {
