@@ -3,9 +3,9 @@
 //!
 //! Each actor has a list of the operations that it applied recently. A record holds the operation
 //! id (its *name*, shared by all retries), the dot of its write and the amount added. A record is
-//! retained until the actor has applied [`MAX_NAMES`] later operations or a day has passed.
-//! Duplicates are retained until they are resolved, and do not count towards that limit. A join
-//! keeps the newer of an actor's two lists.
+//! retained until the actor has applied [`MAX_NAMES`] later operations, a day has passed, or
+//! `MAX_LISTS` other actors have written since. Duplicates are retained until they are resolved,
+//! and do not count towards those limits. A join keeps the newer of an actor's two lists.
 //!
 //! # Encoding
 //!
@@ -34,6 +34,11 @@ use crate::varint::{self, Fault, Reader};
 /// covers about eight seconds at 100 operations per second across three nodes. Each id adds eleven
 /// bytes to every write of the item.
 pub const MAX_NAMES: usize = 256;
+
+/// The maximum number of actors whose operation ids are retained, as many as a causal context has by
+/// default. Each restart adds an actor, so a node that keeps restarting would otherwise retain every
+/// id of the day.
+const MAX_LISTS: usize = 20;
 
 /// How long operation ids are retained, in microseconds (one day). Without a limit, a rarely
 /// written item would keep them indefinitely.
@@ -183,10 +188,11 @@ impl<'a> DedupRecords<'a> {
         let is_evictable =
             |record: &Named| record.amount == 0 || !duplicates.contains_key(&record.name);
         // Never shorten another actor's list, but drop it once all of its records can expire.
+        let oldest_kept = self.oldest_kept_list(actor);
         self.0.retain(|list_actor, list| {
-            !is_expired(list.last_applied_at(), written_at)
-                || *list_actor == actor
-                || !list.records().all(|record| is_evictable(&record))
+            let is_due = is_expired(list.last_applied_at(), written_at)
+                || Some((list.last_applied_at(), *list_actor)) < oldest_kept;
+            !is_due || *list_actor == actor || !list.records().all(|record| is_evictable(&record))
         });
 
         let list = self.0.get_or_default(actor);
@@ -208,6 +214,19 @@ impl<'a> DedupRecords<'a> {
         });
         let applied_at = list.last_applied_at().max(written_at / TICK_US);
         list.push(Named { name, counter, amount, applied_at });
+    }
+
+    /// Returns the time and actor of the oldest list that fits [`MAX_LISTS`] beside that of `actor`,
+    /// or `None` if all do.
+    fn oldest_kept_list(&self, actor: &[u8]) -> Option<(u64, &'a [u8])> {
+        if self.0.len() < MAX_LISTS {
+            return None;
+        }
+        let others = self.0.iter().filter(|(other, _)| **other != *actor);
+        let mut lists =
+            Vec::from_iter(others.map(|(other, list)| (list.last_applied_at(), *other)));
+        lists.sort_unstable();
+        lists.into_iter().rev().nth(MAX_LISTS - 2)
     }
 
     /// Updates `actor`'s records after a write has moved from counter `from` to counter `to`.

@@ -453,4 +453,22 @@ mod tests {
         let size = replica.state().unwrap().len();
         assert!(size < 80, "{size} bytes");
     }
+
+    #[test]
+    fn only_the_latest_actors_keep_operation_ids() {
+        let (mut previous, mut sizes) = (Replica::<PnCounter>::new(0), Vec::new());
+        for restart in 1..=60 {
+            let mut replica = Replica::<PnCounter>::new(restart);
+            replica.at(u64::from(restart) * 100_000_000).receive(&previous);
+            let first_id = u64::from(restart) * 100;
+            // The first ids are retries of the last actor's operations.
+            for operation_id in first_id - 10..first_id + 100 {
+                replica.does_once(r#"{"add":1}"#, operation_id);
+            }
+            sizes.push(replica.state().unwrap().len());
+            previous = replica;
+        }
+        assert_eq!(previous.view(), "6010");
+        assert!(sizes[59] - sizes[29] < 30 * 24, "{sizes:?}");
+    }
 }
