@@ -20,7 +20,7 @@ use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
 use serde_json::{Value, json};
 
 use self::built_in::built_in_binary;
-pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of};
+pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of, renders_every_state};
 pub use self::built_in::{YJS, built_ins, describe_built_ins, is_built_in};
 use crate::laws::{self, Counterexample, Samples, Verdict};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};

@@ -76,6 +76,12 @@ pub fn is_built_in(name: &str) -> bool {
     BUILT_INS.iter().any(|(built_in, _)| *built_in == name)
 }
 
+/// Returns whether a module is declared to render every state that its operations produce. The
+/// property tests of the built-in modules show that, whereas the law check can miss a rare state.
+pub(crate) fn renders_every_state(digest: Digest) -> bool {
+    BUILT_IN_DIGESTS.contains(&digest)
+}
+
 /// Returns the binary of the built-in module with this digest, or `None` if there is none.
 pub(super) fn built_in_binary(digest: Digest) -> Option<&'static [u8]> {
     let index = BUILT_IN_DIGESTS.iter().position(|candidate| *candidate == digest)?;

@@ -7,9 +7,10 @@
 use kinfold_cluster::catalog::ModuleKind;
 use kinfold_protocol::effect::{ModuleRequest, ModuleTask};
 
-/// The number of bytes by which the state of an editable type may exceed the table's limit. The
-/// state also holds edit history, which clients can neither see nor remove.
-const EDIT_HISTORY_BYTES: u64 = 1 << 20;
+/// The number of bytes by which a data type's state may exceed the table's limit, which applies to
+/// its view. A state also holds actors, operation ids and edit history, which clients can neither see
+/// nor remove.
+const METADATA_BYTES: u64 = 1 << 20;
 
 /// The limits for one request, in bytes.
 pub(super) struct OutputLimits {
@@ -22,8 +23,7 @@ pub(super) struct OutputLimits {
 impl OutputLimits {
     pub fn new(request: &ModuleRequest, kind: ModuleKind) -> Self {
         let view = request.max_output_bytes;
-        let history = if kind == ModuleKind::EditableType { EDIT_HISTORY_BYTES } else { 0 };
-        let state = view.saturating_add(history);
+        let state = view.saturating_add(if kind.takes_operations() { METADATA_BYTES } else { 0 });
         // A write that merges plain values stores the result, so that must fit the table's limit.
         let is_plain_merge = request.task == ModuleTask::Merge && !kind.takes_operations();
         let call = if is_plain_merge { state } else { state.max(request.max_read_bytes()) };

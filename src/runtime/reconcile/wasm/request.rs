@@ -13,6 +13,7 @@ use super::module::LoadedModule;
 use super::output_limits::OutputLimits;
 use super::sandbox::{CallContext, Sandbox};
 use crate::extra_validation;
+use crate::registry::renders_every_state;
 
 /// Executes a request on the current thread and updates the module's statistics. Can be called
 /// without a worker pool.
@@ -31,13 +32,17 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
         }
         Ok(Err(CallError::OutputTooLarge { .. })) if !is_validation && has_large_input(request) => {
             let limit_bytes = request.max_output_bytes;
-            let message = format!(
-                "the item would have more than {limit_bytes} bytes, the table's limit \
-                 (max_value_bytes); replace its siblings with a smaller value, or raise the limit"
-            );
+            let message = |remedy| {
+                format!(
+                    "the item would have more than {limit_bytes} bytes, the table's limit \
+                     (max_value_bytes); {remedy}, or raise the limit"
+                )
+            };
             match request.operation {
-                Some(_) => bad_operation_response(message, false),
-                None => ModuleResponse::Rejected(message),
+                Some(_) => bad_operation_response(message("remove some of its contents"), false),
+                None => {
+                    ModuleResponse::Rejected(message("replace its siblings with a smaller value"))
+                }
             }
         }
         Ok(Err(failure)) => failure.into(),
@@ -192,8 +197,9 @@ fn execute_request(
             Err(failure) => return Err(failure),
         }
     }
-    let needs_view =
-        |state| request.render || (request.operation.is_some() && limits.needs_view(state));
+    // An operation must not store a state that no read can show.
+    let needs_check = |state| !renders_every_state(request.digest) || limits.needs_view(state);
+    let needs_view = |state| request.render || (request.operation.is_some() && needs_check(state));
     // Only a data type's state is rendered; deleted items and plain values have no view.
     let view = match &state {
         Some(state) if needs_view(state) && module.kind().takes_operations() => {
@@ -212,6 +218,11 @@ fn execute_request(
             }
             _ => false,
         };
+        if !shrinks && view.as_ref().is_some_and(|view| limits.allows(&[], &view.body)) {
+            let reason = "the item's metadata, such as its edit history, has used up the table's \
+                          limit (max_value_bytes); copy its value to a new key, or raise the limit";
+            return Ok(bad_operation_response(reason.to_owned(), false));
+        }
         if !shrinks {
             return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });
         }

@@ -115,16 +115,20 @@ fn only_equal_successful_merges_are_served_from_cache() {
 }
 
 #[test]
-fn operation_without_view_skips_rendering() {
-    let counter = built_in_module("pn-counter");
-    let workers = WorkerPool::start(sandbox_with(counter)).expect("threads");
-    let [rendered, minimal] = [true, false].map(|render| {
-        let operation = Some(operation(r#"{"add":5}"#, 1));
-        run(&workers, ModuleRequest { operation, render, ..request(counter, vec![]) })
-    });
-    let ModuleResponse::Done { value, view: Some(_) } = rendered.reply else {
-        panic!("{rendered:?}");
-    };
-    assert_eq!(minimal.reply, ModuleResponse::Done { value, view: None });
-    assert!(minimal.fuel < rendered.fuel);
+fn operation_without_view_skips_rendering_only_for_built_in_modules() {
+    let built_in = built_in_module("pn-counter");
+    let custom_section = [0, 2, 1, b'x'];
+    let uploaded = [built_in, &custom_section].concat();
+    for (counter, skips_rendering) in [(built_in, true), (&uploaded, false)] {
+        let workers = WorkerPool::start(sandbox_with(counter)).expect("threads");
+        let [rendered, minimal] = [true, false].map(|render| {
+            let operation = Some(operation(r#"{"add":5}"#, 1));
+            run(&workers, ModuleRequest { operation, render, ..request(counter, vec![]) })
+        });
+        let ModuleResponse::Done { value, view: Some(_) } = rendered.reply else {
+            panic!("{rendered:?}");
+        };
+        assert_eq!(minimal.reply, ModuleResponse::Done { value, view: None });
+        assert_eq!(minimal.fuel < rendered.fuel, skips_rendering);
+    }
 }
