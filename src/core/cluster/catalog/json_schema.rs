@@ -106,6 +106,18 @@ impl JsonSchema {
         })
     }
 
+    /// Returns whether `json` violates no keyword by more than `previous` does. So it is valid if
+    /// `previous` is. Returns false if either is not JSON or too complex. This can take two seconds.
+    pub fn is_no_worse(&self, json: &[u8], previous: &[u8]) -> bool {
+        let violations = |json| {
+            let (graph, value) = (self.compiled().as_ref().ok()?, instance::parse(json).ok()?);
+            evaluate::measure(graph, json, &value, Budget(MAX_COST))
+        };
+        violations(json).zip(violations(previous)).is_some_and(|(new, old)| {
+            new.iter().all(|(keyword, size)| old.get(keyword).is_some_and(|old| size <= old))
+        })
+    }
+
     /// Like [`JsonSchema::check`], but returns `None` instead of delaying the caller.
     pub(super) fn check_if_cheap(&self, json: &[u8]) -> Option<Result<(), String>> {
         (json.len() <= MAX_CHEAP_BYTES).then(|| self.check_within(json, MAX_CHEAP_COST))?

@@ -6,7 +6,7 @@
 //! Guarantees: the cost depends only on the schema and the value, so every node gives the same result.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
@@ -52,12 +52,19 @@ type Outcome<'g> = Result<(), Stop<'g>>;
 /// `unevaluated*` keyword needs to know.
 type Evaluated = [bool];
 
+/// How much a value violates each keyword, which is identified by its subschema and position.
+pub(super) type Violations = BTreeMap<(SubschemaId, usize), f64>;
+
 struct Evaluator<'g, 'j> {
     graph: &'g Graph,
     long_numbers: LongNumbers<'j>,
     budget: Budget,
     /// The resource of each subschema that is being applied, outermost first.
     scope: Vec<ResourceId>,
+    /// If present, a failed keyword is recorded here instead of stopping the evaluation.
+    violations: Option<Violations>,
+    /// The number of enclosing subschemas that may fail, within which nothing is recorded.
+    branch_depth: usize,
 }
 
 /// Evaluates the root schema. `value` is the parsed form of `json`.
@@ -67,9 +74,39 @@ pub(super) fn evaluate<'g>(
     value: &Value,
     budget: Budget,
 ) -> Outcome<'g> {
-    let long_numbers =
-        if graph.has_multiple_of { LongNumbers::find(json) } else { LongNumbers::default() };
-    Evaluator { graph, long_numbers, budget, scope: Vec::new() }.apply(ROOT, value, &mut [])
+    Evaluator::new(graph, json, budget).apply(ROOT, value, &mut [])
+}
+
+/// Like [`evaluate`], but finds all violations. Returns `None` if that is too complex.
+pub(super) fn measure(
+    graph: &Graph,
+    json: &[u8],
+    value: &Value,
+    budget: Budget,
+) -> Option<Violations> {
+    let mut evaluator = Evaluator::new(graph, json, budget);
+    evaluator.violations = Some(Violations::new());
+    evaluator.apply(ROOT, value, &mut []).ok().and(evaluator.violations)
+}
+
+/// Returns how much a value violates a rule that it has failed: 1, plus its distance from a limit.
+#[inline(never)]
+fn violation_size(rule: &Rule, value: &Value) -> f64 {
+    1.0 + match rule {
+        Rule::Bound { limit, .. } => {
+            value.as_f64().zip(limit.as_f64()).map_or(0.0, |(value, limit)| (value - limit).abs())
+        }
+        Rule::Length { limit, .. } => length(value).abs_diff(*limit) as f64,
+        Rule::Required { names, .. } => {
+            names.iter().filter(|name| value.get(name).is_none()).count() as f64
+        }
+        _ => 0.0,
+    }
+}
+
+/// Returns the number of characters, items or members.
+fn length(value: &Value) -> u64 {
+    value.as_str().map_or_else(|| child_count(value), |text| text.chars().count()) as u64
 }
 
 fn require(keyword: &Keyword, is_met: bool) -> Outcome<'_> {
@@ -95,7 +132,20 @@ fn mark(evaluated: &mut Evaluated, position: usize) {
     }
 }
 
-impl<'g> Evaluator<'g, '_> {
+impl<'g, 'j> Evaluator<'g, 'j> {
+    fn new(graph: &'g Graph, json: &'j [u8], budget: Budget) -> Self {
+        let long_numbers =
+            if graph.has_multiple_of { LongNumbers::find(json) } else { LongNumbers::default() };
+        Evaluator {
+            graph,
+            long_numbers,
+            budget,
+            scope: Vec::new(),
+            violations: None,
+            branch_depth: 0,
+        }
+    }
+
     fn apply(&mut self, id: SubschemaId, value: &Value, evaluated: &mut Evaluated) -> Outcome<'g> {
         let schema = &self.graph.subschemas[id];
         self.budget.charge(STEP_COST + schema.keywords.len())?;
@@ -115,12 +165,27 @@ impl<'g> Evaluator<'g, '_> {
         let mut marks = vec![false; if needs_marks { child_count(value) } else { 0 }];
         self.budget.charge(marks.len())?;
         self.scope.push(schema.resource);
-        let outcome =
-            schema.keywords.iter().try_for_each(|keyword| self.check(keyword, value, &mut marks));
+        let outcome = schema.keywords.iter().enumerate().try_for_each(|(position, keyword)| {
+            match self.check(keyword, value, &mut marks) {
+                Err(Stop::Invalid(_)) if self.record((id, position), &keyword.rule, value) => {
+                    Ok(())
+                }
+                outcome => outcome,
+            }
+        });
         self.scope.pop();
         outcome?;
         evaluated.iter_mut().zip(marks).for_each(|(is_evaluated, mark)| *is_evaluated |= mark);
         Ok(())
+    }
+
+    /// Records a failed keyword. Returns false if the evaluation must stop instead.
+    #[inline(never)]
+    fn record(&mut self, keyword: (SubschemaId, usize), rule: &Rule, value: &Value) -> bool {
+        let violations = self.violations.as_mut().filter(|_| self.branch_depth == 0);
+        let Some(violations) = violations else { return false };
+        *violations.entry(keyword).or_default() += violation_size(rule, value);
+        true
     }
 
     /// Applies a subschema whose failure need not fail its parent. Returns that failure, if any.
@@ -130,7 +195,10 @@ impl<'g> Evaluator<'g, '_> {
         value: &Value,
         evaluated: &mut Evaluated,
     ) -> Result<Option<Failure<'g>>, TooComplex> {
-        match self.apply(id, value, evaluated) {
+        self.branch_depth += 1;
+        let outcome = self.apply(id, value, evaluated);
+        self.branch_depth -= 1;
+        match outcome {
             Ok(()) => Ok(None),
             Err(Stop::Invalid(failure)) => Ok(Some(failure)),
             Err(Stop::TooComplex) => Err(TooComplex),
@@ -145,9 +213,9 @@ impl<'g> Evaluator<'g, '_> {
         evaluated: &mut Evaluated,
     ) -> Outcome<'g> {
         mark(evaluated, position);
-        match self.attempt(id, child, &mut [])? {
-            Some(failure) => Err(Stop::Invalid(failure.in_child(name, position))),
-            None => Ok(()),
+        match self.apply(id, child, &mut []) {
+            Err(Stop::Invalid(failure)) => Err(Stop::Invalid(failure.in_child(name, position))),
+            outcome => outcome,
         }
     }
 
@@ -232,9 +300,7 @@ impl<'g> Evaluator<'g, '_> {
                 if *applies_to == type_name(value) =>
             {
                 self.budget.charge(value.as_str().map_or(0, str::len))?;
-                let length =
-                    value.as_str().map_or_else(|| child_count(value), |text| text.chars().count());
-                (length as u64).cmp(limit) != side.reverse()
+                length(value).cmp(limit) != side.reverse()
             }
             (Rule::Required { trigger, names }, Value::Object(members)) => {
                 let costs = names.iter().chain(trigger).map(|name| STEP_COST / 4 + name.len());

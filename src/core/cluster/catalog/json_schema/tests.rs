@@ -368,3 +368,29 @@ fn deepest_recursion_fits_half_of_the_default_stack() {
     };
     std::thread::Builder::new().stack_size(1 << 20).spawn(recurse).unwrap().join().unwrap();
 }
+
+#[test]
+fn value_is_no_worse_if_it_enlarges_no_violation() {
+    let schema = JsonSchema::from(json!({
+        "maxProperties": 2,
+        "additionalProperties": {"$ref": "#/$defs/quantity"},
+        "properties": {"note": {"anyOf": [{"type": "string"}, {"type": "null"}]}},
+        "$defs": {"quantity": {"type": "integer", "maximum": 5}},
+    }));
+    let is_no_worse = |new: &str, old: &str| schema.is_no_worse(new.as_bytes(), old.as_bytes());
+    let merged = r#"{"a":8,"b":7,"c":1,"d":1}"#;
+    for (new, expected) in [
+        (r#"{"a":8,"b":7,"c":1}"#, true),
+        (r#"{"a":8,"b":6,"c":1,"d":1}"#, true),
+        (r#"{"a":8,"b":7,"c":5,"note":null}"#, true),
+        (r#"{"a":8,"b":8,"c":1}"#, false),
+        (r#"{"a":8,"b":7,"c":6}"#, false),
+        (r#"{"a":8,"b":7,"c":1,"d":1,"e":1}"#, false),
+        (r#"{"a":"eight"}"#, false),
+        (r#"{"note":1}"#, false),
+        ("no JSON", false),
+    ] {
+        assert_eq!(is_no_worse(new, merged), expected, "{new}");
+    }
+    assert!(!is_no_worse(r#"{"a":6}"#, r#"{"a":5}"#));
+}
