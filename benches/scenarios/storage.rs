@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex};
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::siblings::SiblingSet;
@@ -123,7 +123,11 @@ impl StoreFixture {
                     now_us: now_us(number),
                     fresh_epoch: epoch(number),
                 },
-                limits: SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 20 },
+                limits: SiblingLimits {
+                    merge_threshold: None,
+                    max_siblings: 100,
+                    context: ContextLimits::new(20),
+                },
             },
             hints: Vec::new(),
         }
@@ -150,7 +154,7 @@ impl StoreFixture {
             key: key(number),
             mutation: Mutation::Sync {
                 set: SiblingSet::delta(&Context::new(), dot(1, number), version(SMALL_VALUE_BYTES)),
-                max_actors: 20,
+                limits: ContextLimits::new(20),
             },
             hints: Vec::new(),
         }

@@ -140,7 +140,8 @@ impl Source for SourceClient {
         table: &SourceTable,
         request: SourceRequest,
     ) -> SourceFuture<'_, SourceResponse> {
-        let call = SourceCall::new(table, "/replication/items");
+        let mut call = SourceCall::new(table, "/replication/items");
+        call.headers.push((wire::FORMAT_HEADER, kinfold_protocol::format::NEWEST.to_string()));
         self.fetch(call.with_body(Method::POST, wire::MEDIA_TYPE, wire::encode(&request)), |body| {
             wire::decode(&body)
                 .ok_or_else(|| "the items are malformed, or need a newer release".to_owned())

@@ -27,7 +27,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
 use kinfold_api::{context_token, path};
 use kinfold_base::clock::SeededRng;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, TableId};
 use kinfold_causality::time::Now;
@@ -319,7 +319,11 @@ fn rows() -> Vec<Vec<u8>> {
                 now_us: 5,
                 fresh_epoch: Epoch(rows.len() as u64),
             },
-            limits: SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 30 },
+            limits: SiblingLimits {
+                merge_threshold: None,
+                max_siblings: 100,
+                context: ContextLimits::new(30),
+            },
         };
         let (row, _) = apply(last, mutation);
         rows.push(row.expect("a write changes the row"));

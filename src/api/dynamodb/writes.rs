@@ -260,7 +260,12 @@ impl PreparedWrite {
         if let Some(result) = table.definition.check_json_schema_if_cheap(&value) {
             return result.map_err(error::value_rejected);
         }
-        match context.node.schema_checks.check(SchemaCheck { table: table.clone(), value }).await {
+        match context
+            .node
+            .schema_checks
+            .check(SchemaCheck { table: table.clone(), value, previous: None })
+            .await
+        {
             ModuleResponse::Done { .. } => Ok(()),
             ModuleResponse::Rejected(reason) => Err(error::value_rejected(reason)),
             _ => Err(Rejection::Overloaded.into()),

@@ -327,7 +327,9 @@ async fn execute_chunk(
     let (mut eventual, mut strict) = (eventual.into_iter(), strict.into_iter());
     let result = to_execute.iter().map(|entry| match &entry.node_request {
         NodeRequest::Eventual(_) => eventual.next().map(|result| {
-            if entry.may_read_value {
+            let is_own_write = entry.kind != EntryKind::Operation
+                && matches!(result, NodeResponse::Written { .. });
+            if entry.may_read_value || is_own_write {
                 EntryResult::Eventual(result)
             } else {
                 EntryResult::Eventual(items::without_view(result))

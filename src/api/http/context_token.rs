@@ -12,7 +12,7 @@ use crate::headers::{self, HeaderFlags};
 use crate::problem::{ErrorCode, Problem};
 
 pub use kinfold_protocol::format::token::{
-    MAX_TOKEN_CHARS, MAX_TOKEN_CLOUD_DOTS, decode, encode_for_read, encode_for_write,
+    MAX_TOKEN_CHARS, decode, encode_for_read, encode_for_siblings, encode_for_write,
 };
 
 fn header_value(token: &[u8]) -> HeaderValue {

@@ -346,7 +346,7 @@ impl<'a> ItemJson<'a> {
     pub fn set_siblings(&mut self, key: &ItemKey, set: &'a SiblingSet, reason: Option<&'a str>) {
         self.conflict = Some(siblings_to_json(set));
         self.reason = reason;
-        self.context = Some(context_token::encode_for_read(key, set.context()));
+        self.context = Some(context_token::encode_for_siblings(key, set));
         self.etag = Some(EntityTag::for_siblings(set, JSON));
         self.siblings = Some(set.len() as u32);
         self.written_at = Some(rfc3339(set.newest_us()));

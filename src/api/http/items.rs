@@ -20,6 +20,7 @@ use hyper::header::{HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, VARY};
 use hyper::{HeaderMap, Method, Response, StatusCode};
 
 pub(super) use self::unsupported_headers::reject_partial_content;
+use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
@@ -363,7 +364,7 @@ async fn put(
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
     if target.table.is_editable() {
         let preference = return_representation.then_some("return=representation");
-        return edits::edit_response(target, request, result, preference);
+        return edits::edit_response(target, request, result, true, preference);
     }
     if let NodeResponse::Absent { context } = result {
         // The module merged the siblings into a deletion. Return 204, because a 404 would suggest
@@ -457,27 +458,35 @@ async fn apply_operation(
     };
     let is_minimal = prefers_return(header_flags, &parts.headers, "minimal");
     let omit_view = is_minimal || !target.may_read(request);
+    let has_context = client_context.is_some();
     let item_op = edits::build_operation(operation, client_context, omit_view);
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
-    if omit_view {
-        // A coordinator of an older release returns the value anyway.
-        let preference = is_minimal.then_some("return=minimal");
-        return edits::edit_response(target, request, without_view(result), preference);
+    if !omit_view {
+        return to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write);
     }
-    to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)
+    let result = match result {
+        // Only an editable type can name the client's own writes apart from the others in a state.
+        NodeResponse::Written { context } if target.table.is_editable() => {
+            NodeResponse::Written { context }
+        }
+        result => without_view(result),
+    };
+    let preference = is_minimal.then_some("return=minimal");
+    edits::edit_response(
+        target,
+        request,
+        result,
+        has_context && target.table.is_editable(),
+        preference,
+    )
 }
 
-/// Strips the value from a write's result, for a client that does not want it or may not read it.
+/// Strips the value from an operation's result, for a client that does not want it or may not read
+/// it. The context then covers nothing, because the operation's version contains unseen writes.
 pub fn without_view(result: NodeResponse) -> NodeResponse {
     match result {
-        NodeResponse::Value(value) => NodeResponse::Written { context: value.context },
-        NodeResponse::Siblings { set, .. } => {
-            NodeResponse::Written { context: set.context().clone() }
-        }
-        NodeResponse::Absent { context } => {
-            NodeResponse::Written { context: context.unwrap_or_default() }
-        }
-        result => result,
+        NodeResponse::Rejected(_) => result,
+        _ => NodeResponse::Written { context: Context::new() },
     }
 }
 
@@ -590,7 +599,7 @@ fn siblings_response(
     raw: bool,
     media_type: Option<&str>,
 ) -> ApiResult {
-    let token = context_token::encode_for_read(&target.key, set.context());
+    let token = context_token::encode_for_siblings(&target.key, set);
     let Some(media_type) = media_type else {
         return Err(Problem::new(
             ErrorCode::NotAcceptable,

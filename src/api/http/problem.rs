@@ -83,7 +83,7 @@ error_codes! {
     OperationRejected => CONFLICT, "operation_refused",
         "The item's state does not allow the operation";
     EditAlreadyApplied => CONFLICT, "stored_before",
-        "The edit was stored before, and its context is not known";
+        "The edit is stored, but its context is not available";
     BatchIncomplete => CONFLICT, "batch_incomplete", "Some requests of the batch failed";
     NotStrict => BAD_REQUEST, "not_strict", "Transactions require strict tables";
     TransactionRejected => CONFLICT, "transaction_refused", "The transaction was aborted";

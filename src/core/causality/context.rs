@@ -9,8 +9,8 @@
 //! - [`Context::join`] is commutative, associative and idempotent.
 //! - Contexts are compact: no dot in the cloud is covered by the vector or adjacent to it. Equal
 //!   contexts therefore have equal encodings.
-//! - Joining and keeping the latest `k` actors is itself a join, so replicas that truncate still
-//!   converge.
+//! - Joining and keeping the latest `k` actors, or dots of a cloud, is itself a join, so replicas
+//!   that truncate still converge.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,32 @@ use crate::dot::{Actor, Dot};
 use crate::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sorted_map::SortedMap;
+
+/// Number of dots that truncation leaves in an actor's dot cloud, besides those of live versions.
+///
+/// A cloud grows while its gap stays open: in the context of a client that writes without reading,
+/// and on a replica that has missed a write. All but its last dots are long superseded. Forgetting
+/// one can leave an extra sibling, but never loses a write.
+pub const MAX_CLOUD_DOTS: usize = 64;
+
+/// The size to which replicas truncate an item's causal context.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ContextLimits {
+    /// Number of actors, not counting idempotency keys.
+    pub max_actors: usize,
+    /// Number of dots in each actor's dot cloud.
+    pub max_cloud_dots: usize,
+}
+
+impl ContextLimits {
+    /// Limits that keep all writes.
+    pub const NONE: Self = ContextLimits { max_actors: usize::MAX, max_cloud_dots: usize::MAX };
+
+    /// Returns the limits for a table with this `max_actors`.
+    pub const fn new(max_actors: usize) -> Self {
+        ContextLimits { max_actors, max_cloud_dots: MAX_CLOUD_DOTS }
+    }
+}
 
 /// One actor's entry in a causal context: the write counters that have been seen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, Hash)]
@@ -211,6 +237,11 @@ impl Context {
         self.actors.get(&actor).map_or(0, ActorCounters::max_counter)
     }
 
+    /// Returns the number of dots in the actor's dot cloud.
+    pub fn cloud_len(&self, actor: Actor) -> usize {
+        self.actors.get(&actor).map_or(0, |counters| counters.dot_cloud.len())
+    }
+
     /// Returns the timestamp of the actor's latest seen write, or 0 for an unknown actor.
     pub fn last_write_us(&self, actor: Actor) -> u64 {
         self.actors.get(&actor).map_or(0, |counters| counters.newest_us)
@@ -268,15 +299,24 @@ impl Context {
         }
     }
 
-    /// Drops the lowest counters of each dot cloud that has more than `max_dots`.
-    ///
-    /// Use this only for context tokens. A client that keeps writing without reading accumulates
-    /// one dot per write, and all but the last are long superseded.
-    pub fn truncate_dot_clouds(&mut self, max_dots: usize) {
-        for counters in self.actors.values_mut() {
-            let excess_dot_count = counters.dot_cloud.len().saturating_sub(max_dots);
-            counters.dot_cloud.drain(..excess_dot_count);
+    /// Drops all but the highest `max_dots` dots of each dot cloud, except those for which `is_live`
+    /// returns true.
+    pub fn truncate_dot_clouds(&mut self, max_dots: usize, is_live: impl Fn(Dot) -> bool) {
+        for (&actor, counters) in self.actors.iter_mut() {
+            let excess_count = counters.dot_cloud.len().saturating_sub(max_dots);
+            if let Some(&lowest_kept) = counters.dot_cloud.get(excess_count)
+                && excess_count > 0
+            {
+                let dot_cloud = &mut counters.dot_cloud;
+                dot_cloud
+                    .retain(|&counter| counter >= lowest_kept || is_live(Dot { actor, counter }));
+            }
         }
+    }
+
+    /// Drops the entries of the actors for which `keep` returns false.
+    pub fn retain(&mut self, keep: impl Fn(Actor) -> bool) {
+        self.actors.retain(|actor, _| keep(*actor));
     }
 
     /// Returns whether all entries satisfy their invariants. Decoders use this to validate
@@ -364,6 +404,22 @@ mod tests {
             }
         }
 
+        #[test]
+        fn replicas_that_truncate_clouds_converge(a in dots(), b in dots(), max_dots in 1usize..4) {
+            let sync = |own: &Context, other: &Context| {
+                let mut context = joined(own, other);
+                context.truncate_dot_clouds(max_dots, |_| false);
+                context
+            };
+            let (mut a, mut b) = (context(&a), context(&b));
+            for _ in 0..2 {
+                a = sync(&a, &b);
+                b = sync(&b, &a);
+            }
+            prop_assert!(a.is_well_formed());
+            prop_assert_eq!(a, b);
+        }
+
         /// Truncating causal contexts before merging them, after merging them, or both gives the
         /// same result.
         #[test]
@@ -392,6 +448,13 @@ mod tests {
         context.truncate(1, |actor| actor.node == NodeId(0));
         let remaining_node_ids: Vec<u64> = context.iter().map(|(actor, _)| actor.node.0).collect();
         assert_eq!(remaining_node_ids, [0, 3]);
+    }
+
+    #[test]
+    fn cloud_truncation_keeps_the_highest_and_the_live_dots() {
+        let mut context = context(&[1, 3, 4, 5, 7, 8].map(|counter| dot(1, counter)).into());
+        context.truncate_dot_clouds(2, |dot| dot.counter == 4);
+        assert_eq!(Vec::from_iter((1..9).filter(|n| context.covers(dot(1, *n)))), [1, 4, 7, 8]);
     }
 
     #[test]

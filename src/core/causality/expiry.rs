@@ -7,12 +7,14 @@
 //!
 //! Guarantees: an expired value is never resurrected. A write to an expired item supersedes the
 //! existing versions and records when the item was re-created. A replica that receives the write
-//! drops all values that had expired by then, even those that the write did not see.
+//! drops all values that had expired by then, even those that the write did not see. An operation
+//! that keeps the expiry never undoes a concurrent one that [changes](ExpiryChange) it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::dot::Dot;
-use crate::siblings::SiblingSet;
+use crate::siblings::{SiblingSet, Version};
+use crate::sorted_map::SortedMap;
 use crate::time::Now;
 
 /// Sentinel expiry time of a value that never expires.
@@ -22,6 +24,9 @@ pub const MIN_TTL_MS: u64 = 1_000;
 /// Maximum TTL, in milliseconds: 100 years. A larger value is most likely in the wrong unit.
 pub const MAX_TTL_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
 
+/// The format version that introduced [`ExpiryChange`].
+pub const EXPIRY_CHANGE_FORMAT_VERSION: u32 = 9;
+
 /// Expiry (TTL) metadata stored with each version of an item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Expiry {
@@ -30,6 +35,45 @@ pub struct Expiry {
     /// When the item was created or re-created, in microseconds since the Unix epoch; 0 if the
     /// coordinator did not know the time. The write supersedes all values that had expired by then.
     pub created_at_us: u64,
+    /// The operation that set `at_us`, in a data type. Earlier releases can ignore it, and then
+    /// expire the item no earlier.
+    #[serde(
+        skip_serializing_if = "crate::format::before::<EXPIRY_CHANGE_FORMAT_VERSION, _>",
+        deserialize_with = "crate::format::since::<EXPIRY_CHANGE_FORMAT_VERSION, _, _>"
+    )]
+    pub change: Option<ExpiryChange>,
+}
+
+/// Identifies the operation that set an item's expiry time.
+///
+/// An operation without a TTL copies the expiry that it has read, including this record. When its
+/// version meets that of a concurrent change, the record shows that the copy is outdated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ExpiryChange {
+    /// The operation's timestamp.
+    pub set_at_us: u64,
+    /// The `set_at_us` of the latest change that the operation had seen, or 0. It replaces all
+    /// changes up to that one, and every expiry without a record.
+    pub replaces_us: u64,
+}
+
+impl ExpiryChange {
+    /// Returns a record that stands for those of all versions, or `None` if none has one.
+    fn join_all<'a, V: 'a, T: 'a>(
+        versions: impl Iterator<Item = &'a Version<V, T>>,
+    ) -> Option<Self> {
+        versions.filter_map(Version::expiry_change).reduce(|one, other| ExpiryChange {
+            set_at_us: one.set_at_us.max(other.set_at_us),
+            replaces_us: one.replaces_us.max(other.replaces_us),
+        })
+    }
+
+    /// Returns the record of an operation at `written_at_us` that sets the expiry of `set`.
+    pub fn replacing(set: &SiblingSet, written_at_us: u64) -> Self {
+        let seen = Self::join_all(set.siblings().map(|(_, version)| version));
+        let replaces_us = seen.map_or(0, |seen| seen.set_at_us);
+        ExpiryChange { set_at_us: written_at_us.max(replaces_us.saturating_add(1)), replaces_us }
+    }
 }
 
 impl Expiry {
@@ -37,7 +81,7 @@ impl Expiry {
     /// which may be from a clock that was ahead: replicas would drop the version at once.
     pub fn new(at_us: Option<u64>, created_at_us: u64) -> Self {
         let at_us = at_us.unwrap_or(NEVER_EXPIRES_US).max(created_at_us.saturating_add(1));
-        Expiry { at_us, created_at_us }
+        Expiry { at_us, created_at_us, change: None }
     }
 }
 
@@ -45,37 +89,34 @@ impl Expiry {
 /// recent write (for last-write-wins tables). Both are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ItemExpiry {
-    /// Latest expiry time among the item's siblings; `None` if all siblings are tombstones or any
+    /// Latest expiry time among the item's siblings that was not replaced; `None` if all siblings are tombstones or any
     /// value never expires.
     pub latest_expiry_us: Option<u64>,
     /// Expiry time of the most recent write; `None` if that write is a tombstone or has no TTL.
     pub last_write_expiry_us: Option<u64>,
 }
 
-/// The fields of one sibling that determine the item's expiry time.
-#[derive(Clone, Copy, Debug)]
-pub struct VersionExpiry {
-    /// The sibling's timestamp and tie-breaking dot (write id). The greatest pair wins under
-    /// last-write-wins.
-    pub write_order: (u64, Dot),
-    /// Expiry time of the value, or [`NEVER_EXPIRES_US`]; `None` for a tombstone.
-    pub expires_at_us: Option<u64>,
-}
-
 impl ItemExpiry {
     /// Computes an item's expiry times from its siblings.
-    pub fn from_versions(versions: impl Iterator<Item = VersionExpiry>) -> Self {
-        let (mut latest_expiry_us, mut last_write) = (None, None::<VersionExpiry>);
-        for version in versions {
-            latest_expiry_us = latest_expiry_us.max(version.expires_at_us);
-            if last_write.is_none_or(|last| last.write_order < version.write_order) {
-                last_write = Some(version);
-            }
-        }
+    pub(crate) fn from_siblings<V, T>(siblings: &SortedMap<Dot, Version<V, T>>) -> Self {
+        let expiry_us =
+            |version: &Version<V, T>| (!version.is_tombstone()).then(|| version.expires_at_us());
+        let changes = ExpiryChange::join_all(siblings.values());
+        let is_current = |version: &&Version<V, T>| {
+            let set_at_us = version.expiry_change().map_or(0, |change| change.set_at_us);
+            changes.is_none_or(|changes| set_at_us > changes.replaces_us)
+        };
+        let latest_expiry_us = siblings.values().filter(is_current).filter_map(expiry_us).max();
+        let last_write = siblings
+            .iter()
+            .rev()
+            .max_by_key(|(dot, version)| (version.written_at_us, version.effective_dot(**dot)));
         let is_finite = |at_us: &u64| *at_us != NEVER_EXPIRES_US;
         ItemExpiry {
             latest_expiry_us: latest_expiry_us.filter(is_finite),
-            last_write_expiry_us: last_write.and_then(|last| last.expires_at_us).filter(is_finite),
+            last_write_expiry_us: last_write
+                .and_then(|(_, last)| expiry_us(last))
+                .filter(is_finite),
         }
     }
 
@@ -94,7 +135,8 @@ pub fn merged_expiry(set: &SiblingSet, last_write_wins: bool) -> Option<Expiry> 
     let has_expiry = versions.any(|version| version.expires.is_some());
     let at_us = set.expiry().expires_at_us(last_write_wins).unwrap_or(NEVER_EXPIRES_US);
     let created_at_us = set.created_at_us();
-    (has_expiry && !set.is_absent()).then_some(Expiry { at_us, created_at_us })
+    let change = ExpiryChange::join_all(set.siblings().map(|(_, version)| version));
+    (has_expiry && !set.is_absent()).then_some(Expiry { at_us, created_at_us, change })
 }
 
 /// The median of the members' wall clocks, so that a single wrong clock cannot expire items.
@@ -160,7 +202,6 @@ mod tests {
     use crate::context::Context;
     use crate::dot::{Actor, Epoch};
     use crate::id::NodeId;
-    use crate::siblings::Version;
 
     #[test]
     fn cluster_clock_advances_without_peer_updates() {
@@ -203,7 +244,11 @@ mod tests {
             for ((written_at_us, has_value, expires_at_us), number) in versions.iter().zip(1..) {
                 let value = has_value.then(bytes::Bytes::new);
                 let version = Version {
-                    expires: expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 }),
+                    expires: expires_at_us.map(|at_us| Expiry {
+                        at_us,
+                        created_at_us: 0,
+                        change: None,
+                    }),
                     ..Version::new(value, "".into(), *written_at_us)
                 };
                 let actor = actor_for_node(number);

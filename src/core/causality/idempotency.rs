@@ -166,6 +166,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::context::ContextLimits;
     use crate::id::TableId;
     use crate::replica::{
         AppliedWrite, ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits,
@@ -203,9 +204,13 @@ mod tests {
                 node: NodeId::from_name(node),
                 incarnation: 1,
                 now_us: row.set.newest_us() + 1,
-                fresh_epoch: Epoch(5),
+                fresh_epoch: Epoch(row.set.newest_us()),
             },
-            limits: SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 4 },
+            limits: SiblingLimits {
+                merge_threshold: None,
+                max_siblings: 100,
+                context: ContextLimits::new(4),
+            },
         }
     }
 
@@ -323,7 +328,14 @@ mod tests {
         operations.push(operation_number);
         let state = Bytes::from(postcard::to_stdvec(&merged_state).expect("the state serializes"));
         let state = (state, "application/octet-stream".into());
-        *row = plan_operation(planned_row, (dot, at_us), state, None, idempotency, 10);
+        *row = plan_operation(
+            planned_row,
+            (dot, at_us),
+            state,
+            None,
+            idempotency,
+            ContextLimits::new(10),
+        );
     }
 
     type OperationsByActor = BTreeMap<Actor, (u64, Vec<u8>)>;

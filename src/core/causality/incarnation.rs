@@ -56,6 +56,7 @@ impl ItemIncarnation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::context::ContextLimits;
     use crate::expiry::Expiry;
     use crate::restore::rewrite_for_restore;
     use crate::siblings::Version;
@@ -68,7 +69,7 @@ mod tests {
         version.expires = value.map(|_| Expiry::new(Some(now_us + 100), 0));
         let actor = Actor { node: NodeId(now_us), epoch: Epoch(1) };
         set.supersede_all(Dot { actor, counter: 1 }, version);
-        set.truncate(2);
+        set.truncate(ContextLimits::new(2));
         set
     }
 

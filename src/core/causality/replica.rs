@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
+use crate::context::{Context, ContextLimits};
 use crate::dot::{Actor, Dot, Epoch};
 use crate::expiry::Expiry;
 use crate::id::NodeId;
@@ -65,6 +65,11 @@ pub struct MintParams {
 /// after concurrent writes by other coordinators.
 pub const MAX_SIBLING_SET_BYTES: usize = 40 << 20;
 
+/// Number of writes after which a node abandons an actor whose entry was truncated from the item's
+/// context. The entry has lost its lower counters, so each further write adds a dot to its cloud.
+/// Abandoning it at once would add an actor per write to an item with more writers than `max_actors`.
+const MAX_WRITES_AFTER_TRUNCATION: usize = 8;
+
 /// A table's per-item limits on siblings and context size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SiblingLimits {
@@ -73,8 +78,8 @@ pub struct SiblingLimits {
     pub merge_threshold: Option<usize>,
     /// Sibling count above which a write is rejected.
     pub max_siblings: usize,
-    /// Number of actors (version vector entries) that an item's causal context is truncated to.
-    pub max_actors: usize,
+    /// The size that an item's causal context is truncated to.
+    pub context: ContextLimits,
 }
 
 /// A client's write that has not been assigned a dot (write id) yet.
@@ -120,16 +125,16 @@ pub enum Mutation {
     /// A client's write, which this node coordinates.
     Write { write: ClientWrite, mint_params: MintParams, limits: SiblingLimits },
     /// Merges a delta or a full sibling set from a peer.
-    Sync { set: SiblingSet, max_actors: usize },
+    Sync { set: SiblingSet, limits: ContextLimits },
     /// Replaces a corrupt row with a peer's full sibling set, which must not be a delta. The local
     /// write counter is lost with the row, so the next write starts a new actor epoch.
-    Repair { set: SiblingSet, max_actors: usize },
+    Repair { set: SiblingSet, limits: ContextLimits },
     /// Compare-and-swap: stores `row` if the current state hash equals `expected`.
     Replace { expected: StateHash, row: Row },
     /// Merges the precomputed row `planned` into the current row, keeping concurrent updates from
     /// peers. Fails if this node has written the item since `planned` was computed, which is
     /// detected by comparing `last_minted`.
-    Join { last_minted: Option<LastMintedDot>, planned: Row, max_actors: usize },
+    Join { last_minted: Option<LastMintedDot>, planned: Row, limits: ContextLimits },
 }
 
 /// The result of applying a [`Mutation`].
@@ -164,7 +169,8 @@ pub struct AppliedWrite {
 ///
 /// Starts a new epoch if this node has never written the row, if the store's incarnation has
 /// changed, or if a context has a higher counter for this node than the one it last minted. Reusing
-/// a dot would silently lose a write (Riak issue kv679).
+/// a dot would silently lose a write (Riak issue kv679). Also does so after
+/// [`MAX_WRITES_AFTER_TRUNCATION`].
 fn mint_dot(row: &mut Row, client_context: &Context, mint_params: &MintParams) -> (Dot, u64) {
     let resumable_dot = row.last_minted.filter(|last_minted| {
         let actor = last_minted.dot(mint_params.node).actor;
@@ -172,7 +178,8 @@ fn mint_dot(row: &mut Row, client_context: &Context, mint_params: &MintParams) -
             row.set.context().max_counter(actor).max(client_context.max_counter(actor));
         is_planted(PlantedBug::EpochReused)
             || (last_minted.incarnation == mint_params.incarnation
-                && max_seen_counter <= last_minted.counter)
+                && max_seen_counter <= last_minted.counter
+                && row.set.context().cloud_len(actor) < MAX_WRITES_AFTER_TRUNCATION)
     });
     let (epoch, counter) = match resumable_dot {
         Some(last_minted) => {
@@ -236,21 +243,24 @@ pub fn plan_write(
     (row, AppliedWrite { dot, delta })
 }
 
-/// Replaces all siblings with their merged `value`. Returns the new row and the new version's dot.
+/// Replaces the siblings with their merged `value`, except those in `unmerged`. Returns the new row
+/// and the new version's dot.
 ///
 /// The version inherits the timestamp and effective dot of its newest input, with ties broken by
 /// dot. Taking them from different inputs would describe a write that never existed, and make
 /// last-write-wins non-associative.
 pub fn plan_merge(
     mut row: Row,
+    unmerged: &[Dot],
     (value, content_type): (Option<Bytes>, Arc<str>),
     expires: Option<Expiry>,
     mint_params: &MintParams,
-    max_actors: usize,
+    limits: ContextLimits,
 ) -> (Row, Dot) {
     let newest_input = row
         .set
         .siblings()
+        .filter(|(dot, _)| !unmerged.contains(dot))
         .map(|(dot, version)| (version.written_at_us, version.effective_dot(dot)))
         .max();
     let (dot, _) = mint_dot(&mut row, &Context::new(), mint_params);
@@ -260,8 +270,8 @@ pub fn plan_merge(
         expires: expires.filter(|_| value.is_some()),
         ..Version::new(value, content_type, written_at_us)
     };
-    row.set.supersede_all(dot, version);
-    row.set.truncate(max_actors);
+    row.set.supersede_all_except(unmerged, dot, version);
+    row.set.truncate(limits);
     (row, dot)
 }
 
@@ -280,7 +290,7 @@ pub fn plan_operation(
     (state, content_type): (Bytes, Arc<str>),
     expires: Option<Expiry>,
     idempotency: Option<IdempotencyRecord>,
-    max_actors: usize,
+    limits: ContextLimits,
 ) -> Row {
     let (dot, written_at_us) = dot_and_timestamp;
     if let Some(idempotency) = idempotency {
@@ -292,7 +302,7 @@ pub fn plan_operation(
         ..Version::new(Some(state), content_type, written_at_us)
     };
     row.set.supersede_all(dot, version);
-    row.set.truncate(max_actors);
+    row.set.truncate(limits);
     row
 }
 
@@ -304,10 +314,10 @@ pub fn plan_deduplicated_operation(
     state: (Bytes, Arc<str>),
     expires: Option<Expiry>,
     idempotency: IdempotencyRecord,
-    max_actors: usize,
+    limits: ContextLimits,
 ) -> Row {
     row.set.record_idempotency_key(idempotency, dot_and_timestamp.1);
-    let mut row = plan_operation(row, dot_and_timestamp, state, expires, None, max_actors);
+    let mut row = plan_operation(row, dot_and_timestamp, state, expires, None, limits);
     row.set.set_marker_dot(dot_and_timestamp.0, idempotency);
     row
 }
@@ -318,17 +328,22 @@ fn join_planned_row(
     row: Row,
     last_minted: Option<LastMintedDot>,
     planned_row: &Row,
-    max_actors: usize,
+    limits: ContextLimits,
 ) -> (Option<Row>, MutationOutcome) {
     // Report a conflict if the planned write's dot may already be in use: either this node has
     // written the item since, or a peer has replicated back a write that this node had lost.
-    let is_dot_used = |(dot, _)| row.set.context().covers(dot);
+    let is_dot_used = |(dot, _): (Dot, _)| {
+        // Other siblings may be earlier writes that were left unmerged.
+        let is_new = planned_row.set.len() == 1
+            || planned_row.last_minted.is_some_and(|minted| minted.dot(dot.actor.node) == dot);
+        is_new && row.set.context().covers(dot)
+    };
     if row.last_minted != last_minted || planned_row.set.siblings().any(is_dot_used) {
         return (None, MutationOutcome::Conflict(row));
     }
     let mut new_row = row;
     new_row.set.sync(&planned_row.set);
-    new_row.set.truncate(max_actors);
+    new_row.set.truncate(limits);
     new_row.last_minted = planned_row.last_minted;
     (Some(new_row), MutationOutcome::Replaced)
 }
@@ -372,14 +387,14 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
                 return (None, MutationOutcome::TooManySiblings(sibling_count));
             }
             if !is_planted(PlantedBug::WriteSkipsTruncation) {
-                new_row.set.truncate(limits.max_actors);
+                new_row.set.truncate(limits.context);
             }
             (Some(new_row), MutationOutcome::Written(applied_write))
         }
-        Mutation::Sync { set, max_actors } | Mutation::Repair { set, max_actors } => {
+        Mutation::Sync { set, limits } | Mutation::Repair { set, limits } => {
             let mut new_row = row.clone();
             new_row.set.sync(&set);
-            new_row.set.truncate(max_actors);
+            new_row.set.truncate(limits);
             let changed = new_row != row;
             (changed.then_some(new_row), MutationOutcome::Synced { changed })
         }
@@ -390,8 +405,8 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
                 (None, MutationOutcome::Conflict(row))
             }
         }
-        Mutation::Join { last_minted, planned, max_actors } => {
-            join_planned_row(row, last_minted, &planned, max_actors)
+        Mutation::Join { last_minted, planned, limits } => {
+            join_planned_row(row, last_minted, &planned, limits)
         }
     }
 }

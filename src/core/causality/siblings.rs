@@ -17,9 +17,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::context::Context;
+use crate::context::{Context, ContextLimits};
 use crate::dot::{Actor, Dot};
-use crate::expiry::{Expiry, ItemExpiry, NEVER_EXPIRES_US, VersionExpiry};
+use crate::expiry::{Expiry, ExpiryChange, ItemExpiry, NEVER_EXPIRES_US, merged_expiry};
 use crate::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
 use crate::incarnation::INCARNATION_ACTOR;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -83,11 +83,13 @@ impl Version {
     pub fn is_merge_result(&self, dot: Dot) -> bool {
         self.effective_dot(dot) != dot
     }
+}
 
+impl<Value, Text> Version<Value, Text> {
     /// Returns the dot (write id) that reconcilers see for this sibling: the newest input's dot for
     /// a merge result, and otherwise the sibling's own `dot`.
     pub fn effective_dot(&self, dot: Dot) -> Dot {
-        effective_dot(dot, self.origin_dot)
+        self.origin_dot.filter(|dot| !is_idempotency_key(dot.actor)).unwrap_or(dot)
     }
 
     /// Returns the expiry time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
@@ -95,15 +97,15 @@ impl Version {
         self.expires.map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us)
     }
 
+    /// Returns the operation that set the expiry time, if that is recorded.
+    pub fn expiry_change(&self) -> Option<ExpiryChange> {
+        self.expires?.change
+    }
+
     /// Returns whether this version is a delete.
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
     }
-}
-
-/// Computes [`Version::effective_dot`] from a version's dot and origin dot.
-pub(crate) fn effective_dot(dot: Dot, origin_dot: Option<Dot>) -> Dot {
-    origin_dot.filter(|dot| !is_idempotency_key(dot.actor)).unwrap_or(dot)
 }
 
 /// A SHA-256 of an item's context and dots, truncated to 16 bytes.
@@ -230,6 +232,11 @@ impl SiblingSet {
         self.siblings.len()
     }
 
+    /// Returns whether the write `dot` is a live version.
+    pub fn is_live(&self, dot: Dot) -> bool {
+        self.siblings.contains_key(&dot)
+    }
+
     /// Returns whether the set has any version, including tombstones. False after an expired item
     /// has been removed.
     pub fn has_versions(&self) -> bool {
@@ -241,21 +248,33 @@ impl SiblingSet {
         self.siblings.values().all(Version::is_tombstone)
     }
 
-    /// Returns the latest expiry time among the values, in microseconds since the Unix epoch.
-    /// Returns `None` if there is no value or one never expires.
+    /// Returns the latest expiry time among the values, in microseconds since the Unix epoch,
+    /// ignoring those that an operation has [replaced](crate::expiry::ExpiryChange). Returns `None`
+    /// if there is no value or one never expires.
     pub fn expires_at_us(&self) -> Option<u64> {
-        let values = self.siblings.values().filter(|version| !version.is_tombstone());
-        let latest_expiry_us = values.map(Version::expires_at_us).max();
-        latest_expiry_us.filter(|latest_expiry_us| *latest_expiry_us != NEVER_EXPIRES_US)
+        self.expiry().latest_expiry_us
     }
 
     /// Returns both the latest expiry time among the siblings and the expiry time of the most
     /// recent write, which last-write-wins tables use.
     pub fn expiry(&self) -> ItemExpiry {
-        ItemExpiry::from_versions(self.siblings.iter().map(|(dot, version)| VersionExpiry {
-            write_order: (version.written_at_us, version.effective_dot(*dot)),
-            expires_at_us: version.value.as_ref().map(|_| version.expires_at_us()),
-        }))
+        ItemExpiry::from_siblings(&self.siblings)
+    }
+
+    /// Returns whether a version records which operation set its expiry.
+    pub fn has_expiry_changes(&self) -> bool {
+        self.siblings.values().any(|version| version.expiry_change().is_some())
+    }
+
+    /// Returns a set that expires at the same time, without the fields that need format 9.
+    pub fn without_expiry_changes(mut self) -> Self {
+        if self.has_expiry_changes() {
+            let expires =
+                merged_expiry(&self, false).map(|expiry| Expiry { change: None, ..expiry });
+            let values = self.siblings.values_mut().filter(|version| !version.is_tombstone());
+            values.for_each(|version| version.expires = expires);
+        }
+        self
     }
 
     /// Returns whether the item has expired at `now_us`, or has already been removed after
@@ -292,7 +311,7 @@ impl SiblingSet {
         let siblings = self.siblings.values();
         siblings.fold(self.context.max_encoded_bytes() + 10, |total, version| {
             let value_bytes = version.value.as_ref().map_or(0, Bytes::len);
-            let expiry_bytes = if version.expires.is_some() { 20 } else { 0 };
+            let expiry_bytes = if version.expires.is_some() { 41 } else { 0 };
             total + 84 + expiry_bytes + value_bytes + version.content_type.len()
         })
     }
@@ -341,10 +360,20 @@ impl SiblingSet {
 
     /// Replaces all versions with the result of a merge or an operation, stored under a new dot.
     pub fn supersede_all(&mut self, dot: Dot, version: Version) {
+        self.supersede_all_except(&[], dot, version);
+    }
+
+    /// Like [`Self::supersede_all`], but keeps the versions with the dots in `kept`.
+    pub(crate) fn supersede_all_except(&mut self, kept: &[Dot], dot: Dot, version: Version) {
         debug_assert!(!self.context.covers(dot), "a dot is minted once");
-        self.siblings.clear();
+        self.siblings.retain(|dot, _| kept.contains(dot));
         self.context.add(dot, version.written_at_us);
         self.siblings.insert(dot, version);
+    }
+
+    /// Removes the versions with these dots, which stay in the causal context.
+    pub fn remove(&mut self, dots: &[Dot]) {
+        self.siblings.retain(|dot, _| !dots.contains(dot));
     }
 
     /// Adds an idempotency key to the causal context without adding a sibling.
@@ -455,8 +484,9 @@ impl SiblingSet {
             .then(|| self.context.unique_idempotency_key_at(version.written_at_us))?
     }
 
-    /// Drops the oldest actors without a live version from the context; see [`Context::truncate`].
-    pub fn truncate(&mut self, max_actors: usize) {
+    /// Drops the oldest actors and dots without a live version from the context; see
+    /// [`Context::truncate`].
+    pub fn truncate(&mut self, limits: ContextLimits) {
         let siblings = &self.siblings;
         let is_live = |actor: Actor| {
             let lowest_dot = Dot { actor, counter: 0 };
@@ -467,7 +497,8 @@ impl SiblingSet {
                 || actor == INCARNATION_ACTOR
                 || (is_idempotency_key(actor) && siblings.values().any(uses_idempotency_key))
         };
-        self.context.truncate(max_actors, is_live);
+        self.context.truncate(limits.max_actors, is_live);
+        self.context.truncate_dot_clouds(limits.max_cloud_dots, |dot| siblings.contains_key(&dot));
     }
 
     /// Returns whether the context is valid and covers all siblings. Decoders use this to validate

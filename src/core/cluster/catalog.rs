@@ -25,6 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::TableId;
 use kinfold_causality::replica::SiblingLimits;
 use kinfold_causality::siblings::SiblingSet;
@@ -229,7 +230,7 @@ impl Table {
         SiblingLimits {
             merge_threshold,
             max_siblings: self.definition.max_siblings as usize,
-            max_actors: self.definition.max_actors as usize,
+            context: ContextLimits::new(self.definition.max_actors as usize),
         }
     }
 

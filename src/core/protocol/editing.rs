@@ -9,20 +9,21 @@
 //!
 //! Guarantees for editable types: the module only gets a state that includes everything the client
 //! saw. The context in a minimal response covers only the client's own copy, so its next edit
-//! preserves concurrent changes.
+//! preserves concurrent changes. Once that context is too long for a header, the client must read.
 
 mod clear;
 
 use bytes::Bytes;
-use kinfold_causality::context::{ActorCounters, Context};
+use kinfold_causality::context::{ActorCounters, Context, MAX_CLOUD_DOTS};
 use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::format::token::{MAX_ISSUED_CHARS, min_token_chars};
 use kinfold_causality::idempotency::{IdempotencyRecord, is_idempotency_key};
 use serde::{Deserialize, Serialize};
 
 use crate::message::Rejection;
 
 /// A client's edit of a CRDT document, relative to the document state that the client last read.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DocumentEdit {
     pub body: Bytes,
     /// Whether the body is the full modified document instead of an operation.
@@ -78,7 +79,8 @@ impl DocumentEdit {
         if oldest_entry.is_some_and(|(actor, counters)| {
             counters.newest_us >= created_at_us
                 && self.client_context.max_counter(actor) < counters.max_counter()
-        }) {
+        }) || self.predates_dot_cloud(item_context)
+        {
             return Err(Rejection::BadOperation(
                 "the Kinfold-Context is missing, or older than the item's retained causal \
                  context (max_actors): read the item again, and reapply the edit"
@@ -115,18 +117,30 @@ impl DocumentEdit {
         })
     }
 
+    /// Returns the client's entry for an actor: its contiguous counter and its dot cloud.
+    fn seen_writes(&self, actor: Actor) -> (u64, &[u64]) {
+        let entry = self.client_context.iter().find(|(other_actor, _)| *other_actor == actor);
+        entry.map_or((0, &[]), |(_, entry)| (entry.contiguous, &entry.dot_cloud))
+    }
+
+    /// Returns whether truncation may have dropped dots that the client has not seen from one of the
+    /// item's dot clouds, so that its unseen writes are unknown.
+    fn predates_dot_cloud(&self, item_context: &Context) -> bool {
+        node_entries(item_context).any(|(actor, counters)| {
+            let (contiguous_counter, dot_cloud) = self.seen_writes(actor);
+            counters.dot_cloud.len() >= MAX_CLOUD_DOTS
+                && dot_cloud.is_empty()
+                && lowest_retained(counters) > Some(contiguous_counter)
+        })
+    }
+
     /// Returns the ranges of one actor's writes that the client has not seen.
     fn unseen_writes(&self, actor: Actor, item_counters: &ActorCounters) -> Vec<DotRange> {
-        let client_entry =
-            node_entries(&self.client_context).find(|(other_actor, _)| *other_actor == actor);
-        let (contiguous_counter, dot_cloud) = client_entry
-            .map_or((0, &[][..]), |(_, entry)| (entry.contiguous, &entry.dot_cloud[..]));
-        // Start at the actor's lowest recorded counter: context truncation may have dropped the
-        // actor's earlier writes.
-        let first_known_counter = match item_counters.contiguous {
-            0 => item_counters.dot_cloud.first().copied().unwrap_or(1),
-            _ => 1,
-        };
+        let (contiguous_counter, dot_cloud) = self.seen_writes(actor);
+        // The writes below the item's and the client's dot clouds were truncated, and count as seen.
+        let first_known_counter = lowest_retained(item_counters)
+            .filter(|_| contiguous_counter >= item_counters.contiguous)
+            .map_or(1, |lowest| dot_cloud.first().map_or(lowest, |seen| lowest.min(*seen)));
         let (mut ranges, mut first_counter) =
             (Vec::new(), first_known_counter.max(contiguous_counter.saturating_add(1)));
         for seen_counter in
@@ -140,33 +154,58 @@ impl DocumentEdit {
         }
         ranges
     }
+}
 
-    /// Returns the context of the client's local copy after this edit, given the edit's dot and
-    /// timestamp.
-    pub(crate) fn context_after(&self, (dot, written_at_us): (Dot, u64)) -> Context {
-        let mut context = self.client_context.clone();
-        context.add(dot, written_at_us);
-        context
-    }
+/// Returns the lowest counter of a dot cloud that every replica retains.
+fn lowest_retained(counters: &ActorCounters) -> Option<u64> {
+    counters.dot_cloud.get(counters.dot_cloud.len().saturating_sub(MAX_CLOUD_DOTS)).copied()
+}
 
-    /// Returns the causal context for the response to a retried edit that was already applied.
-    /// Returns an empty context, which forces the client to read again, if a later write has made
-    /// the edit's dot (write id) impossible to identify.
-    pub(crate) fn context_after_retry(
-        &self,
-        idempotency: IdempotencyRecord,
-        item_context: &Context,
-    ) -> Context {
-        let written_at_us = item_context.last_write_us(idempotency.dot().actor);
-        let mut writers =
-            node_entries(item_context).filter(|(_, counters)| counters.newest_us == written_at_us);
-        match (writers.next(), writers.next()) {
-            (Some((actor, counters)), None) => {
-                let counter = counters.max_counter();
-                self.context_after((Dot { actor, counter }, written_at_us))
-            }
-            _ => Context::new(),
+/// Returns whether an item has writes that a client with `client_context` has not seen.
+pub(crate) fn has_unseen_writes(client_context: &Context, item_context: &Context) -> bool {
+    let client_context = client_context.clone();
+    let edit = DocumentEdit { client_context, ..DocumentEdit::default() };
+    node_entries(item_context)
+        .any(|(actor, counters)| !edit.unseen_writes(actor, counters).is_empty())
+}
+
+/// Returns the context of a client's `copy` after an edit with this dot and timestamp.
+///
+/// The context gains a dot with each edit once the client has missed a write, and dropping one would
+/// insert its text again. Returns an empty context, which makes the client read, if it is too long.
+pub(crate) fn context_after(
+    mut copy: Context,
+    (dot, written_at_us): (Dot, u64),
+    item_context: &Context,
+) -> Context {
+    // The writes of truncated actors count as seen.
+    copy.retain(|actor| !is_idempotency_key(actor) && item_context.max_counter(actor) > 0);
+    copy.add(dot, written_at_us);
+    let chars = min_token_chars(&copy);
+    let is_too_long = chars > MAX_ISSUED_CHARS && {
+        // With a large `max_actors`, the context of a read is long too.
+        let read_chars = min_token_chars(item_context);
+        read_chars <= MAX_ISSUED_CHARS || chars > 2 * read_chars
+    };
+    if is_too_long { Context::new() } else { copy }
+}
+
+/// Like [`context_after`], for a retried edit that was already applied. Also returns an empty context
+/// if a later write has made the edit's dot impossible to identify.
+pub(crate) fn context_after_retry(
+    copy: Context,
+    idempotency: IdempotencyRecord,
+    item_context: &Context,
+) -> Context {
+    let written_at_us = item_context.last_write_us(idempotency.dot().actor);
+    let mut writers =
+        node_entries(item_context).filter(|(_, counters)| counters.newest_us == written_at_us);
+    match (writers.next(), writers.next()) {
+        (Some((actor, counters)), None) => {
+            let dot = Dot { actor, counter: counters.max_counter() };
+            context_after(copy, (dot, written_at_us), item_context)
         }
+        _ => Context::new(),
     }
 }
 
@@ -266,6 +305,21 @@ mod tests {
     }
 
     #[test]
+    fn truncating_a_dot_cloud_changes_no_edit_base() {
+        let cloud = Vec::from_iter(6..=300);
+        let (full, truncated) = (&cloud[..], &cloud[cloud.len() - MAX_CLOUD_DOTS..]);
+        for item_context in [full, truncated].map(|cloud| context(&[(1, cloud)])) {
+            for seen in [full, truncated] {
+                assert_eq!(unseen_writes(&edit(&[(1, seen)]), &item_context, 20), []);
+            }
+            assert_eq!(unseen_writes(&edit(&[(1, &[6, 7])]), &item_context, 20), [(1, 8, 300)]);
+            // The writes from 6 on are unseen, but the item no longer tells them from earlier ones.
+            let result = edit(&[]).resolve_base(&item_context, 0, 20, 0);
+            assert!(matches!(result, Err(Rejection::BadOperation(_))));
+        }
+    }
+
+    #[test]
     fn actors_of_an_expired_item_do_not_block_edits() {
         let item_context = context(&[(1, &[1]), (2, &[1])]);
         assert!(edit(&[]).resolve_base(&item_context, 101, 2, 0).is_err());
@@ -274,12 +328,12 @@ mod tests {
 
     #[test]
     fn retry_returns_original_or_empty_context() {
-        let (idempotency, client_edit) = (IdempotencyRecord::from_hashes(7, 7), edit(&[(1, &[1])]));
+        let (idempotency, copy) = (IdempotencyRecord::from_hashes(7, 7), context(&[(1, &[1])]));
         let mut item_context = context(&[(1, &[1, 2, 3]), (2, &[1])]);
         item_context.add(idempotency.dot(), 103);
         let expected = context(&[(1, &[1, 3])]);
-        assert_eq!(client_edit.context_after_retry(idempotency, &item_context), expected);
+        assert_eq!(context_after_retry(copy.clone(), idempotency, &item_context), expected);
         item_context.add(dot(1, 4), 300);
-        assert_eq!(client_edit.context_after_retry(idempotency, &item_context), Context::new());
+        assert_eq!(context_after_retry(copy.clone(), idempotency, &item_context), Context::new());
     }
 }

@@ -399,7 +399,7 @@ impl Machine {
             InternalEvent::Unsendable(id) => self.on_request_lost(id, true),
             InternalEvent::Loopback(message) => self.on_rpc_message(self.node_state.me, message),
             InternalEvent::Resume(request_id) => {
-                self.coordinator.start_group(io!(self), request_id)
+                self.coordinator.on_lock_acquired(io!(self), request_id)
             }
             InternalEvent::PeerTimedOut(node) => {
                 let now_ms = self.node_state.now.monotonic_ms;

@@ -321,7 +321,9 @@ impl StrictTables {
                 }
                 GroupEffect::RunValidator { job, key, change } => {
                     let step = match io.cluster.table(key.table()) {
-                        Some(table) => WriteChecks::start(table, key, *change, io.now.wall_us),
+                        Some(table) => {
+                            WriteChecks::start(table, key, *change, None, io.now.wall_us)
+                        }
                         None => {
                             CheckStep::Finished(ValidationResult::Failed(Rejection::TableDropped))
                         }

@@ -3,6 +3,9 @@
 //! The order is `json_schema`, `check_values`, `validator`. If the validator fails, the write is
 //! rejected. If the reconciler fails during `check_values`, the write proceeds, so that a faulty
 //! merge function cannot block writes.
+//!
+//! Concurrent operations can merge into a value that violates the schema. An operation is then also
+//! accepted if it makes no violation worse, so that clients can repair the item step by step.
 
 use std::sync::Arc;
 
@@ -79,6 +82,9 @@ pub(crate) struct WriteChecks {
     key: ItemKey,
     change: ValueChange,
     now_us: u64,
+    /// The request for the value before an operation, which is made only if the schema rejects the
+    /// new one.
+    previous_view: Option<Box<ModuleRequest>>,
     /// The rule whose result is pending.
     rule: Rule,
 }
@@ -86,6 +92,7 @@ pub(crate) struct WriteChecks {
 #[derive(Clone, Copy, Debug)]
 enum Rule {
     Schema,
+    PreviousView,
     Reconciler,
     Validator,
 }
@@ -105,20 +112,38 @@ pub enum CheckCall {
 
 impl WriteChecks {
     /// Starts validating a write.
-    pub fn start(table: &Arc<Table>, key: ItemKey, change: ValueChange, now_us: u64) -> CheckStep {
+    pub fn start(
+        table: &Arc<Table>,
+        key: ItemKey,
+        change: ValueChange,
+        previous_view: Option<Box<ModuleRequest>>,
+        now_us: u64,
+    ) -> CheckStep {
         // A restore or a copy replays deletions as ordinary deletes.
         if change.new.is_none() && table.definition.restoring.is_some() {
             return CheckStep::Finished(ValidationResult::Accepted);
         }
         let schema_result = check_schema_if_cheap(table, &change);
-        let checks = WriteChecks { table: table.clone(), key, change, now_us, rule: Rule::Schema };
-        match (schema_result, checks.change.new.clone()) {
-            (Some(Err(reason)), _) => checks.on_response(ModuleResponse::Rejected(reason)),
-            (None, Some((value, _))) => {
-                checks.call(CheckCall::Schema(SchemaCheck { table: table.clone(), value }))
-            }
-            _ => checks.call_reconciler(),
+        let checks = WriteChecks {
+            table: table.clone(),
+            key,
+            change,
+            now_us,
+            previous_view,
+            rule: Rule::Schema,
+        };
+        match schema_result {
+            Some(Ok(())) => checks.call_reconciler(),
+            Some(Err(reason)) => checks.on_response(ModuleResponse::Rejected(reason)),
+            None => checks.call_schema(None),
         }
+    }
+
+    fn call_schema(mut self, previous: Option<Bytes>) -> CheckStep {
+        let (value, _) = self.change.new.clone().expect("a schema accepts every delete");
+        let check = SchemaCheck { table: self.table.clone(), value, previous };
+        self.rule = Rule::Schema;
+        self.call(CheckCall::Schema(check))
     }
 
     fn call(self, call: CheckCall) -> CheckStep {
@@ -161,8 +186,21 @@ impl WriteChecks {
     }
 
     /// Continues with the response to the pending call.
-    pub fn on_response(self, response: ModuleResponse) -> CheckStep {
+    pub fn on_response(mut self, response: ModuleResponse) -> CheckStep {
+        if matches!((self.rule, &response), (Rule::Schema, ModuleResponse::Rejected(_)))
+            && let Some(request) = self.previous_view.take()
+        {
+            self.rule = Rule::PreviousView;
+            return self.call(CheckCall::Module(request));
+        }
         let result = match (self.rule, response) {
+            (Rule::PreviousView, ModuleResponse::Done { view, .. }) => {
+                return self.call_schema(view.map(|view| view.body));
+            }
+            (Rule::PreviousView, ModuleResponse::Overloaded) => {
+                ValidationResult::Failed(Rejection::Overloaded)
+            }
+            (Rule::PreviousView, _) => return self.call_schema(None),
             (_, ModuleResponse::Rejected(reason)) => ValidationResult::Rejected(truncated(reason)),
             (Rule::Schema, ModuleResponse::Done { .. }) => return self.call_reconciler(),
             (Rule::Schema, _) => ValidationResult::Failed(Rejection::Overloaded),
@@ -217,7 +255,8 @@ mod tests {
             let new = Some((json!(vec![0; count]).to_string().into(), "".into()));
             let change = ValueChange { old: None, new, expiry: None };
             assert_eq!(TableRules(table.clone()).validate_if_cheap(&change).is_some(), is_cheap);
-            let step = WriteChecks::start(table, ItemKey::new(table.id, b"k", None), change, 0);
+            let step =
+                WriteChecks::start(table, ItemKey::new(table.id, b"k", None), change, None, 0);
             assert_eq!(matches!(step, CheckStep::Finished(ValidationResult::Accepted)), is_cheap);
         }
     }

@@ -1,5 +1,6 @@
 //! Copies rows from one store to another, outside the node's state machine.
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{Partition, TableId};
 use kinfold_cluster::membership::admission::SoleReplicas;
 use kinfold_protocol::anti_entropy::{MAX_BATCH_BYTES, MAX_BATCH_ROWS};
@@ -47,7 +48,7 @@ fn copy_table(
             return Ok(());
         };
         range = range.advance_past(last_key, false);
-        let repair = |set| Mutation::Repair { set, max_actors: usize::MAX };
+        let repair = |set| Mutation::Repair { set, limits: ContextLimits::NONE };
         let rows = rows.into_iter().map(|(key, set)| (key, repair(set))).collect();
         if let StoreReply::UpdatedMany(_, Some(error)) =
             execute(target, StoreRequest::UpdateMany { partition, rows })?

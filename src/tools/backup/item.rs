@@ -199,7 +199,8 @@ impl BackupItem {
         let written_at_us = parse_time_us(&self.written_at)?;
         let mut version = Version::new(Some(value), content_type.into(), written_at_us);
         if let Some(expires_at) = &self.expires_at {
-            version.expires = Some(Expiry { at_us: parse_time_us(expires_at)?, created_at_us: 0 });
+            version.expires =
+                Some(Expiry { at_us: parse_time_us(expires_at)?, created_at_us: 0, change: None });
         }
         let mut sibling_set = SiblingSet::new();
         sibling_set.put(&Context::new(), placeholder_dot(), version);

@@ -100,8 +100,9 @@ impl<'a> EntryResponse<'a> {
                 body: EntryBody::Item(Box::new(item)),
             };
         }
-        let item_result =
-            strict::to_batch_item(&entry.key, entry.kind.has_value(), precondition, result);
+        let is_unseen = entry.kind == EntryKind::Operation && !entry.may_read_value;
+        let has_seen_value = entry.kind.has_value() && !is_unseen;
+        let item_result = strict::to_batch_item(&entry.key, has_seen_value, precondition, result);
         match item_result {
             Ok(mut item) => {
                 item.warning = index_warning(entry, result);
@@ -135,7 +136,9 @@ impl<'a> EntryResponse<'a> {
                 item.set_siblings(key, set, reason.as_deref());
                 300
             }
-            Response::Written { context } if entry.table.is_editable() => {
+            Response::Written { context }
+                if entry.table.is_editable() && entry.kind == EntryKind::Put =>
+            {
                 match crate::items::edits::context_token_after_edit(key, context) {
                     Ok(token) => item.context = Some(token),
                     Err(problem) => return Self::problem(entry, problem),

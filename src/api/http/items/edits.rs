@@ -68,28 +68,34 @@ pub fn build_operation(
 
 /// Encodes the complete causal context of the client's edited document. The shorter token used for
 /// plain writes may omit dots, and the next edit would then reinsert the characters written under
-/// those dots.
+/// those dots. Fails if the context is empty, which means that the client must read again.
 pub fn context_token_after_edit(key: &ItemKey, context: &Context) -> Result<String, Problem> {
     if context.is_empty() {
-        let detail = "an earlier attempt stored this edit, and the item has changed since; do not retry: \
-             read the item and continue from its current state";
+        let detail = "the edit is stored, but other writes have changed the item, and no context can \
+             describe your copy; do not retry: read the item and continue from its current state";
         return Err(Problem::new(ErrorCode::EditAlreadyApplied, detail).with_unknown_outcome());
     }
     Ok(context_token::encode_for_read(key, context))
 }
 
-/// Converts the result of an edit to an HTTP response. `preference` is echoed in
+/// Converts the result of an edit or a minimal operation to an HTTP response. `has_copy` is whether
+/// the client has edited a copy of its own, whose context it needs. `preference` is echoed in
 /// `Preference-Applied`.
 pub(super) fn edit_response(
     target: &ItemTarget<'_>,
     request: &ApiRequest<'_>,
     result: NodeResponse,
+    has_copy: bool,
     preference: Option<&'static str>,
 ) -> ApiResult {
     let mut response = match result {
         NodeResponse::Written { context } => {
             let mut response = no_content();
-            let token = context_token::to_header(&context_token_after_edit(&target.key, &context)?);
+            let token = if has_copy {
+                context_token::to_header(&context_token_after_edit(&target.key, &context)?)
+            } else {
+                context_token::header_for_read(&target.key, &context)
+            };
             set_context_header(&mut response, Some(token));
             response
         }

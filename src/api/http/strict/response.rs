@@ -185,12 +185,19 @@ pub fn for_operation(
     precondition: &Precondition,
     result: NodeResponse,
 ) -> ApiResult {
-    if !prefers_return(request.header_flags, &request.parts.headers, "minimal") {
-        return for_write(target, request, precondition, None, result);
+    let is_minimal = prefers_return(request.header_flags, &request.parts.headers, "minimal");
+    let result = if is_minimal { without_view(result) } else { result };
+    let mut response = for_write(target, request, precondition, None, result)?;
+    let has_no_view = response.status() == StatusCode::NO_CONTENT;
+    if has_no_view && matches!(precondition.condition, Condition::None | Condition::Exists) {
+        // The client has not seen this version, so its context must not match it.
+        let token = context_token::header_for_read(&target.key, &version_to_context(None));
+        response.headers_mut().insert(headers::CONTEXT, token);
     }
-    let mut response = for_write(target, request, precondition, None, without_view(result))?;
-    let preference = HeaderValue::from_static("return=minimal");
-    response.headers_mut().insert(headers::PREFERENCE_APPLIED, preference);
+    if is_minimal {
+        let preference = HeaderValue::from_static("return=minimal");
+        response.headers_mut().insert(headers::PREFERENCE_APPLIED, preference);
+    }
     Ok(response)
 }
 
@@ -246,7 +253,7 @@ pub fn without_view(result: NodeResponse) -> NodeResponse {
 }
 
 /// Converts a read or write result to a batch response entry. `has_value` is whether the item
-/// exists after the write.
+/// has a value that the client knows after the write.
 pub fn to_batch_item<'a>(
     key: &ItemKey,
     has_value: bool,

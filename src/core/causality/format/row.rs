@@ -32,11 +32,11 @@ use serde::Deserialize;
 use super::RequiresNewerFormat;
 use crate::context::Context;
 use crate::dot::Dot;
-use crate::expiry::{ItemExpiry, NEVER_EXPIRES_US, VersionExpiry};
+use crate::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, ItemExpiry};
 use crate::id::ItemKey;
 use crate::idempotency;
 use crate::replica::{LastMintedDot, Row};
-use crate::siblings::{SiblingSet, StateHash, Version, effective_dot};
+use crate::siblings::{SiblingSet, StateHash, Version};
 use crate::sorted_map::SortedMap;
 
 /// The version byte of rows in the format of release 0.1.
@@ -112,7 +112,10 @@ fn checksum(key: &ItemKey, version: u8, hash_and_body: &[u8]) -> u32 {
 pub fn encode(key: &ItemKey, row: &Row, state_hash: StateHash, buffer: &mut Vec<u8>) {
     debug_assert!(row.set.is_well_formed(), "only well-formed rows are stored");
     debug_assert_eq!(row.set.hash(), state_hash, "Merkle trees rely on the header's hash");
-    let mut version = super::FIRST_VERSION;
+    // An older format would omit the changes, which only a message to an older node may do.
+    let has_expiry_changes = row.set.has_expiry_changes();
+    let mut version =
+        if has_expiry_changes { EXPIRY_CHANGE_FORMAT_VERSION } else { super::FIRST_VERSION };
     while let Err(format_error) = encode_in_version(version, row, state_hash, buffer) {
         version = format_error.since;
     }
@@ -180,9 +183,9 @@ pub fn state_hash(key: &ItemKey, bytes: &[u8]) -> Result<StateHash, RowDecodeErr
     parse_header(key, bytes).map(|(state_hash, ..)| state_hash)
 }
 
-/// Returns whether release 0.1 can decode this encoded row.
-pub fn is_legacy_format(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&LEGACY_VERSION_BYTE)
+/// Returns the format version of the output of [`encode`].
+pub fn format_version(bytes: &[u8]) -> u32 {
+    parse_version_byte(bytes[0]).expect("the row was just encoded")
 }
 
 /// Decodes the row of item `key`, together with the state hash in its header.
@@ -273,16 +276,10 @@ pub fn decode_summary(key: &ItemKey, bytes: &[u8]) -> Result<RowSummary, RowDeco
         return Err(RowDecodeError::Malformed);
     }
     let versions = siblings.values();
-    let expiry = siblings.iter().map(|(dot, version)| VersionExpiry {
-        write_order: (version.written_at_us, effective_dot(*dot, version.origin_dot)),
-        expires_at_us: version
-            .value
-            .map(|_| version.expires.map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us)),
-    });
     let values = siblings.values().filter_map(|version| version.value);
     Ok(RowSummary {
         state_hash,
-        expiry: ItemExpiry::from_versions(expiry),
+        expiry: ItemExpiry::from_siblings(&siblings),
         value_bytes: values.map(|value| value.len()).sum(),
         deleted_at_us: deletion_time_us(
             &context,

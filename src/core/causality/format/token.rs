@@ -13,18 +13,24 @@
 //!
 //! Guarantees: a token that is truncated, modified or from another item is rejected. The encoding
 //! is canonical. Decoding never panics, and allocates at most a small multiple of the input size.
+//! With default settings, an issued token has at most [`MAX_ISSUED_CHARS`], and covers no write
+//! that its context does not.
 //!
 //! Tokens are neither encrypted nor authenticated. Forging one allows nothing beyond normal write
 //! access.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 
-use crate::context::Context;
+use crate::context::{Context, MAX_CLOUD_DOTS};
+use crate::dot::Actor;
 use crate::id::ItemKey;
+use crate::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use crate::siblings::SiblingSet;
 
 /// Version of the token format.
 const VERSION: u8 = 1;
@@ -42,15 +48,12 @@ const STACK_BUFFER_BYTES: usize = 255;
 /// Number of base64 characters needed to encode [`STACK_BUFFER_BYTES`] bytes.
 const STACK_BUFFER_CHARS: usize = STACK_BUFFER_BYTES.div_ceil(3) * 4;
 
-/// Maximum size of each actor's dot cloud in the token that a write returns.
-///
-/// A client that reuses the token of its last write, interleaved with other writers, accumulates
-/// one dot per write. All but the last few are long superseded. Dropping one can leave an extra
-/// sibling, but never loses a write.
-pub const MAX_TOKEN_CLOUD_DOTS: usize = 64;
+/// The length to which tokens are shortened, so that all headers of a response fit the 4 kB buffer of
+/// a proxy. A context with 20 actors and 16 idempotency keys takes about 1,500 characters.
+pub const MAX_ISSUED_CHARS: usize = 1_900;
 
-/// Maximum token length, so that a token fits in a request header. 20 actors with small dot clouds
-/// take about 1 KiB, and 100 siblings from different actors about 4 KiB.
+/// Maximum length of a token in a request. It allows the largest `max_actors`, and the tokens of
+/// earlier releases.
 pub const MAX_TOKEN_CHARS: usize = 64 << 10;
 
 fn hash_key(key: &ItemKey) -> [u8; KEY_HASH_BYTES] {
@@ -90,27 +93,100 @@ fn write_header(key: &ItemKey, token: &mut [u8]) {
     token[1..CHECKSUM_END].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Encodes the causal context token for a read response and passes the token to `consume`. Drops
-/// the oldest out-of-order write counters only if the token would exceed [`MAX_TOKEN_CHARS`].
-pub fn with_read_token<T>(key: &ItemKey, context: &Context, consume: impl Fn(&[u8]) -> T) -> T {
-    let consume_if_fits = |token: &[u8]| (token.len() <= MAX_TOKEN_CHARS).then(|| consume(token));
-    with_encoded_token(key, context, consume_if_fits)
-        .unwrap_or_else(|| with_write_token(key, context, consume))
+/// Returns the length of a context's token.
+fn token_chars(context: &Context) -> usize {
+    let size = postcard::serialize_with_flavor(context, postcard::ser_flavors::Size::default());
+    ((HEADER_BYTES + size.expect("a context has a size")) * 4).div_ceil(3)
 }
 
-/// Encodes the causal context token for a write response and passes the token to `consume`. Keeps
-/// at most [`MAX_TOKEN_CLOUD_DOTS`] out-of-order write counters per actor.
+/// Returns whether a context's token fits [`MAX_ISSUED_CHARS`], judging by a cheap upper bound.
+fn is_surely_short(context: &Context) -> bool {
+    (HEADER_BYTES + context.max_encoded_bytes()) * 4 <= MAX_ISSUED_CHARS * 3
+}
+
+/// Drops the oldest entries for which `may_drop` returns true, until the token fits
+/// [`MAX_ISSUED_CHARS`].
+fn drop_oldest(context: &mut Context, may_drop: impl Fn(Actor) -> bool) {
+    let candidates = context.iter().filter(|(actor, _)| may_drop(*actor));
+    let mut candidates = Vec::from_iter(candidates.map(|(actor, entry)| (entry.newest_us, actor)));
+    candidates.sort_unstable();
+    let without_oldest = |count: usize| {
+        let dropped = BTreeSet::from_iter(candidates[..count].iter().map(|(_, actor)| *actor));
+        let mut shortened = context.clone();
+        shortened.retain(|actor| !dropped.contains(&actor));
+        shortened
+    };
+    let counts = Vec::from_iter(0..candidates.len());
+    let count =
+        counts.partition_point(|count| token_chars(&without_oldest(*count)) > MAX_ISSUED_CHARS);
+    *context = without_oldest(count);
+}
+
+/// Returns the length of the shortest token that covers all writes in `context`.
+pub fn min_token_chars(context: &Context) -> usize {
+    let mut context = context.clone();
+    context.retain(|actor| !is_idempotency_key(actor));
+    token_chars(&context)
+}
+
+/// Returns a context with a short token for a client that replaces or deletes these siblings, or
+/// `None` if their own context will do.
+///
+/// It omits superseded writes, which the replicas remember themselves. If that is not enough, it
+/// omits the oldest siblings, which then survive one more write.
+pub fn shortened_context(set: &SiblingSet) -> Option<Context> {
+    if is_surely_short(set.context()) || min_token_chars(set.context()) <= MAX_ISSUED_CHARS {
+        return None;
+    }
+    let mut context = set.context().clone();
+    context.retain(|actor| !is_idempotency_key(actor));
+    context.truncate_dot_clouds(1, |dot| set.is_live(dot));
+    drop_oldest(&mut context, |actor| set.siblings().all(|(dot, _)| dot.actor != actor));
+    drop_oldest(&mut context, |_| true);
+    Some(context)
+}
+
+/// Returns the token for a read that has returned these siblings unmerged.
+pub fn encode_for_siblings(key: &ItemKey, set: &SiblingSet) -> String {
+    encode_for_read(key, shortened_context(set).as_ref().unwrap_or(set.context()))
+}
+
+/// Encodes the token for a read response and passes it to `consume`.
+///
+/// The token covers every write in `context`, because edits and `clear` rely on that, unless no
+/// request could carry it. A long one omits old idempotency keys, which matter only to a second
+/// attempt of a write that the replicas have forgotten too.
+pub fn with_read_token<T>(key: &ItemKey, context: &Context, consume: impl Fn(&[u8]) -> T) -> T {
+    let consume_if_short = |token: &[u8]| (token.len() <= MAX_ISSUED_CHARS).then(|| consume(token));
+    with_encoded_token(key, context, consume_if_short).unwrap_or_else(|| {
+        let mut context = context.clone();
+        drop_oldest(&mut context, is_idempotency_key);
+        if token_chars(&context) > MAX_TOKEN_CHARS {
+            context.truncate_dot_clouds(MAX_CLOUD_DOTS, |_| false);
+        }
+        with_encoded_token(key, &context, &consume)
+    })
+}
+
+/// Encodes the token for the response to a put or a delete, and passes it to `consume`.
+///
+/// The write has superseded everything else in `context`, so the token needs only its newest dot and
+/// idempotency key. Recent ones help a replica that has missed the write.
 pub fn with_write_token<T>(
     key: &ItemKey,
     context: &Context,
     consume: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    if context.iter().all(|(_, counters)| counters.dot_cloud.len() <= MAX_TOKEN_CLOUD_DOTS) {
+    if context.len() <= MAX_IDEMPOTENCY_KEYS && is_surely_short(context) {
         return with_encoded_token(key, context, consume);
     }
-    let mut truncated_context = context.clone();
-    truncated_context.truncate_dot_clouds(MAX_TOKEN_CLOUD_DOTS);
-    with_encoded_token(key, &truncated_context, consume)
+    let mut context = context.clone();
+    context.truncate(usize::MAX, |_| false);
+    context.truncate_dot_clouds(MAX_CLOUD_DOTS, |_| false);
+    if token_chars(&context) > MAX_ISSUED_CHARS {
+        drop_oldest(&mut context, |_| true);
+    }
+    with_encoded_token(key, &context, consume)
 }
 
 fn token_to_string(token: &[u8]) -> String {
@@ -175,8 +251,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::dot::{Actor, Dot, Epoch};
+    use crate::dot::{Dot, Epoch};
     use crate::id::{NodeId, TableId};
+    use crate::idempotency::IdempotencyRecord;
+    use crate::siblings::Version;
 
     fn key(table: u64, name: &[u8]) -> ItemKey {
         ItemKey::new(TableId(table), name, None)
@@ -295,6 +373,45 @@ mod tests {
         assert!(truncated_context.covers(Dot { actor, counter: 1000 }));
         assert!(!truncated_context.covers(Dot { actor, counter: 2 }));
         assert_eq!(decode(&key, &encode_for_read(&key, &full_context)), Ok(full_context));
+    }
+
+    /// Returns the dot and the idempotency key of a write by a node that has restarted before it.
+    fn keyed_write(number: u64) -> (Dot, Dot, u64) {
+        let actor = Actor { node: NodeId(1), epoch: Epoch(number) };
+        let key = IdempotencyRecord::from_hashes(number, u64::MAX - number);
+        (Dot { actor, counter: 1 }, key.dot(), (1 << 51) + number)
+    }
+
+    #[test]
+    fn write_token_of_any_history_is_short_and_covers_the_last_write() {
+        let (key, mut context) = (key(1, b"a"), Context::new());
+        for number in 1..1_000 {
+            let (dot, key_dot, written_at_us) = keyed_write(number);
+            context.add(dot, written_at_us);
+            context.add(key_dot, written_at_us);
+            let token = encode_for_write(&key, &context);
+            assert!(token.len() <= MAX_ISSUED_CHARS, "{} after {number} writes", token.len());
+            let issued = decode(&key, &token).unwrap();
+            assert!(issued.covers(dot) && issued.covers(key_dot));
+            assert!(!context.clone().join(&issued), "it covers nothing else");
+        }
+    }
+
+    #[test]
+    fn short_tokens_resolve_any_siblings() {
+        let (key, mut set) = (key(1, b"a"), SiblingSet::new());
+        let mut write = |number: u64, context: &Context| {
+            let (dot, key_dot, written_at_us) = keyed_write(number);
+            let version = Version::new(Some("value".into()), "".into(), written_at_us);
+            set.put(context, dot, Version { origin_dot: Some(key_dot), ..version });
+            let token = encode_for_siblings(&key, &set);
+            assert!(token.len() <= MAX_ISSUED_CHARS, "{} after {number} writes", token.len());
+            (decode(&key, &token).unwrap(), set.len())
+        };
+        let (context, _) = (1..=100).map(|number| write(number, &Context::new())).last().unwrap();
+        let (context, sibling_count) = write(101, &context);
+        assert!(sibling_count < 50, "{sibling_count}");
+        assert_eq!(write(102, &context).1, 1);
     }
 
     #[test]

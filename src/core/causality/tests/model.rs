@@ -11,7 +11,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
-use crate::context::Context;
+use crate::context::{Context, ContextLimits};
 use crate::dot::{Dot, Epoch};
 use crate::id::NodeId;
 use crate::replica::{
@@ -25,7 +25,7 @@ mod retries;
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
 pub(super) const NO_LIMITS: SiblingLimits =
-    SiblingLimits { merge_threshold: None, max_siblings: usize::MAX, max_actors: usize::MAX };
+    SiblingLimits { merge_threshold: None, max_siblings: usize::MAX, context: ContextLimits::NONE };
 
 /// Maps each write to its causal predecessors.
 type CausalHistory = BTreeMap<Dot, BTreeSet<Dot>>;
@@ -139,12 +139,12 @@ impl CausalityModel {
                     return Ok(());
                 }
                 let (set, dot, predecessors) = self.deltas[delta % self.deltas.len()].clone();
-                self.mutate(node, Mutation::Sync { set, max_actors: usize::MAX });
+                self.mutate(node, Mutation::Sync { set, limits: ContextLimits::NONE });
                 self.histories[node].insert(dot, predecessors);
             }
             Step::Sync { from, to } => {
                 let set = self.rows[from].set.clone();
-                self.mutate(to, Mutation::Sync { set, max_actors: usize::MAX });
+                self.mutate(to, Mutation::Sync { set, limits: ContextLimits::NONE });
                 let history = self.histories[from].clone();
                 self.histories[to].extend(history);
             }
@@ -233,7 +233,7 @@ proptest! {
         let sync = |into: &SiblingSet, from: &SiblingSet| {
             let mut joined = into.clone();
             joined.sync(from);
-            joined.truncate(max_actors);
+            joined.truncate(ContextLimits::new(max_actors));
             joined
         };
         let [a, b, c] = model.rows.map(|row| row.set);
@@ -307,10 +307,11 @@ fn stored_merge_supersedes_only_its_inputs() {
         .map(|(dot, _)| dot);
     let (merged_row, dot) = plan_merge(
         planned_row,
+        &[],
         (Some(Bytes::from_static(b"all")), "text/plain".into()),
         None,
         &mint_params,
-        20,
+        ContextLimits::new(20),
     );
     let siblings: Vec<_> = merged_row.set.siblings().collect();
     assert_eq!(siblings.len(), 1);
@@ -345,7 +346,8 @@ fn merge_result_inherits_dot_of_newest_input() {
     let mut row = Row { last_minted: None, set: newer_set };
     row.set.sync(&older_set);
     let mint_params = CausalityModel::default().mint_params(3);
-    let (merged_row, _) = plan_merge(row, (None, "".into()), None, &mint_params, 20);
+    let (merged_row, _) =
+        plan_merge(row, &[], (None, "".into()), None, &mint_params, ContextLimits::new(20));
     let (_, version) = merged_row.set.siblings().next().expect("one version");
     assert_eq!(version.origin_dot, Some(newest_dot));
     assert_eq!(version.written_at_us, 20);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::context::Context;
+use crate::context::{Context, ContextLimits};
 use crate::dot::{Dot, Epoch};
 use crate::id::NodeId;
 use crate::replica::{
@@ -50,7 +50,7 @@ fn new_epoch_is_used_when_counter_may_be_stale() {
     // Expect the same epoch: truncation dropped the node's context entry, but the write counter is
     // stored outside the context.
     let mut truncated_row = row;
-    truncated_row.set.truncate(0);
+    truncated_row.set.truncate(ContextLimits::new(0));
     truncated_row.set = SiblingSet::new();
     let (_, fifth_dot) = apply_write(Some(truncated_row), Context::new(), mint_params(1, 104));
     assert_eq!((fifth_dot.actor.epoch, fifth_dot.counter), (Epoch(100), 3));
@@ -59,7 +59,8 @@ fn new_epoch_is_used_when_counter_may_be_stale() {
 #[test]
 fn sibling_limit_rejects_blind_write_but_allows_resolving_write() {
     let mut row = None;
-    let limits = SiblingLimits { merge_threshold: None, max_siblings: 3, max_actors: 20 };
+    let limits =
+        SiblingLimits { merge_threshold: None, max_siblings: 3, context: ContextLimits::new(20) };
     let mut epoch = 0;
     let mut apply_write = |row: Option<Row>, client_context: Context, limits| {
         epoch += 1;
@@ -96,10 +97,11 @@ fn replace_conflicts_with_concurrent_write() {
     let mint_params = model.mint_params(0);
     let (merged_row, _) = plan_merge(
         base_row.clone(),
+        &[],
         (Some(Bytes::from_static(b"f")), "t/p".into()),
         None,
         &mint_params,
-        20,
+        ContextLimits::new(20),
     );
     let replace_mutation =
         Mutation::Replace { expected: base_row.set.hash(), row: merged_row.clone() };
@@ -123,12 +125,18 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
     let mint_params = model.mint_params(0);
     let (planned_row, dot, written_at_us) = mint_operation_dot(base_row.clone(), &mint_params);
     let state = Bytes::from_static(b"s");
-    let operation_row =
-        plan_operation(planned_row, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
+    let operation_row = plan_operation(
+        planned_row,
+        (dot, written_at_us),
+        (state, "t/p".into()),
+        None,
+        None,
+        ContextLimits::new(20),
+    );
     let join_mutation = Mutation::Join {
         last_minted: base_row.last_minted,
         planned: operation_row.clone(),
-        max_actors: 20,
+        limits: ContextLimits::new(20),
     };
     // Without concurrent writes, `Mutation::Join` stores the planned row unchanged, like a
     // compare-and-swap.
@@ -139,7 +147,8 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
     // A concurrent write from a peer stays as a sibling, while the operation's inputs are
     // superseded.
     model.apply_step(&blind_write(1, 1)).expect("a write");
-    let sync_mutation = Mutation::Sync { set: model.rows[1].set.clone(), max_actors: 20 };
+    let sync_mutation =
+        Mutation::Sync { set: model.rows[1].set.clone(), limits: ContextLimits::new(20) };
     let (synced_row, _) = apply(Some(base_row.clone()), sync_mutation);
     let peer_dots: Vec<Dot> = model.rows[1].set.siblings().map(|(dot, _)| dot).collect();
     let (joined_row, outcome) = apply(synced_row, join_mutation.clone());
@@ -159,7 +168,8 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
 
 #[test]
 fn total_sibling_size_is_limited_to_one_message() {
-    let limits = SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 20 };
+    let limits =
+        SiblingLimits { merge_threshold: None, max_siblings: 100, context: ContextLimits::new(20) };
     // Reuse one 16 MiB buffer for all writes to save memory.
     let value = bytes::Bytes::from(vec![0; 16 << 20]);
     let mut row = None;

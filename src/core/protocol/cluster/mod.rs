@@ -14,6 +14,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
@@ -48,6 +49,9 @@ pub(super) fn read_quorum(table: &Table, preference_list: &[NodeId], r: u32) -> 
 
 /// The first format version in which nodes pass operation ids to modules for deduplication.
 const OPERATION_IDS_MIN_VERSION: u32 = 5;
+/// The first format version whose replicas truncate dot clouds. An older node would return the dots
+/// to its peers, and apply an edit as if its client had not seen them.
+const CLOUD_TRUNCATION_MIN_VERSION: u32 = 9;
 
 /// The reason why the cluster state does not allow this node to serve clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -176,11 +180,15 @@ impl ClusterView {
             && self.membership.all_support_format(OPERATION_IDS_MIN_VERSION)
     }
 
-    /// Returns the limit on actors in the item's causal context, or the default if its table is
-    /// unknown.
-    pub fn max_actors(&self, key: &ItemKey) -> usize {
-        self.table(key.table()).map_or(DEFAULT_MAX_ACTORS, |table| table.definition.max_actors)
-            as usize
+    /// Returns the limits of the item's causal context, or the default if its table is unknown.
+    pub fn context_limits(&self, key: &ItemKey) -> ContextLimits {
+        let table = self.table(key.table());
+        let max_actors = table.map_or(DEFAULT_MAX_ACTORS, |table| table.definition.max_actors);
+        if self.membership.all_support_format(CLOUD_TRUNCATION_MIN_VERSION) {
+            ContextLimits::new(max_actors as usize)
+        } else {
+            ContextLimits { max_actors: max_actors as usize, ..ContextLimits::NONE }
+        }
     }
 
     /// Returns the distinct replication factors of eventual tables.

@@ -60,15 +60,16 @@ impl DocumentEdit {
         let client = &self.client_context;
         let item_horizon_us = truncation_horizon_us(item_context, max_actors);
         let may_be_truncated = truncation_horizon_us(client, max_actors).is_some();
+        let horizon_us = item_horizon_us.unwrap_or(0);
+        let is_too_old = may_be_truncated && client.newest_us() < horizon_us;
+        if is_too_old || !client.is_empty() && self.predates_dot_cloud(item_context) {
+            return Err(Rejection::BadOperation(
+                "the Kinfold-Context is older than the item's retained causal context \
+                 (max_actors), so nothing was cleared: remove the elements individually"
+                    .to_owned(),
+            ));
+        }
         if may_be_truncated {
-            let horizon_us = item_horizon_us.unwrap_or(0);
-            if client.newest_us() < horizon_us {
-                return Err(Rejection::BadOperation(
-                    "the Kinfold-Context is older than the item's retained causal context \
-                     (max_actors), so nothing was cleared: remove the elements individually"
-                        .to_owned(),
-                ));
-            }
             let is_missing = |(actor, counters): (Actor, &ActorCounters)| {
                 counters.newest_us >= horizon_us.max(purge_horizon_us)
                     && !item_context.covers(Dot { actor, counter: counters.max_counter() })
@@ -85,7 +86,7 @@ impl DocumentEdit {
         let mut actors = BTreeMap::from_iter(node_entries(client).map(|(actor, seen)| {
             (actor, Counters { last_removed: seen.max_counter(), last_seen: seen.contiguous })
         }));
-        let keeps_unlisted = item_horizon_us.is_some() && !may_be_truncated;
+        let keeps_unlisted = client.is_empty() || item_horizon_us.is_some() && !may_be_truncated;
         for (actor, item_counters) in node_entries(item_context) {
             let counters = actors.entry(actor).or_default();
             if keeps_unlisted {

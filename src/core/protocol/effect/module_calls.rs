@@ -167,14 +167,21 @@ pub struct SchemaCheck {
     pub table: Arc<Table>,
     /// The value in its stored form.
     pub value: Bytes,
+    /// The value before an operation. The new value may keep its violations, but not worsen them.
+    pub previous: Option<Bytes>,
 }
 
 impl SchemaCheck {
     /// Validates the value, and responds as a validator would.
     pub fn run(&self) -> ModuleResponse {
-        match self.table.definition.check_json_schema(&self.value) {
-            Ok(()) => ModuleResponse::Done { value: None, view: None },
-            Err(reason) => ModuleResponse::Rejected(reason),
+        let definition = &self.table.definition;
+        let is_no_worse = || {
+            let comparison = definition.json_schema.as_ref().zip(self.previous.as_ref());
+            comparison.is_some_and(|(schema, previous)| schema.is_no_worse(&self.value, previous))
+        };
+        match definition.check_json_schema(&self.value) {
+            Err(reason) if !is_no_worse() => ModuleResponse::Rejected(reason),
+            _ => ModuleResponse::Done { value: None, view: None },
         }
     }
 }

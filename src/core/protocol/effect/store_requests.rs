@@ -1,5 +1,6 @@
 //! Constructors for common store requests and replies.
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
@@ -29,10 +30,10 @@ impl StoreRequest {
         partition: Partition,
         key: ItemKey,
         set: SiblingSet,
-        max_actors: usize,
+        limits: ContextLimits,
         hints: Vec<NodeId>,
     ) -> Self {
-        StoreRequest::Update { partition, key, mutation: Mutation::Sync { set, max_actors }, hints }
+        StoreRequest::Update { partition, key, mutation: Mutation::Sync { set, limits }, hints }
     }
 }
 

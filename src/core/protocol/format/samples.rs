@@ -39,7 +39,7 @@ use crate::message::{
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::scan::{self, BucketFilter, KeyRange, SortKeyBounds};
 
-pub use self::expiries::expiring_set;
+pub use self::expiries::{expiring_set, set_with_changed_expiry};
 use self::repair_messages::anti_entropy_messages;
 
 fn dot(counter: u64) -> Dot {

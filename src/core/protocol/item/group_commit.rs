@@ -13,6 +13,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::replica::LastMintedDot;
@@ -57,6 +58,11 @@ pub(super) struct Group {
     pub module_deduplicates: bool,
     /// Whether other replicas were asked for `keys` before a merge.
     pub has_looked_up_keys: bool,
+    /// Whether the group continues without its quorum read, so that a member may be an unnoticed
+    /// retry.
+    pub has_abandoned_read: bool,
+    /// The result of the quorum read, until it is joined with the local row.
+    pub quorum_state: SiblingSet,
     /// The wall clock before the read began.
     pub started_at_us: u64,
     /// When the local row was read, on the monotonic clock.
@@ -94,7 +100,7 @@ impl PendingRequest {
 impl ItemCoordinator {
     /// Starts a group with request `first` and those queued behind it, or queues that request if
     /// the item is locked.
-    pub fn start_group(&mut self, io: &mut Io<'_>, first: PendingRequestId) {
+    pub(super) fn start_group(&mut self, io: &mut Io<'_>, first: PendingRequestId) {
         if !self.check_deadline(io, first) || !self.lock_item(io, first) {
             return;
         }
@@ -104,7 +110,6 @@ impl ItemCoordinator {
         for member_id in [first].into_iter().chain(self.take_compatible_waiters(io, first)) {
             let Some(member) = self.requests.get_mut(&member_id) else { continue };
             member.stage = RequestStage::InGroup { group: id, is_submitted: false };
-            member.holds_item_lock = false;
             started_ms = started_ms.min(member.started_ms);
             deadline_ms = deadline_ms.max(member.deadline_ms);
             group.module_deduplicates |= member.is_deduplicated_by_module(io);
@@ -123,7 +128,7 @@ impl ItemCoordinator {
         let mut request = PendingRequest::new(io, RequestOrigin::Group, item, first.table.clone());
         request.started_ms = started_ms;
         request.cas_attempts = first.cas_attempts;
-        request.holds_item_lock = true;
+        self.item_locks.get_mut(&request.item.key).expect("the item is locked").holder = id;
         request.group = Some(group);
         let is_operation = request.item.operation.is_operation();
         self.insert_request(io, id, request);
@@ -141,7 +146,8 @@ impl ItemCoordinator {
         first: PendingRequestId,
     ) -> Vec<PendingRequestId> {
         let Some(first) = self.requests.get(&first) else { return Vec::new() };
-        let waiters = self.item_locks.get_mut(&first.item.key).expect("the item is locked");
+        let lock = self.item_locks.get_mut(&first.item.key).expect("the item is locked");
+        let waiters = &mut lock.waiters;
         if waiters.is_empty() || !first.is_groupable(io) {
             return Vec::new();
         }
@@ -159,6 +165,7 @@ impl ItemCoordinator {
         let joining = candidates.map_while(|id| self.requests.get(id)).take_while(|waiter| {
             bytes += waiter.item.operation.size_bytes();
             bytes <= MAX_GROUP_BYTES
+                && waiter.group.is_none()
                 && waiter.can_share_with(first)
                 && waiter.is_groupable(io)
                 // A second attempt waits for the next group, which finds the first one's key.
@@ -168,19 +175,29 @@ impl ItemCoordinator {
         waiters.drain(..count).collect()
     }
 
-    /// Reads the local row for a group. `quorum_state` is the result of its quorum read, if any.
+    /// Reads the local row for a group, once it has the lock. `quorum_state` is the result of its
+    /// quorum read, if any.
     pub(super) fn load_row(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
         quorum_state: SiblingSet,
     ) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        request.quorum_read = None;
+        request.group_mut().quorum_state = quorum_state;
+        if self.lock_item(io, id) {
+            self.read_local_row(io, id);
+        }
+    }
+
+    /// Reads the local row for a group that holds the lock.
+    pub(super) fn read_local_row(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         if is_planted(PlantedBug::LateRequestSharesRead) {
             self.add_late_members(io, id);
         }
         let Some(request) = self.requests.get_mut(&id) else { return };
-        request.quorum_read = None;
-        request.start_job(RequestStage::LoadingRow { quorum_state });
+        request.start_job(RequestStage::LoadingRow);
         let (partition, key) = (request.item.partition, request.item.key.clone());
         let read = StoreRequest::read(partition, key, request.keys_to_look_up(), false);
         io.store(Job::CoordinatorRead(id), read);
@@ -201,15 +218,11 @@ impl ItemCoordinator {
         }
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.has_pending_job = false;
-        let RequestStage::LoadingRow { quorum_state } =
-            std::mem::replace(&mut request.stage, RequestStage::AwaitingReplicas)
-        else {
-            return;
-        };
+        request.stage = RequestStage::AwaitingReplicas;
         let group = request.group_mut();
         group.loaded_at_ms = io.now.monotonic_ms;
         group.row = base_row.clone();
-        group.row.set.sync(&quorum_state);
+        group.row.set.sync(&std::mem::take(&mut group.quorum_state));
         group.base_row = base_row;
         if request.item.operation.is_operation() {
             self.apply_operations(io, id);
@@ -244,10 +257,11 @@ impl ItemCoordinator {
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.payload_bytes = payload_bytes;
         request.start_job(RequestStage::StoringGroup);
+        let limits = io.cluster.context_limits(&request.item.key);
         let update = StoreRequest::Update {
             partition: request.item.partition,
             key: request.item.key.clone(),
-            mutation: group_mutation(request),
+            mutation: group_mutation(request, limits),
             hints: request.hint_targets.clone(),
         };
         io.store(Job::CoordinatorWrite(id), update);
@@ -284,7 +298,7 @@ impl ItemCoordinator {
     }
 
     /// Ends a group that has stored nothing, and returns its members to the queue.
-    pub(super) fn restart_group(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+    fn restart_group(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let members = self.take_members(id);
         self.requeue(members);
         self.remove_request(io, id);
@@ -341,13 +355,12 @@ impl ItemCoordinator {
 ///
 /// A compare-and-swap leaves a single version, but rarely succeeds while peers write the item too.
 /// The row is then joined with the current one, and their writes remain as siblings.
-fn group_mutation(request: &mut PendingRequest) -> Mutation {
+fn group_mutation(request: &mut PendingRequest, limits: ContextLimits) -> Mutation {
     let is_starving =
         request.item.operation.is_operation() && request.cas_attempts + 1 >= MAX_SWAP_ATTEMPTS;
-    let max_actors = request.table.definition.max_actors as usize;
     let group = request.group_mut();
     let base_row = std::mem::take(&mut group.base_row);
-    if !group.is_contended && !is_starving {
+    if !group.is_contended && !is_starving && !group.has_abandoned_read {
         return Mutation::Replace { expected: base_row.set.hash(), row: group.row.clone() };
     }
     // Exceed the context's limit, so that each replica's store evicts the oldest keys and retains them.
@@ -356,5 +369,5 @@ fn group_mutation(request: &mut PendingRequest) -> Mutation {
             group.row.set.record_idempotency_key(key, written_at_us);
         }
     }
-    Mutation::Join { last_minted: base_row.last_minted, planned: group.row.clone(), max_actors }
+    Mutation::Join { last_minted: base_row.last_minted, planned: group.row.clone(), limits }
 }

@@ -6,7 +6,8 @@
 //! removes such a duplicate, unless a module has already merged it with other versions.
 //!
 //! Operations and deletes without a context therefore look up the key in their initial quorum read,
-//! and a write that triggers a merge does an extra read.
+//! and a write that triggers a merge does an extra read. If that is slow or fails, the write is
+//! stored anyway, but stays [unmerged](super::merge) for as long as the item has room.
 
 use kinfold_causality::evicted_keys::{self, RETENTION_MS};
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
@@ -135,7 +136,7 @@ impl ItemCoordinator {
     fn start_idempotency_lookup(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.group_mut().has_looked_up_keys = true;
-        request.stage = RequestStage::CheckingIdempotencyKey;
+        request.stage = RequestStage::ReadingIfAvailable;
         self.start_quorum_read(io, id);
     }
 
@@ -166,30 +167,5 @@ impl ItemCoordinator {
             request.group_mut().waiting.retain(is_new);
         }
         repeated
-    }
-
-    /// Abandons a slow or failed lookup, and stores the group's first write as an unmerged sibling,
-    /// which replication can still deduplicate. The others try again, so that a short stall does not
-    /// fill a hot item with siblings. Returns false if no lookup is running or the deadline has
-    /// passed.
-    pub(super) fn abandon_idempotency_lookup(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-    ) -> bool {
-        let now_ms = io.now.monotonic_ms;
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return false;
-        };
-        if !matches!(pending_request.stage, RequestStage::CheckingIdempotencyKey)
-            || now_ms >= pending_request.deadline_ms
-        {
-            return false;
-        }
-        if let Some(first) = pending_request.group_mut().waiting.pop_front() {
-            self.store_unmerged(io, first);
-        }
-        self.restart_group(io, id);
-        true
     }
 }

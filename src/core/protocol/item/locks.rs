@@ -1,73 +1,108 @@
 //! Per-item locks. They serialize merges and operations on this node, so that only other
 //! coordinators cause conflicts.
+//!
+//! A [group](super::group_commit) needs the lock from the read of its local row until its commit. It
+//! also holds it during its quorum read, so that the next group can gather, unless that would make
+//! a request wait for more replicas than its own quorum.
 
-use super::{ItemCoordinator, PendingRequestId, RequestStage};
+use std::collections::VecDeque;
+
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::io::{InternalEvent, Io};
 use crate::message::Rejection;
 
 /// Maximum number of requests queued for one item's lock.
 pub const MAX_LOCK_WAITERS: usize = 1_024;
 
+/// The lock of one item.
+pub(super) struct ItemLock {
+    pub holder: PendingRequestId,
+    pub waiters: VecDeque<PendingRequestId>,
+}
+
+impl PendingRequest {
+    /// Returns whether this is a group whose quorum read may wait for a replica that `other` does
+    /// not need.
+    fn delays(&self, other: &PendingRequest) -> bool {
+        self.group.is_some()
+            && self.quorum_read.is_some()
+            && (self.item.r > other.item.r || self.item.strict_quorum && !other.item.strict_quorum)
+    }
+}
+
 impl ItemCoordinator {
     /// Acquires the item's lock. Returns false if the request was queued, or rejected because the
     /// queue is full.
     pub(super) fn lock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
+        let Some(request) = self.requests.get_mut(&id) else {
             return false;
         };
-        if pending_request.holds_item_lock {
+        let Some(lock) = self.item_locks.get_mut(&request.item.key) else {
+            let lock = ItemLock { holder: id, waiters: VecDeque::new() };
+            self.item_locks.insert(request.item.key.clone(), lock);
+            return true;
+        };
+        let holder = lock.holder;
+        if holder == id {
             return true;
         }
-        match self.item_locks.get_mut(&pending_request.item.key) {
-            None => {
-                self.item_locks.insert(pending_request.item.key.clone(), Default::default());
-                pending_request.holds_item_lock = true;
-                true
-            }
-            Some(waiters) if waiters.len() >= MAX_LOCK_WAITERS => {
-                self.reject(io, id, Rejection::Overloaded);
-                false
-            }
-            Some(waiters) => {
-                waiters.push_back(id);
-                pending_request.stage = RequestStage::AwaitingItemLock;
-                false
-            }
+        if request.group.is_some() {
+            // Its members have had their turn in the queue.
+            lock.waiters.push_front(id);
+        } else if lock.waiters.len() < MAX_LOCK_WAITERS {
+            lock.waiters.push_back(id);
+        } else {
+            self.reject(io, id, Rejection::Overloaded);
+            return false;
+        }
+        request.stage = RequestStage::AwaitingItemLock;
+        if self.is_delaying(holder, id) {
+            self.unlock_item(io, holder);
+        }
+        false
+    }
+
+    fn is_delaying(&self, holder: PendingRequestId, waiter: PendingRequestId) -> bool {
+        let requests = self.requests.get(&holder).zip(self.requests.get(&waiter));
+        requests.is_some_and(|(holder, waiter)| holder.delays(waiter))
+    }
+
+    /// Passes on the lock of a group that has started its quorum read, if that delays a waiter.
+    pub(super) fn unlock_if_delaying(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let lock = self.requests.get(&id).and_then(|group| self.item_locks.get(&group.item.key));
+        if lock.is_some_and(|lock| lock.waiters.iter().any(|waiter| self.is_delaying(id, *waiter)))
+        {
+            self.unlock_item(io, id);
         }
     }
 
     /// Passes the item's lock to the next waiting request. If request `id` is only waiting for the
     /// lock, removes that request from the queue instead.
     pub(super) fn unlock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        if !std::mem::take(&mut pending_request.holds_item_lock) {
-            if matches!(pending_request.stage, RequestStage::AwaitingItemLock)
-                && let Some(waiters) = self.item_locks.get_mut(&pending_request.item.key)
-            {
-                waiters.retain(|waiter_id| *waiter_id != id);
+        let Some(request) = self.requests.get(&id) else { return };
+        let Some(lock) = self.item_locks.get_mut(&request.item.key) else { return };
+        if lock.holder != id {
+            if matches!(request.stage, RequestStage::AwaitingItemLock) {
+                lock.waiters.retain(|waiter| *waiter != id);
             }
-            return;
+        } else if let Some(waiter) = lock.waiters.pop_front() {
+            debug_assert!(
+                self.requests.get(&waiter).is_some(),
+                "a removed request leaves the queue"
+            );
+            lock.holder = waiter;
+            io.queue_event(InternalEvent::Resume(waiter));
+        } else {
+            self.item_locks.remove(&request.item.key);
         }
-        let key = pending_request.item.key.clone();
-        let next_waiter = self.item_locks.get_mut(&key).and_then(|waiters| waiters.pop_front());
-        match next_waiter.and_then(|next_waiter| {
-            self.requests
-                .get_mut(&next_waiter)
-                .map(|pending_request| (next_waiter, pending_request))
-        }) {
-            Some((next_waiter, pending_request)) => {
-                pending_request.holds_item_lock = true;
-                io.queue_event(InternalEvent::Resume(next_waiter));
-            }
-            None => {
-                debug_assert!(
-                    next_waiter.is_none(),
-                    "a removed request must not stay in the lock queue"
-                );
-                self.item_locks.remove(&key);
-            }
+    }
+
+    /// Continues a request or a group that has waited for the lock.
+    pub fn on_lock_acquired(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if self.requests.get(&id).is_some_and(|request| request.group.is_some()) {
+            self.read_local_row(io, id);
+        } else {
+            self.start_group(io, id);
         }
     }
 
@@ -76,7 +111,8 @@ impl ItemCoordinator {
         for id in members.into_iter().rev() {
             let Some(member) = self.requests.get_mut(&id) else { continue };
             member.stage = RequestStage::AwaitingItemLock;
-            self.item_locks.get_mut(&member.item.key).expect("the item is locked").push_front(id);
+            let lock = self.item_locks.get_mut(&member.item.key).expect("the item is locked");
+            lock.waiters.push_front(id);
         }
     }
 }

@@ -5,11 +5,18 @@
 //! the module, then store the result unless it conflicts. Writes that wait for the item's lock are
 //! merged in one call; see [`group_commit`](super::group_commit).
 //!
+//! A write whose [key lookup](super::idempotency_lookup) has failed may be a stale retry, which
+//! replication removes only while it is a sibling of its own. Its group therefore merges only the
+//! oldest siblings, as many as it takes to stay within the item's limits.
+//!
 //! Guarantees: only a write stores a merge result, and a module failure affects only its own
 //! request.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use kinfold_causality::dot::Dot;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::catalog::ModuleInfo;
 
@@ -21,7 +28,34 @@ use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::effect::{ModuleCost, ModuleRequest, ModuleResponse, RenderedView, StoreRequest};
 use crate::io::{Io, Job};
 use crate::message::{Response, ValueResponse};
-use crate::replica::{MintParams, Row, plan_merge, plan_write};
+use crate::replica::{MintParams, Row, SiblingLimits, plan_merge, plan_write};
+
+/// Maximum total size of the values that a group leaves unmerged, unless the newest is larger. Every
+/// write stores and replicates them again.
+const MAX_UNMERGED_BYTES: usize = 4 << 20;
+
+/// Returns the newest siblings with an idempotency key that fit beside the merge of the others.
+fn possible_retries(set: &SiblingSet, max_siblings: usize) -> Vec<Dot> {
+    let keyed = set.siblings().filter(|(_, version)| version.idempotency_dot().is_some());
+    let mut keyed = Vec::from_iter(keyed);
+    keyed.sort_by_key(|(dot, version)| Reverse((version.written_at_us, *dot)));
+    let (mut dots, mut bytes) = (Vec::new(), 0);
+    for (dot, version) in keyed {
+        bytes += version.value.as_ref().map_or(0, Bytes::len);
+        if !dots.is_empty() && (dots.len() + 1 >= max_siblings || bytes > MAX_UNMERGED_BYTES) {
+            break;
+        }
+        dots.push(dot);
+    }
+    dots
+}
+
+/// Returns the siblings that a merge consumes.
+fn merge_inputs(set: &SiblingSet, unmerged: &[Dot]) -> SiblingSet {
+    let mut inputs = set.clone();
+    inputs.remove(unmerged);
+    inputs
+}
 
 impl ItemCoordinator {
     /// Responds with the result of a read, first merging its siblings through the module if needed.
@@ -66,14 +100,24 @@ impl ItemCoordinator {
             return self.remove_request(io, id);
         };
         let Some(request) = self.requests.get_mut(&id) else { return };
-        let threshold = request.table.limits().merge_threshold;
-        let needs_merge = threshold.is_some_and(|limit| planned_row.set.len() > limit.max(1));
+        let SiblingLimits { merge_threshold, max_siblings, .. } = request.table.limits();
+        let needs_merge = merge_threshold.is_some_and(|limit| planned_row.set.len() > limit.max(1));
+        let unmerged = if request.group_mut().has_abandoned_read {
+            possible_retries(&planned_row.set, max_siblings)
+        } else {
+            Vec::new()
+        };
         let Some(module) = request.table.module.as_ref().filter(|_| needs_merge) else {
             self.store_quorum_state(io, id);
             return self.store_members_unmerged(io, id);
         };
-        let call = request.module_request(module, &planned_row.set);
-        request.start_job(RequestStage::MergingForWrite { planned_row });
+        let inputs = merge_inputs(&planned_row.set, &unmerged);
+        if inputs.len() < 2 {
+            request.group_mut().row = planned_row;
+            return self.commit_group(io, id);
+        }
+        let call = request.module_request(module, &inputs);
+        request.start_job(RequestStage::MergingForWrite { planned_row, unmerged });
         io.counters.write_merges += 1;
         io.run_module(Job::CoordinatorModuleCall(id), call);
     }
@@ -109,8 +153,8 @@ impl ItemCoordinator {
         let (partition, key) = (request.item.partition, request.item.key.clone());
         let group = request.group_mut();
         if group.row != group.base_row {
-            let (set, max_actors) = (group.row.set.clone(), io.cluster.max_actors(&key));
-            let sync = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
+            let (set, limits) = (group.row.set.clone(), io.cluster.context_limits(&key));
+            let sync = StoreRequest::sync(partition, key, set, limits, Vec::new());
             io.store(Job::LocalReadRepair, sync);
         }
     }
@@ -166,19 +210,20 @@ impl ItemCoordinator {
                 self.respond_once(io, id, response);
                 self.remove_if_finished(io, id);
             }
-            RequestStage::MergingForWrite { planned_row } => {
+            RequestStage::MergingForWrite { planned_row, unmerged } => {
                 let ModuleResponse::Done { value, .. } = reply else {
                     return self.store_members_unmerged(io, id);
                 };
+                let inputs = merge_inputs(&planned_row.set, &unmerged);
                 let content_type = match &value {
-                    Some(value) => merged_content_type(&module_siblings(&planned_row.set), value),
+                    Some(value) => merged_content_type(&module_siblings(&inputs), value),
                     None => Arc::from(""),
                 };
-                let max_actors = pending_request.table.definition.max_actors as usize;
-                let expires = merged_expiry(&pending_request.table, &planned_row.set);
+                let limits = io.cluster.context_limits(&pending_request.item.key);
+                let expires = merged_expiry(&pending_request.table, &inputs);
                 let value = (value, content_type);
                 (pending_request.group_mut().row, _) =
-                    plan_merge(planned_row, value, expires, &io.mint_params(), max_actors);
+                    plan_merge(planned_row, &unmerged, value, expires, &io.mint_params(), limits);
                 self.commit_group(io, id);
             }
             RequestStage::ApplyingOperation(operation) => {

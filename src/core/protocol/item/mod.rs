@@ -19,6 +19,7 @@ mod idempotency_lookup;
 mod locks;
 mod merge;
 mod operations;
+mod optional_reads;
 mod read;
 pub(super) mod rendering;
 mod retries;
@@ -29,6 +30,7 @@ mod write;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use kinfold_causality::dot::Dot;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::SiblingSet;
@@ -38,6 +40,7 @@ use self::deferred::DeferredRequest;
 use self::forward::{FORWARD_HEDGE_MS, ForwardingState};
 use self::group_commit::Group;
 use self::idempotency_lookup::OutageTracker;
+use self::locks::ItemLock;
 use self::operations::{PlannedOperation, RunningOperation};
 use self::retries::{KeyClaims, RetryActors};
 use self::timers::{HedgeQueue, RequestTimers};
@@ -108,16 +111,16 @@ enum RequestStage {
     InGroup { group: PendingRequestId, is_submitted: bool },
     /// The module is merging or rendering the result of a read.
     MergingForRead { set: SiblingSet },
-    /// Other primaries are being queried for a group's idempotency keys, before a merge.
-    CheckingIdempotencyKey,
+    /// A group or a delete reads `r` replicas, and continues with fewer if that is slow or fails.
+    ReadingIfAvailable,
     /// A module is validating a put, a delete, or the result of `operation`.
     Validating { checks: Box<WriteChecks>, operation: Option<Box<PlannedOperation>> },
     /// The local store is assigning the write a dot (write id) and storing it.
     WritingLocally,
     /// The store is reading the row that a group updates.
-    LoadingRow { quorum_state: SiblingSet },
-    /// The module is merging a group's writes with the existing siblings.
-    MergingForWrite { planned_row: Row },
+    LoadingRow,
+    /// The module is merging a group's writes with the existing siblings, except `unmerged`.
+    MergingForWrite { planned_row: Row, unmerged: Vec<Dot> },
     /// The module is applying one operation of a group.
     ApplyingOperation(Box<RunningOperation>),
     /// The store is merging `set` into the local row. `set` is an item restored from a backup, or
@@ -161,7 +164,6 @@ struct PendingRequest {
     group: Option<Box<Group>>,
     cas_attempts: u32,
     started_ms: u64,
-    holds_item_lock: bool,
     /// Whether to store the write as a sibling, because merging failed or is unnecessary.
     skips_merge: bool,
     /// The store error that prevents this node from coordinating the request.
@@ -205,7 +207,6 @@ impl PendingRequest {
             group: None,
             cas_attempts: 0,
             started_ms: now_ms,
-            holds_item_lock: false,
             skips_merge: false,
             local_store_error: None,
             is_duplicate: false,
@@ -242,7 +243,7 @@ pub(super) struct ItemCoordinator {
     payload_bytes: usize,
     timers: RequestTimers,
     /// Items locked by a merge or an operation, each with its queue of waiting requests.
-    item_locks: BTreeMap<ItemKey, VecDeque<PendingRequestId>>,
+    item_locks: BTreeMap<ItemKey, ItemLock>,
     forwarding_state: ForwardingState,
     outage_tracker: OutageTracker,
     pub key_claims: KeyClaims,
@@ -362,7 +363,7 @@ impl ItemCoordinator {
     }
 
     /// Starts or restarts processing of a request. Called twice for a delete without a causal
-    /// context: first to read the item's context, then to write the tombstone.
+    /// context, or of an editable item: first to read the item's context, then to write the tombstone.
     fn start_request(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let Some(pending_request) = self.requests.get(&id) else {
             return;
@@ -370,13 +371,24 @@ impl ItemCoordinator {
         if !pending_request.item.operation.is_read() && !self.check_deadline(io, id) {
             return;
         }
-        let Some(pending_request) = self.requests.get(&id) else {
+        let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
         match &pending_request.item.operation {
-            ItemOperation::Get { .. }
-            | ItemOperation::Delete { client_context: None }
-            | ItemOperation::Explain => self.start_quorum_read(io, id),
+            ItemOperation::Get { .. } | ItemOperation::Explain => self.start_quorum_read(io, id),
+            ItemOperation::Delete { client_context: None } => {
+                if pending_request.is_read_optional() {
+                    pending_request.stage = RequestStage::ReadingIfAvailable;
+                }
+                self.start_quorum_read(io, id)
+            }
+            ItemOperation::Delete { .. }
+                if pending_request.table.is_editable()
+                    && pending_request.origin.is_client()
+                    && pending_request.quorum_read.is_none() =>
+            {
+                self.read_from_write_quorum(io, id)
+            }
             ItemOperation::Put { .. } | ItemOperation::Delete { client_context: Some(_) } => {
                 if self.coordinate_or_forward(io, id) {
                     self.validate_write(io, id);
@@ -421,7 +433,7 @@ impl ItemCoordinator {
             self.timers.set((pending_request.next_timer_at_ms, id));
             io.counters.hedged +=
                 u64::from(!matches!(pending_request.stage, RequestStage::InGroup { .. }));
-            if self.abandon_idempotency_lookup(io, id) {
+            if self.abandon_optional_read(io, id) {
                 return;
             }
             self.step_quorum_read(io, id, QuorumRead::on_hedge);

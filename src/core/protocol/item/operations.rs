@@ -6,18 +6,19 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::Expiry;
+use kinfold_causality::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, Expiry, ExpiryChange};
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::incarnation::{INCARNATION_FORMAT_VERSION, ItemIncarnation};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::group_commit::Group;
-use super::rendering::{STATE_CONTENT_TYPE, merged_expiry};
+use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, read_request};
 use super::write::sync_local_row;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
-use crate::editing::DocumentEdit;
+use crate::editing::{self, DocumentEdit};
 use crate::effect::{ModuleRequest, ModuleResponse, Operation};
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection, Response};
@@ -55,12 +56,13 @@ impl ItemCoordinator {
     /// Starts the quorum read for a group of operations. With R = 1, reads only the local row,
     /// unless the local replica is incomplete or there are keys to [claim](super::retries).
     pub(super) fn read_for_operations(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get(&id) else { return };
-        if request.item.r > 1
-            || request.claims_keys()
-            || request.table.replicas.is_copying()
-            || !io.cluster.has_complete_replica(request.item.table, request.item.partition)
-        {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let is_complete = !request.table.replicas.is_copying()
+            && io.cluster.has_complete_replica(request.item.table, request.item.partition);
+        if request.item.r > 1 || request.claims_keys() || !is_complete {
+            if is_complete && request.is_read_optional() {
+                request.stage = RequestStage::ReadingIfAvailable;
+            }
             self.start_quorum_read(io, id);
         } else {
             self.load_row(io, id, SiblingSet::new());
@@ -130,13 +132,9 @@ impl ItemCoordinator {
         let Some(pending_request) = self.requests.get_mut(&id) else {
             return;
         };
-        match pending_request
-            .document_edit()
-            .filter(|edit| edit.minimal_response)
-            .zip(pending_request.item.idempotency)
-        {
-            Some((edit, idempotency)) => {
-                let context = edit.context_after_retry(idempotency, set.context());
+        match pending_request.client_copy().zip(pending_request.item.idempotency) {
+            Some((copy, idempotency)) => {
+                let context = editing::context_after_retry(copy, idempotency, set.context());
                 pending_request.success_response = Some(Response::Written { context });
             }
             None => pending_request.is_duplicate = true,
@@ -169,19 +167,28 @@ impl ItemCoordinator {
         };
 
         let RunningOperation { row, retry_dot, dot_and_timestamp, expires } = operation;
-        let max_actors = member.table.definition.max_actors as usize;
+        let previous_view = (member.table.module.as_ref())
+            .filter(|_| member.table.definition.json_schema.is_some() && !row.set.is_absent())
+            .map(|module| {
+                Box::new(read_request(&member.table, &member.item.key, module, &row.set))
+            });
+        // A client that creates an item has missed none of its contents.
+        let creates_item = |copy: &Context| copy.is_empty() && row.set.is_absent();
+        let client_copy = (member.client_copy())
+            .map(|copy| if creates_item(&copy) { row.set.context().clone() } else { copy });
+        let limits = io.cluster.context_limits(&member.item.key);
         let row = match member.item.idempotency {
             Some(key) if module_deduplicates => {
-                plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, max_actors)
+                plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, limits)
             }
-            key => plan_operation(row, dot_and_timestamp, state, expires, key, max_actors),
+            key => plan_operation(row, dot_and_timestamp, state, expires, key, limits),
         };
         let view_to_validate = view.clone().filter(|_| has_rules(&member.table));
-        let response = match (view.filter(|_| member.returns_view()), member.document_edit()) {
+        let response = match (view.filter(|_| member.returns_view()), client_copy) {
             (Some(view), _) => member.view_response(&row.set, view),
-            (None, Some(edit)) => {
-                Response::Written { context: edit.context_after(dot_and_timestamp) }
-            }
+            (None, Some(copy)) => Response::Written {
+                context: editing::context_after(copy, dot_and_timestamp, row.set.context()),
+            },
             (None, None) => Response::Written { context: row.set.context().clone() },
         };
         let applied_key = member.item.idempotency.map(|key| (key, dot_and_timestamp.1));
@@ -191,7 +198,8 @@ impl ItemCoordinator {
             Some(view) => {
                 let new = Some((view.body, view.content_type));
                 let expires_at_us = expires.map(|expiry| expiry.at_us);
-                self.start_validation(io, id, new, expires_at_us, Some(Box::new(operation)));
+                let operation = Some(Box::new(operation));
+                self.start_validation(io, id, (new, expires_at_us), previous_view, operation);
             }
             None => self.finish_operation(io, id, Ok(operation)),
         }
@@ -287,6 +295,8 @@ impl PendingRequest {
             std::mem::swap(&mut row.last_minted, &mut other_dot);
         }
 
+        let change = self.expiry_change(io, &row.set, written_at_us);
+        let expires = expires.map(|expiry| Expiry { change, ..expiry });
         let operation_id = key
             .filter(|_| !is_planted(PlantedBug::OperationIdsOmitted))
             .map(IdempotencyRecord::operation_id);
@@ -341,6 +351,32 @@ impl PendingRequest {
             ItemOperation::Edit(edit) if self.table.is_editable() => Some(edit),
             _ => None,
         }
+    }
+
+    /// Returns the context of the copy that the client of an editable item keeps, or `None` if the
+    /// response has a view or the item is not editable.
+    fn client_copy(&self) -> Option<Context> {
+        (self.table.is_editable() && !self.returns_view()).then(|| {
+            self.document_edit().map(|edit| edit.client_context.clone()).unwrap_or_default()
+        })
+    }
+
+    /// Returns the record of the change that determines the expiry after an operation at
+    /// `written_at_us`. It is needed only where some operations keep the expiry.
+    fn expiry_change(
+        &self,
+        io: &Io<'_>,
+        set: &SiblingSet,
+        written_at_us: u64,
+    ) -> Option<ExpiryChange> {
+        let has_default_ttl = self.table.definition.expire_after.is_some();
+        if self.item.expires_at_us.is_none() && !has_default_ttl {
+            return merged_expiry(&self.table, set)?.change;
+        }
+        let needs_record = set.has_expiry_changes()
+            || !has_default_ttl
+                && io.cluster.membership.all_support_format(EXPIRY_CHANGE_FORMAT_VERSION);
+        needs_record.then(|| ExpiryChange::replacing(set, written_at_us))
     }
 
     /// Returns the item's expiry after a CRDT operation. Uses the request's TTL if set, then the
@@ -410,6 +446,7 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::context::ContextLimits;
     use kinfold_causality::dot::{Actor, Epoch};
     use kinfold_causality::id::NodeId;
 
@@ -425,7 +462,14 @@ mod tests {
             fresh_epoch: Epoch(now_us),
         };
         let (planned, dot, written_at_us) = prepare_operation(row.clone(), expires, params, now_us);
-        *row = plan_operation(planned, (dot, written_at_us), Default::default(), expires, None, 20);
+        *row = plan_operation(
+            planned,
+            (dot, written_at_us),
+            Default::default(),
+            expires,
+            None,
+            ContextLimits::NONE,
+        );
         dot.actor
     }
 

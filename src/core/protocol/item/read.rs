@@ -10,6 +10,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
 use crate::cluster::read_quorum;
+use crate::editing;
 use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{Io, Job, PendingRpc};
@@ -43,6 +44,9 @@ impl ItemCoordinator {
         );
         if let Some(pending_request) = self.requests.get_mut(&id) {
             pending_request.quorum_read = Some(quorum_read);
+            if pending_request.group.is_some() {
+                self.unlock_if_delaying(io, id);
+            }
         }
         self.execute_read_actions(io, id, actions);
     }
@@ -85,7 +89,7 @@ impl ItemCoordinator {
                     self.send_rpc(io, node, PendingRpc::Read(id), id, build_message);
                 }
                 GetAction::Respond { set, hash } => self.on_read_quorum(io, id, set, hash),
-                GetAction::QuorumUnmet { .. } if self.abandon_idempotency_lookup(io, id) => {}
+                GetAction::QuorumUnmet { .. } if self.abandon_optional_read(io, id) => {}
                 GetAction::QuorumUnmet { responses } => {
                     io.counters.quorum_unmet += 1;
                     let rejection = Rejection::quorum_unmet(quorum_size, responses, may_be_stored);
@@ -122,8 +126,8 @@ impl ItemCoordinator {
         }
         let (partition, key) = (pending_request.item.partition, pending_request.item.key.clone());
         if node == io.me {
-            let max_actors = io.cluster.max_actors(&key);
-            let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
+            let limits = io.cluster.context_limits(&key);
+            let request = StoreRequest::sync(partition, key, set, limits, Vec::new());
             io.store(Job::LocalReadRepair, request);
         } else {
             io.send_rpc(node, PendingRpc::ReadRepair, |id| Message::Write {
@@ -145,7 +149,7 @@ impl ItemCoordinator {
     ) {
         self.report_if_corrupt(io, id, &reply);
         match reply {
-            Ok(row) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
+            Ok(row) if matches!(self.stage(id), Some(RequestStage::LoadingRow)) => {
                 let row = row.map(|(row, _)| row);
                 self.on_row_loaded(io, id, row.unwrap_or_default());
             }
@@ -161,7 +165,7 @@ impl ItemCoordinator {
                     quorum_read.on_response_with_hash(local_node, response, hash)
                 });
             }
-            Err(error) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
+            Err(error) if matches!(self.stage(id), Some(RequestStage::LoadingRow)) => {
                 self.fail_write(io, id, error);
             }
             Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
@@ -281,7 +285,16 @@ impl ItemCoordinator {
                 io.counters.quorum_met += 1;
                 self.respond_with_item(io, id, set, hash);
             }
-            ItemOperation::Delete { .. } => {
+            // An edit's version also contains the concurrent edits that it was merged with.
+            ItemOperation::Delete { client_context: Some(client_context) } => {
+                if !set.is_absent() && editing::has_unseen_writes(client_context, set.context()) {
+                    pending_request.item.operation =
+                        ItemOperation::Delete { client_context: Some(Context::new()) };
+                }
+                self.start_request(io, id);
+            }
+            ItemOperation::Delete { client_context: None } => {
+                pending_request.stage = RequestStage::AwaitingReplicas;
                 let idempotency = pending_request.item.idempotency;
                 let is_duplicate = idempotency.is_some_and(|idempotency| {
                     idempotency.status_in(set.context()) == IdempotencyStatus::AlreadyApplied

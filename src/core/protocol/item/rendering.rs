@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
 use kinfold_causality::expiry::{self, Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::format::token;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
@@ -103,11 +105,11 @@ fn plan_rendering(
 ) -> RenderStep {
     let is_data_type = table.is_data_type();
     if table.has_expired(&set, now_us) {
-        let context = Some(set.context().after_expiry());
+        let context = Some(read_context(table, &set).after_expiry());
         return RenderStep::Respond(Response::Absent { context });
     }
     if set.is_absent() {
-        let context = (!set.is_empty()).then(|| set.context().clone());
+        let context = (!set.is_empty()).then(|| read_context(table, &set));
         return RenderStep::Respond(Response::Absent { context });
     }
     // Without a reconciler, return identical siblings as one value: they most likely come from a
@@ -186,6 +188,12 @@ pub(crate) fn module_request(
     }
 }
 
+/// Returns the context for a client that has read these siblings. Edits and `clear` need all of it.
+fn read_context(table: &Table, set: &SiblingSet) -> Context {
+    let shortened = if table.is_data_type() { None } else { token::shortened_context(set) };
+    shortened.unwrap_or_else(|| set.context().clone())
+}
+
 /// Returns whether all siblings are values with the same bytes and content type.
 fn are_siblings_identical(set: &SiblingSet) -> bool {
     let mut versions = set.siblings().map(|(_, version)| version);
@@ -202,7 +210,9 @@ fn are_siblings_identical(set: &SiblingSet) -> bool {
 fn value_response(set: SiblingSet, hash: StateHash) -> Response {
     let sibling_count = set.len() as u32;
     let (expires_at_us, written_at_us) = (set.expires_at_us(), Some(set.newest_us()));
+    let shortened_context = token::shortened_context(&set);
     let (context, mut versions) = set.into_parts();
+    let context = shortened_context.unwrap_or(context);
     let version = versions.next().expect("the set has a sibling");
     Response::Value(ValueResponse {
         value: version.value.unwrap_or_default(),
@@ -237,12 +247,12 @@ pub(crate) fn merged_response(
     };
     let reason = match reply {
         ModuleResponse::Done { value: None, .. } => {
-            return Response::Absent { context: Some(set.context().clone()) };
+            return Response::Absent { context: Some(read_context(table, &set)) };
         }
         // Report the item as absent: the last-write-wins winner has expired, although a losing
         // sibling has not.
         ModuleResponse::Done { .. } if expires_at_us <= now_us => {
-            return Response::Absent { context: Some(set.context().after_expiry()) };
+            return Response::Absent { context: Some(read_context(table, &set).after_expiry()) };
         }
         ModuleResponse::Done { value: Some(value), view } => {
             let (value, content_type) = match view {
@@ -255,7 +265,7 @@ pub(crate) fn merged_response(
             return Response::Value(ValueResponse {
                 value,
                 content_type,
-                context: set.context().clone(),
+                context: read_context(table, &set),
                 siblings: sibling_count,
                 hash: set.hash(),
                 merged_by,

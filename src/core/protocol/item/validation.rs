@@ -9,6 +9,7 @@ use kinfold_strict::validation::{ValidationResult, ValueChange, ValueExpiry};
 
 use super::operations::PlannedOperation;
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
+use crate::effect::ModuleRequest;
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection};
 use crate::write_validation::{CheckStep, WriteChecks, has_rules};
@@ -27,16 +28,17 @@ impl ItemCoordinator {
             _ => None,
         };
         let expires_at_us = new.as_ref().and(pending_request.expires_at_us(io));
-        self.start_validation(io, id, new, expires_at_us, None);
+        self.start_validation(io, id, (new, expires_at_us), None, None);
     }
 
     /// Validates a new value with its content type, or a delete if `new` is `None`.
+    /// `previous_view` renders the value before an operation.
     pub(super) fn start_validation(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        new: Option<(Bytes, Arc<str>)>,
-        expires_at_us: Option<u64>,
+        (new, expires_at_us): (Option<(Bytes, Arc<str>)>, Option<u64>),
+        previous_view: Option<Box<ModuleRequest>>,
         operation: Option<Box<PlannedOperation>>,
     ) {
         let Some(pending_request) = self.requests.get(&id) else { return };
@@ -45,7 +47,8 @@ impl ItemCoordinator {
             .map(|at_us| ValueExpiry::new(at_us, io.ttl_start_us()));
         let (key, change) =
             (pending_request.item.key.clone(), ValueChange { old: None, new, expiry });
-        let step = WriteChecks::start(&pending_request.table, key, change, io.now.wall_us);
+        let step =
+            WriteChecks::start(&pending_request.table, key, change, previous_view, io.now.wall_us);
         self.continue_validation(io, id, step, operation);
     }
 

@@ -18,7 +18,7 @@ use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
 use crate::put::{PutAction, QuorumWrite, ReplicaSet};
-use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome};
+use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome, SiblingLimits};
 
 impl ItemCoordinator {
     /// Selects the primaries of every active layout and `n` as the write's targets, so that every
@@ -89,7 +89,8 @@ impl ItemCoordinator {
             return;
         };
         let Some(client_write) = pending_request.client_write(io) else { return };
-        let mut limits = pending_request.table.limits();
+        let context = io.cluster.context_limits(&pending_request.item.key);
+        let mut limits = SiblingLimits { context, ..pending_request.table.limits() };
         if pending_request.skips_merge {
             limits.merge_threshold = None;
         }
@@ -222,9 +223,9 @@ impl ItemCoordinator {
                     // Store the write again with the hint. If this node is a fallback, it may have
                     // handed off and deleted the row already, and a hint without a row delivers
                     // nothing.
-                    let max_actors = io.cluster.max_actors(&key);
+                    let limits = io.cluster.context_limits(&key);
                     let hints = vec![primary];
-                    let request = StoreRequest::sync(partition, key, set, max_actors, hints);
+                    let request = StoreRequest::sync(partition, key, set, limits, hints);
                     io.store(Job::CoordinatorHint(primary), request);
                 }
                 PutAction::RespondSuccess if pending_request.group.is_some() => {
@@ -415,7 +416,7 @@ pub(super) fn sync_local_row(
         pending_request.item.partition,
         pending_request.item.key.clone(),
         sibling_set.clone(),
-        pending_request.table.definition.max_actors as usize,
+        io.cluster.context_limits(&pending_request.item.key),
         pending_request.hint_targets.clone(),
     );
     pending_request.start_job(RequestStage::SyncingLocalRow { set: sibling_set });

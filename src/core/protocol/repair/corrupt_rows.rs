@@ -184,8 +184,8 @@ impl CorruptRows {
             if cluster.is_misplaced(partition, cluster.replication_factor_of(key.table())) {
                 return self.delete(io);
             }
-            let max_actors = cluster.max_actors(&key);
-            let repair = |set| (key.clone(), Mutation::Repair { set, max_actors });
+            let limits = cluster.context_limits(&key);
+            let repair = |set| (key.clone(), Mutation::Repair { set, limits });
             let rows = search.copies.into_iter().map(repair).collect();
             self.submit(io, Stage::Writing, StoreRequest::UpdateMany { partition, rows });
         } else if search.is_inconclusive && !is_planted(PlantedBug::RowGivenUpEarly) {

@@ -208,7 +208,7 @@ impl IngestQueue {
             load.row_count += 1;
             load.bytes += estimate_row_bytes(&key, &set);
             // This merges the peer's row into the local row, or replaces that if it is corrupt.
-            let mutation = Mutation::Repair { set, max_actors: io.cluster.max_actors(&key) };
+            let mutation = Mutation::Repair { set, limits: io.cluster.context_limits(&key) };
             rows.push((key, mutation));
         }
         if rows.is_empty() {

@@ -169,8 +169,8 @@ pub(crate) fn on_primary_state(
     if let Ok(ReadResponse::State(set)) = response
         && !set.is_empty()
     {
-        let max_actors = io.cluster.max_actors(&key);
-        let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
+        let limits = io.cluster.context_limits(&key);
+        let request = StoreRequest::sync(partition, key, set, limits, Vec::new());
         io.store(Job::LocalReadRepair, request);
     }
 }

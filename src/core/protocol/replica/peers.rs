@@ -100,9 +100,9 @@ pub(crate) fn on_write(
         io.send(from, Message::WriteResponse { id, response });
     }
     let job = Job::PeerWrite { from, id, partition, hint_for };
-    let max_actors = io.cluster.max_actors(&key);
+    let limits = io.cluster.context_limits(&key);
     let hints = hint_for.into_iter().collect();
-    let request = StoreRequest::sync(partition, key, sibling_set, max_actors, hints);
+    let request = StoreRequest::sync(partition, key, sibling_set, limits, hints);
     io.store(job, request);
 }
 

@@ -6,7 +6,7 @@
 //! Guarantees: the result differs from [`SiblingSet::sync`] only by such tombstones. Its context
 //! still covers them and the deleted values, so every replica that receives it drops both.
 
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::siblings::SiblingSet;
 
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
@@ -27,11 +27,11 @@ pub(super) fn forgets_superseded_sibling(
     source: &SiblingSet,
     max_actors: usize,
 ) -> bool {
-    if joined.context().iter().count() <= max_actors {
+    if joined.context().len() <= max_actors {
         return false;
     }
     let mut stored = joined.clone();
-    stored.truncate(max_actors);
+    stored.truncate(ContextLimits::new(max_actors));
     source.siblings().any(|(dot, _)| !stored.context().covers(dot))
 }
 

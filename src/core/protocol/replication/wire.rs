@@ -1,7 +1,8 @@
 //! The messages between clusters for eventual tables, and their encoding.
 //!
 //! A message is one byte with the [format version](crate::format), followed by postcard. It uses
-//! the oldest version that can represent it, so linked clusters can be upgraded independently.
+//! the oldest version that can represent it, or one that the receiver has stated, so linked clusters
+//! can be upgraded independently.
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -13,6 +14,9 @@ use crate::format;
 
 /// The media type of encoded messages.
 pub const MEDIA_TYPE: &str = "application/vnd.kinfold.replication";
+
+/// The request header in which a destination states its newest format version, since release 0.7.
+pub const FORMAT_HEADER: &str = "kinfold-format";
 
 /// The format version that introduced replication between clusters.
 const FIRST_VERSION: u32 = 6;
@@ -72,7 +76,13 @@ pub enum SourceResponse {
 
 /// Encodes a message or a checkpoint.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    let (version, mut bytes) = format::encode_oldest(message, FIRST_VERSION);
+    encode_for(message, FIRST_VERSION)
+}
+
+/// Encodes a response with all optional fields that a destination with `format_version` can decode.
+pub fn encode_for<T: Serialize>(message: &T, format_version: u32) -> Vec<u8> {
+    let min_version = format_version.clamp(FIRST_VERSION, format::NEWEST);
+    let (version, mut bytes) = format::encode_oldest(message, min_version);
     bytes.insert(0, version as u8);
     bytes
 }

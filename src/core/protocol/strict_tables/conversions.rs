@@ -46,7 +46,7 @@ pub fn to_sibling_set(item: &Item) -> SiblingSet {
     };
     let mut sibling = siblings::Version::new(Some(value), content_type, item.written_us);
     let expires_at_us = item.expires_at_us;
-    sibling.expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 });
+    sibling.expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0, change: None });
     SiblingSet::delta(&Context::new(), version_to_dot(item.version), sibling)
 }
 

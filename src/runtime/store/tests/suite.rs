@@ -26,7 +26,7 @@ mod strict_differential;
 pub mod strict_scans;
 mod strict_snapshots;
 
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::samples::mint_params;
@@ -186,7 +186,11 @@ pub fn write_with_context(context: Context, value: &str, fresh_epoch: u64) -> Mu
             "text/plain".into(),
         ),
         mint_params: mint_params(fresh_epoch),
-        limits: SiblingLimits { merge_threshold: None, max_siblings: 10_000, max_actors: 20 },
+        limits: SiblingLimits {
+            merge_threshold: None,
+            max_siblings: 10_000,
+            context: ContextLimits::new(20),
+        },
     }
 }
 
@@ -341,7 +345,8 @@ fn replace_with_stale_hash_is_rejected(store: &impl TestStore) {
 }
 
 fn replica_sync_is_idempotent(store: &impl TestStore) {
-    let sync_mutation = || Mutation::Sync { set: peer_delta(1, "theirs"), max_actors: 20 };
+    let sync_mutation =
+        || Mutation::Sync { set: peer_delta(1, "theirs"), limits: ContextLimits::new(20) };
     let synced_outcome = |changed| MutationOutcome::Synced { changed };
     let first_reply = execute(store, update(0, "a", sync_mutation(), vec![]));
     assert_eq!(update_outcome(first_reply), synced_outcome(true));
@@ -379,7 +384,7 @@ fn malformed_sibling_set_is_rejected(store: &impl TestStore) {
     bytes.extend_from_slice(&[0, 0, 0, 0]);
     let set: SiblingSet = postcard::from_bytes(&bytes).expect("decodes");
     assert!(!set.is_well_formed());
-    let sync = Mutation::Sync { set, max_actors: 20 };
+    let sync = Mutation::Sync { set, limits: ContextLimits::new(20) };
     let sync_result = execute(store, update(0, "a", sync, vec![NodeId(2)]));
     assert!(matches!(sync_result, Err(StoreError::Corrupt(_))), "{sync_result:?}");
     assert_eq!(values(store, 0, "a"), ["one"]);

@@ -340,7 +340,8 @@ impl<'a> ItemCopier<'a> {
         let mut version = Version::new(Some(bytes), value.content_type, written_us);
         let expires_at_us =
             value.expires_at_us.filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US);
-        version.expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 });
+        version.expires =
+            expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0, change: None });
         Ok(SiblingSet::delta(&Context::new(), dot, version))
     }
 

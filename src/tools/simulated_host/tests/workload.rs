@@ -1,5 +1,6 @@
 //! Submits random requests, and checks their replies.
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
 use kinfold_protocol::changes::{ChangeLogRead, ChangeLogStart, ChangeRetention};
@@ -77,7 +78,10 @@ impl World {
         let item = &self.items[number];
         let (partition, key) = (item.partition, item.key.clone());
         let request = if size_bytes.is_some() {
-            let mutation = Mutation::Repair { set: item.sibling_set(position), max_actors: 20 };
+            let mutation = Mutation::Repair {
+                set: item.sibling_set(position),
+                limits: ContextLimits::new(20),
+            };
             StoreRequest::Update { partition, key, mutation, hints }
         } else {
             let items = vec![(key, item.sibling_set((position - 1).max(1)).hash())];

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_cluster::catalog::{CatalogChange, QuorumSize, TableDefinition};
 use kinfold_protocol::data_loss::{DataLoss, MAX_LISTED_ITEMS};
@@ -55,8 +55,13 @@ fn cluster(nodes: usize, n: u32, repair: RepairSettings, expires_in_us: Option<u
     let expires_at_us = expires_in_us.map(|ttl_us| sim.now(0).wall_us + ttl_us);
     for index in 0..ITEMS {
         let (partition, key) = sim.locate_item(RAW_TABLE, &key(index)).expect("a ring");
-        let request =
-            StoreRequest::sync(partition, key, single_version(VALUE, expires_at_us), 20, vec![]);
+        let request = StoreRequest::sync(
+            partition,
+            key,
+            single_version(VALUE, expires_at_us),
+            ContextLimits::new(20),
+            vec![],
+        );
         for node in ranked_nodes(&sim, index).into_iter().take(n as usize) {
             execute_sync(sim.nodes[node].disk.memory(), request.clone())
                 .expect("the row is stored");

@@ -2,7 +2,7 @@
 //! what else is stored.
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::expiry::Expiry;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
@@ -59,7 +59,7 @@ fn store_row(
     expires_at_us: Option<u64>,
 ) {
     let set = single_version(Bytes::from_static(b"x"), expires_at_us);
-    let request = StoreRequest::sync(partition, key, set, 20, vec![]);
+    let request = StoreRequest::sync(partition, key, set, ContextLimits::new(20), vec![]);
     execute_sync(sim.nodes[node].disk.memory(), request).expect("the in-memory store cannot fail");
 }
 

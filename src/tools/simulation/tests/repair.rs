@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
@@ -120,7 +120,7 @@ fn tamper_with_row(
         StoreRequest::Update {
             partition,
             key: item,
-            mutation: Mutation::Sync { set: injected_version(1), max_actors: 20 },
+            mutation: Mutation::Sync { set: injected_version(1), limits: ContextLimits::new(20) },
             hints: Vec::new(),
         }
     } else {

@@ -4,6 +4,7 @@ mod large_rows;
 mod storage_order;
 
 use bytes::Bytes;
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
 use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
 use kinfold_protocol::anti_entropy::AntiEntropyRequest;
@@ -37,7 +38,13 @@ fn filled_cluster(seed: u64, partitions: u32, repair: RepairSettings) -> Simulat
     assert!(sim.run_until(TIMEOUT_MS, Simulation::is_stable));
     for index in 0..ITEMS {
         let (partition, key) = sim.locate_item(RAW_TABLE, &key(index)).expect("a ring");
-        let request = StoreRequest::sync(partition, key, single_version(VALUE, None), 20, vec![]);
+        let request = StoreRequest::sync(
+            partition,
+            key,
+            single_version(VALUE, None),
+            ContextLimits::new(20),
+            vec![],
+        );
         for node in &sim.nodes {
             execute_sync(node.disk.memory(), request.clone()).expect("the row is stored");
         }

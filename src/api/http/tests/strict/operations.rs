@@ -62,7 +62,9 @@ async fn minimal_response_has_the_version_and_no_body() {
 
     let retry = server.send(Method::POST, operations, &[key], "1").await;
     assert_eq!(retry.body, "1");
-    assert_eq!(version_headers(&retry), version_headers(&minimal));
+    // Only the client that has seen the value gets a context that matches it.
+    assert_eq!(version_headers(&retry)[..2], version_headers(&minimal)[..2]);
+    assert_ne!(retry.header("kinfold-context"), minimal.header("kinfold-context"));
     let rejected = server.send(Method::POST, operations, &[prefer], "{}").await;
     rejected.assert_problem(409, "operation_refused");
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use crate::context::ContextLimits;
 use crate::id::TableId;
 use crate::idempotency::*;
 use crate::replica::{
@@ -50,8 +51,14 @@ impl Replica {
         let state: Bytes = self.elements().into_iter().chain([element]).collect();
         let (planned_row, dot, at_us) = mint_operation_dot(self.row.clone(), &self.mint_params());
         let state = (state, "application/octet-stream".into());
-        self.row =
-            plan_deduplicated_operation(planned_row, (dot, at_us), state, None, idempotency, 10);
+        self.row = plan_deduplicated_operation(
+            planned_row,
+            (dot, at_us),
+            state,
+            None,
+            idempotency,
+            ContextLimits::new(10),
+        );
     }
 
     /// Deletes the item, using this replica's causal context. Returns the delta to replicate.

@@ -4,13 +4,14 @@
 //! received them. Real contexts hold only a few idempotency keys, while the model keeps them all.
 
 use super::*;
+use crate::context::ContextLimits;
 use crate::evicted_keys::{EvictedKey, apply_with_evicted_keys, keys_to_look_up};
 use crate::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
 use crate::planted_bugs::{self, PlantedBug};
 
 /// Sibling limits under which truncating a causal context drops old idempotency keys, but never a
 /// node's entry.
-const LIMITS: SiblingLimits = SiblingLimits { max_actors: NODES, ..NO_LIMITS };
+const LIMITS: SiblingLimits = SiblingLimits { context: ContextLimits::new(NODES), ..NO_LIMITS };
 
 /// Maps each write's number to the writes that its client had seen.
 type Predecessors = BTreeMap<usize, BTreeSet<usize>>;
@@ -157,8 +158,8 @@ impl RetryModel {
             }
             Step::Sync { from, to } => {
                 let set = self.replicas[from].row.set.clone();
-                let max_actors = LIMITS.max_actors;
-                self.mutate(to, Mutation::Sync { set, max_actors });
+                let limits = LIMITS.context;
+                self.mutate(to, Mutation::Sync { set, limits });
             }
         }
     }
@@ -171,8 +172,8 @@ impl RetryModel {
 
     fn deliver(&mut self, delta_index: usize, node: usize) {
         let (set, write_number) = self.deltas[delta_index].clone();
-        let max_actors = LIMITS.max_actors;
-        self.mutate(node, Mutation::Sync { set, max_actors });
+        let limits = LIMITS.context;
+        self.mutate(node, Mutation::Sync { set, limits });
         self.replicas[node].received_writes.insert(write_number);
     }
 

@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::Epoch;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
@@ -88,10 +88,11 @@ fn golden_rows() -> Vec<(&'static str, Row)> {
     let merged_value = Some(Bytes::from_static(b"made"));
     let (merged_row, _) = plan_merge(
         row_with_siblings.clone(),
+        &[],
         (merged_value, "a/b".into()),
         None,
         &mint_params("a", 4_000),
-        20,
+        ContextLimits::new(20),
     );
     vec![
         ("empty", Row::default()),
@@ -104,6 +105,10 @@ fn golden_rows() -> Vec<(&'static str, Row)> {
 
 fn expiring_row() -> Row {
     Row { set: samples::expiring_set(), last_minted: None }
+}
+
+fn row_with_changed_expiry() -> Row {
+    Row { set: samples::set_with_changed_expiry(), last_minted: None }
 }
 
 /// Returns the messages that need format 7, with a job in each state.
@@ -252,6 +257,12 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let file = record::write_config_tables(&release_0_4::tables());
         lines.push(("config-tables 0.4".into(), hex(&file)));
         lines.push(("backup-stream".into(), hex(&release_0_4::backup_stream())));
+    }
+    if version >= 9 {
+        let row = row_with_changed_expiry();
+        let mut bytes = Vec::new();
+        row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
+        lines.push(("row changed-expiry".into(), hex(&bytes)));
     }
     if version >= 8 {
         let membership = release_0_6::persisted_membership();
@@ -411,6 +422,7 @@ fn golden_files_of_all_versions_decode() {
                         .expect("the sample decodes");
                     let sample_rows = golden_rows().into_iter().chain([
                         ("expiring", expiring_row()),
+                        ("changed-expiry", row_with_changed_expiry()),
                         ("recreated", release_0_6::recreated_row()),
                     ]);
                     let expected = sample_rows.into_iter().find(|(name, _)| *name == sample_name);

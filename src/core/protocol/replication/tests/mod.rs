@@ -5,7 +5,7 @@ mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::id::NodeId;
 use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
 use kinfold_causality::samples::peer_delta;
@@ -54,7 +54,7 @@ impl Cluster {
         let key = ItemKey::new(self.site.table.id, key, None);
         let stored = self.items.entry(key.clone()).or_default();
         stored.sync(set);
-        stored.truncate(self.site.table.definition.max_actors as usize);
+        stored.truncate(ContextLimits::new(self.site.table.definition.max_actors as usize));
         self.log.push(key);
     }
 
@@ -283,4 +283,13 @@ fn messages_and_checkpoints_are_pinned() {
     let checkpoint =
         Checkpoint { source_retention_ms: Some(2), purge_before_us: 4, ..Checkpoint::new(3) };
     assert_pinned(checkpoint, "06 00 0102 03 04");
+}
+
+#[test]
+fn changes_of_expiry_are_sent_only_to_destinations_that_can_decode_them() {
+    let response = |set| SourceResponse::Sets(vec![Some(set)]);
+    let sent = response(crate::format::samples::set_with_changed_expiry());
+    assert_eq!(wire::decode(&wire::encode_for(&sent, 200)).as_ref(), Some(&sent));
+    let without_change = response(crate::format::samples::expiring_set());
+    assert_eq!(wire::encode_for(&sent, 0), wire::encode(&without_change));
 }

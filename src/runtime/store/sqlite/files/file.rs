@@ -25,6 +25,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kinfold_base::shared_file::SharedFile;
+use kinfold_causality::expiry::EXPIRY_CHANGE_FORMAT_VERSION;
+use kinfold_causality::format::FIRST_VERSION;
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
@@ -43,6 +45,9 @@ pub const SCHEMA_VERSION_EXTENDED_ROWS: i64 = 3;
 /// Schema version of the first database file in a store with strict tables. The SQL tables are
 /// unchanged; the higher version makes kinfold 0.2, which lacks Raft, reject the store.
 pub const SCHEMA_VERSION_STRICT_TABLES: i64 = 4;
+/// Added to the schema version once a file contains rows in format 9, so that kinfold 0.6 and earlier
+/// reject it. It is a flag, because a higher version would imply strict tables.
+const FORMAT_9_ROWS_FLAG: i64 = 8;
 
 /// SQLite `application_id` of kinfold's databases: ASCII `knfd`.
 const APPLICATION_ID: i64 = 0x6b6e_6664;
@@ -298,7 +303,7 @@ pub fn schema_status(connection: &Connection, path: &Path) -> Result<SchemaStatu
             .query_row(sql, [], |row| row.get(0))
             .map_err(|source| OpenError::sqlite_error(path, source))
     };
-    let version = query_integer("PRAGMA user_version")?;
+    let version = query_integer("PRAGMA user_version")? & !FORMAT_9_ROWS_FLAG;
     match query_integer("PRAGMA application_id")? {
         APPLICATION_ID if version > SCHEMA_VERSION_STRICT_TABLES => Err(OpenError::NewerSchema {
             path: path.to_owned(),
@@ -343,16 +348,33 @@ pub fn create_schema(connection: &Connection, properties: &[(&str, u64)]) -> rus
 /// Raises the schema version to at least `version`, so that older releases reject the file. Call it
 /// in the transaction that first writes data they cannot read.
 pub fn raise_schema_version(connection: &Connection, version: i64) -> rusqlite::Result<()> {
-    match self::schema_version(connection)? {
-        current_version if current_version >= version => Ok(()),
-        _ => connection.pragma_update(None, "user_version", version),
+    let current = user_version(connection)?;
+    let flag = (current | version) & FORMAT_9_ROWS_FLAG;
+    let raised = flag | (current & !FORMAT_9_ROWS_FLAG).max(version & !FORMAT_9_ROWS_FLAG);
+    if raised == current { Ok(()) } else { connection.pragma_update(None, "user_version", raised) }
+}
+
+/// Raises the schema version, so that the releases that cannot decode a row in `format_version`
+/// reject the file.
+pub fn require_row_format(connection: &Connection, format_version: u32) -> rusqlite::Result<()> {
+    match format_version {
+        ..=FIRST_VERSION => Ok(()),
+        EXPIRY_CHANGE_FORMAT_VERSION => {
+            raise_schema_version(connection, SCHEMA_VERSION_EXTENDED_ROWS | FORMAT_9_ROWS_FLAG)
+        }
+        _ => raise_schema_version(connection, SCHEMA_VERSION_EXTENDED_ROWS),
     }
+}
+
+/// Returns the database's schema version, with its flag.
+pub fn user_version(connection: &Connection) -> rusqlite::Result<i64> {
+    let mut statement = connection.prepare_cached("PRAGMA user_version")?;
+    statement.query_row([], |row| row.get(0))
 }
 
 /// Returns the database's schema version.
 pub fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {
-    let mut statement = connection.prepare_cached("PRAGMA user_version")?;
-    statement.query_row([], |row| row.get(0))
+    Ok(user_version(connection)? & !FORMAT_9_ROWS_FLAG)
 }
 
 /// Returns the number of pages on the database's freelist.

@@ -2,7 +2,7 @@
 //! identically under random transactions, corruption and reopening.
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::samples::{mint_params, row_from_writes};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::replica::{ClientWrite, Mutation, SiblingLimits};
@@ -20,7 +20,7 @@ const PARTITION: Partition = Partition(3);
 
 #[derive(Clone, Debug)]
 enum TestOperation {
-    Update(u8, Mutation, Vec<NodeId>),
+    Update(u8, Box<Mutation>, Vec<NodeId>),
     AddHint(u8, NodeId),
     /// Conditionally deletes a row. The flag selects the expected hash: the row's hash before the
     /// transaction (true) or a wrong hash (false).
@@ -48,11 +48,11 @@ fn mutations() -> impl Strategy<Value = Mutation> {
                     "text/plain".into(),
                 ),
                 mint_params: mint_params(epoch),
-                limits: SiblingLimits { merge_threshold, max_siblings, max_actors: 20 },
+                limits: SiblingLimits { merge_threshold, max_siblings, context: ContextLimits::new(20) },
             }
         ),
-        2 => rows().prop_map(|row| Mutation::Sync { set: row.set, max_actors: 20 }),
-        1 => rows().prop_map(|row| Mutation::Repair { set: row.set, max_actors: 20 }),
+        2 => rows().prop_map(|row| Mutation::Sync { set: row.set, limits: ContextLimits::new(20) }),
+        1 => rows().prop_map(|row| Mutation::Repair { set: row.set, limits: ContextLimits::new(20) }),
         1 => (rows(), rows()).prop_map(|(previous, row)| Mutation::Replace {
             expected: previous.set.hash(),
             row,
@@ -60,7 +60,7 @@ fn mutations() -> impl Strategy<Value = Mutation> {
         1 => (rows(), rows()).prop_map(|(previous, merged)| Mutation::Join {
             last_minted: previous.last_minted,
             planned: merged,
-            max_actors: 20,
+            limits: ContextLimits::new(20),
         }),
     ]
 }
@@ -69,7 +69,7 @@ fn steps() -> impl Strategy<Value = Vec<TestOperation>> {
     let target = || (2u64..4).prop_map(NodeId);
     let step = prop_oneof![
         6 => (0u8..4, mutations(), prop::collection::vec(target(), 0..2))
-            .prop_map(|(k, mutation, hints)| TestOperation::Update(k, mutation, hints)),
+            .prop_map(|(k, mutation, hints)| TestOperation::Update(k, Box::new(mutation), hints)),
         1 => (0u8..4, target()).prop_map(|(k, target)| TestOperation::AddHint(k, target)),
         1 => (0u8..4, any::<bool>()).prop_map(|(k, hash_matches)| TestOperation::PurgeRow(k, hash_matches)),
         1 => (0u8..4, 1i64..9, any::<bool>()).prop_map(|(k, id, hash_matches)| TestOperation::DropHint(k, id, hash_matches)),
@@ -190,7 +190,7 @@ impl TestDatabase {
         };
         let change = match step.clone() {
             TestOperation::Update(k, mutation, hints) => {
-                WriteOp::Update { partition, key: item(k), mutation, hints }
+                WriteOp::Update { partition, key: item(k), mutation: *mutation, hints }
             }
             TestOperation::AddHint(k, target) => {
                 WriteOp::AddHints { partition, key: item(k), hints: vec![target] }

@@ -1,5 +1,6 @@
 //! Tests of rows written by a newer release, which are intact but cannot be decoded.
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_protocol::replica::Mutation;
 
 use super::*;
@@ -37,7 +38,7 @@ fn row_from_newer_release_is_reported_and_preserved() {
         other => panic!("{other:?}"),
     };
     assert_newer_format_error(execute(&*store, read_request(0, "a")));
-    let repair = Mutation::Repair { set: peer_delta(3, "theirs"), max_actors: 20 };
+    let repair = Mutation::Repair { set: peer_delta(3, "theirs"), limits: ContextLimits::new(20) };
     for mutation in [blind_write("two", 1), repair] {
         assert_newer_format_error(execute(&*store, update(0, "a", mutation, vec![])));
     }
@@ -54,8 +55,8 @@ fn row_from_newer_release_is_reported_and_preserved() {
     put(&*store, 0, "b", "unaffected");
 }
 
-/// A file's schema version rises only once the file contains a row that kinfold 0.1 cannot decode.
-/// The higher version makes 0.1 reject the file.
+/// A file's schema version rises only once the file contains a row that an earlier release cannot
+/// decode. The higher version makes that release reject the file.
 #[test]
 fn schema_version_rises_with_rows_that_0_1_cannot_read() {
     let (dir, store) = new_store(1);
@@ -65,10 +66,18 @@ fn schema_version_rises_with_rows_that_0_1_cannot_read() {
         external_connection(&dir, 0).query_row("PRAGMA user_version", [], row).expect("a number")
     };
     assert_eq!(read_schema_version(), 2);
-    let expiring_write =
-        Mutation::Sync { set: kinfold_protocol::format::samples::expiring_set(), max_actors: 20 };
+    let expiring_write = Mutation::Sync {
+        set: kinfold_protocol::format::samples::expiring_set(),
+        limits: ContextLimits::new(20),
+    };
     execute(&*store, update(0, "b", expiring_write, vec![])).expect("it is stored");
     assert_eq!(read_schema_version(), 3);
+
+    // Release 0.6 rejects versions above 4, and this one must not take them for strict tables.
+    let set = kinfold_protocol::format::samples::set_with_changed_expiry();
+    let write = Mutation::Sync { set, limits: ContextLimits::NONE };
+    execute(&*store, update(0, "c", write, vec![])).expect("it is stored");
+    assert_eq!(read_schema_version(), 11);
     store.close();
     open_store(&dir, 1).close();
 }

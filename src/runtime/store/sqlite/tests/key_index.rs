@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_protocol::effect::{ALL_ROW_IDS, FileScan};
 
 use super::*;
@@ -265,7 +266,7 @@ fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
     assert!(is_marked_suspect(&dir));
     let repair = kinfold_protocol::replica::Mutation::Repair {
         set: crate::tests::suite::peer_delta(9, "x"),
-        max_actors: 20,
+        limits: ContextLimits::new(20),
     };
     execute(&*store, update(0, &lost_item_name, repair, vec![])).expect("repair row");
     assert_eq!(values(&*store, 0, &lost_item_name).len(), 1);
@@ -284,7 +285,8 @@ fn row_still_needs_repair_after_its_repair_was_rolled_back() {
     );
     let repair = || {
         let set = crate::tests::suite::peer_delta(9, "x");
-        let repair = kinfold_protocol::replica::Mutation::Repair { set, max_actors: 20 };
+        let repair =
+            kinfold_protocol::replica::Mutation::Repair { set, limits: ContextLimits::new(20) };
         execute(&*store, update(0, &item_name(77), repair, vec![]))
     };
     repair().expect_err("the index fails the transaction");

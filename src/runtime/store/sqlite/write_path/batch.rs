@@ -462,7 +462,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         )?;
         let first_new_row_id = self.writer.next_row_id;
         let mut inserted_rows = Vec::with_capacity(self.row_cache.len());
-        let mut has_new_format_rows = false;
+        let mut newest_row_format = 0;
         let mut leaf_index = shared.lock_leaf_index(self.file_index);
         let (mut storage, mut row_changes) =
             (FileStorage::new(self.connection()), std::mem::take(&mut self.row_changes));
@@ -494,7 +494,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             }
             let WriterState { statements, encode_buffer, next_row_id, .. } = &mut *self.writer;
             row::encode(&key, row, *state_hash, encode_buffer);
-            has_new_format_rows |= !row::is_legacy_format(encode_buffer);
+            newest_row_format = newest_row_format.max(row::format_version(encode_buffer));
             shared.large_rows.record_write(&key, encode_buffer.len());
             let row_id = cached_row.id.unwrap_or(*next_row_id);
             let is_update = cached_row.id.is_some();
@@ -524,9 +524,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             self.delete_row(id, partition, &key, shared)?;
         }
         self.remove_dropped_rows(strict_changes.dropped_rows, first_new_row_id, shared)?;
-        if has_new_format_rows {
-            file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_EXTENDED_ROWS)?;
-        }
+        file::require_row_format(self.connection(), newest_row_format)?;
         self.writer.release_oversized_buffer();
         Ok(CommitEffects {
             inserted_rows,

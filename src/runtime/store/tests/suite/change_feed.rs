@@ -1,5 +1,6 @@
 //! Tests of the store's change feed: returned items, retention and cursor expiry.
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_protocol::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangeRetention, LogSyncPoint,
 };
@@ -89,7 +90,8 @@ pub fn change_feed_returns_latest_state_once(store: &impl TestStore) {
     assert_eq!(new_cursor, empty_page.position);
     // Writes replicated from a peer also appear in the change feed, and results are paginated.
     for (name, counter) in [("c", 1), ("d", 2)] {
-        let sync = Mutation::Sync { set: peer_delta(counter, "theirs"), max_actors: 20 };
+        let sync =
+            Mutation::Sync { set: peer_delta(counter, "theirs"), limits: ContextLimits::new(20) };
         execute(store, update(0, name, sync.clone(), vec![])).expect("syncs");
         execute(store, update(0, name, sync, vec![])).expect("changes nothing");
     }

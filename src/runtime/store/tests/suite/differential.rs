@@ -2,7 +2,7 @@
 //! random requests.
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -202,7 +202,7 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
                 0 => SiblingSet::new(),
                 counter => peer_delta(*counter, "theirs"),
             };
-            let repair = Mutation::Repair { set, max_actors: 20 };
+            let repair = Mutation::Repair { set, limits: ContextLimits::new(20) };
             update(*p, &item_name(*k), repair, vec![])
         }
         TestOperation::Write(p, k, with_context, targets) => {
@@ -220,7 +220,10 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             )
         }
         TestOperation::Sync(p, k, counter) => {
-            let sync = Mutation::Sync { set: peer_delta(*counter, "theirs"), max_actors: 20 };
+            let sync = Mutation::Sync {
+                set: peer_delta(*counter, "theirs"),
+                limits: ContextLimits::new(20),
+            };
             update(*p, &item_name(*k), sync, vec![])
         }
         TestOperation::Replace(p, k, is_current) => {
@@ -246,8 +249,8 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
             for number in *from..*from + MAX_IDEMPOTENCY_KEYS as u8 {
                 set.record_idempotency_key(idempotency_record(*p, *k, number), number.into());
             }
-            let max_actors = 4;
-            update(*p, &item_name(*k), Mutation::Sync { set, max_actors }, vec![])
+            let limits = ContextLimits::new(4);
+            update(*p, &item_name(*k), Mutation::Sync { set, limits }, vec![])
         }
         TestOperation::ReadForIdempotentWrite(p, k, number, hash_only) => {
             StoreRequest::ReadForDedup {

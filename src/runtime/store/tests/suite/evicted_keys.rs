@@ -1,6 +1,7 @@
 //! Tests that the store still deduplicates idempotency keys that were evicted from an item's causal
 //! context.
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::evicted_keys::RETENTION_PERIODS;
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
 use kinfold_protocol::replica::{AppliedWrite, mint_operation_dot, plan_operation};
@@ -126,7 +127,8 @@ pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
     else {
         panic!("the write must be new on the peer");
     };
-    let sync_mutation = || Mutation::Sync { set: duplicate.delta.clone(), max_actors: 20 };
+    let sync_mutation =
+        || Mutation::Sync { set: duplicate.delta.clone(), limits: ContextLimits::new(20) };
     let first_outcome = update_outcome(execute(store, update(0, "a", sync_mutation(), vec![])));
     assert_eq!(
         first_outcome,
@@ -145,8 +147,8 @@ pub fn idempotency_keys_from_peers_are_retained(store: &impl TestStore) {
     let row_before = read(store, 0, "a");
     let mut set = SiblingSet::new();
     set.record_idempotency_key(idempotency_record(0), 1);
-    let max_actors = 4;
-    let sync = update(0, "a", Mutation::Sync { set, max_actors }, vec![]);
+    let limits = ContextLimits::new(4);
+    let sync = update(0, "a", Mutation::Sync { set, limits }, vec![]);
     assert_eq!(update_outcome(execute(store, sync)), MutationOutcome::Synced { changed: false });
     assert_eq!(read(store, 0, "a"), row_before);
     assert_eq!(status_of_write(store, 0), IdempotencyStatus::AlreadyApplied);
@@ -164,7 +166,7 @@ pub fn idempotency_keys_of_operations_are_retained(store: &impl TestStore) {
             state,
             None,
             Some(idempotency_record(number)),
-            20,
+            ContextLimits::new(20),
         );
         let replace = Mutation::Replace { expected: expected_hash, row };
         let outcome = update_outcome(execute(store, update(0, "a", replace, vec![])));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::expiry::Expiry;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
 use kinfold_causality::merkle::{self, FANOUT, MAX_WIDTH, MerkleHash};
@@ -24,7 +25,7 @@ pub type Trees = BTreeMap<TableId, (u64, BTreeMap<u32, MerkleHash>)>;
 pub fn item_state(counter: u64, value: Option<Bytes>, expires_at_us: Option<u64>) -> SiblingSet {
     let actor = Actor { node: NodeId(9), epoch: kinfold_causality::dot::Epoch(9) };
     let mut set = SiblingSet::new();
-    let expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 });
+    let expires = expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0, change: None });
     for counter in 1..=counter {
         let version = Version { expires, ..Version::new(value.clone(), "a/b".into(), counter) };
         set.put(&set.context().clone(), Dot { actor, counter }, version);
@@ -37,7 +38,7 @@ pub fn repair_request(partition: Partition, key: ItemKey, set: SiblingSet) -> St
     StoreRequest::Update {
         partition,
         key,
-        mutation: Mutation::Repair { set, max_actors: 20 },
+        mutation: Mutation::Repair { set, limits: ContextLimits::new(20) },
         hints: vec![],
     }
 }

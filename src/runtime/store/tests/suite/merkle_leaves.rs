@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::merkle;
 use kinfold_protocol::effect::{ALL_ROW_IDS, FileScan};
 use kinfold_protocol::scan::StoreScan;
@@ -16,7 +17,7 @@ fn leaf_change_of(reply: Result<StoreReply, StoreError>) -> Option<LeafChange> {
 }
 
 fn sync_mutation(counter: u64) -> Mutation {
-    Mutation::Sync { set: peer_delta(counter, "theirs"), max_actors: 20 }
+    Mutation::Sync { set: peer_delta(counter, "theirs"), limits: ContextLimits::new(20) }
 }
 
 fn delete_mutation(context: Context, fresh_epoch: u64) -> Mutation {
@@ -49,7 +50,8 @@ pub fn row_updates_report_merkle_leaf_changes(store: &impl TestStore) {
     assert_eq!(third_change, Some(leaf_change("a", second_hash, third_hash)));
     let without_dot_counter = Row { last_minted: None, ..replacement };
     assert_eq!(apply(replace(without_dot_counter)), None, "the state is the same");
-    let repair = || Mutation::Repair { set: peer_delta(10, "more"), max_actors: 20 };
+    let repair =
+        || Mutation::Repair { set: peer_delta(10, "more"), limits: ContextLimits::new(20) };
     let fourth_change = apply(repair());
     assert_eq!(
         fourth_change,
@@ -79,7 +81,7 @@ pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
     put(store, 0, "a", "one");
     let original_hash = state_hash_of(store, 0, "a");
     store.corrupt_row(Partition(0), &key("a"));
-    let repair = |set| Mutation::Repair { set, max_actors: 20 };
+    let repair = |set| Mutation::Repair { set, limits: ContextLimits::new(20) };
     let replace = Mutation::Replace { expected: original_hash, row: Row::default() };
     let empty_repair = repair(SiblingSet::new());
     for rejected_mutation in [blind_write("two", 1), sync_mutation(1), replace, empty_repair] {

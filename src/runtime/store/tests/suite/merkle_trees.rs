@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::merkle::MerkleTree;
 
 use super::*;
@@ -173,7 +174,10 @@ impl<S: TestStore> TestHarness<S> {
                 self.submit(partition, write);
             }
             TestOperation::Sync(p, k, counter) => {
-                let sync = Mutation::Sync { set: peer_delta(*counter, "theirs"), max_actors: 20 };
+                let sync = Mutation::Sync {
+                    set: peer_delta(*counter, "theirs"),
+                    limits: ContextLimits::new(20),
+                };
                 self.submit(partition, update(*p, &item_name(k), sync, vec![]));
             }
             TestOperation::PurgeRows(_, item_numbers) => {

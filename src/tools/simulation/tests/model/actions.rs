@@ -6,6 +6,7 @@
 
 use std::sync::OnceLock;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::effect::{HintId, StoreRequest};
 use kinfold_protocol::put::QuorumWrite;
@@ -242,7 +243,7 @@ impl ReplicationModel {
             ModelMessage::Store { from, to, set, covered_writes, hint_for, reason, .. } => {
                 let set = self.interpret_delta(state, to, &set.set);
                 let hints = hint_for.filter(|primary| *primary != id(to));
-                let sync_mutation = Mutation::Sync { set, max_actors: usize::MAX };
+                let sync_mutation = Mutation::Sync { set, limits: ContextLimits::NONE };
                 state.nodes[to].update(sync_mutation, hints.into_iter().collect());
                 state.nodes[to].observed_writes.union_with(covered_writes);
                 match reason {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::effect::{Hint, StoreReply, StoreRequest};
@@ -219,5 +220,5 @@ impl ModelNode {
 
 /// Returns sibling limits that are unbounded except for the merge threshold.
 pub fn limits(merge_threshold: Option<usize>) -> SiblingLimits {
-    SiblingLimits { merge_threshold, max_siblings: usize::MAX, max_actors: usize::MAX }
+    SiblingLimits { merge_threshold, max_siblings: usize::MAX, context: ContextLimits::NONE }
 }

@@ -2,7 +2,7 @@
 //! stores the result. The real [`QuorumWrite`] state machine then replicates it.
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::NodeId;
 use kinfold_causality::siblings::SiblingSet;
@@ -163,8 +163,14 @@ impl ReplicationModel {
         let (planned_row, applied_write) =
             plan_write(merge.base_row.clone(), &merge.client_write, &dot_params);
         let merged_value = Some(Bytes::from_static(b"f"));
-        let (row, dot) =
-            plan_merge(planned_row, (merged_value, "".into()), None, &dot_params, usize::MAX);
+        let (row, dot) = plan_merge(
+            planned_row,
+            &[],
+            (merged_value, "".into()),
+            None,
+            &dot_params,
+            ContextLimits::NONE,
+        );
         state.count_new_epoch(merge.coordinator, &applied_write);
         merge.planned_result = Some((row, applied_write, dot));
         state.pending_merges.push(merge);
@@ -250,7 +256,7 @@ impl ReplicationModel {
                     let node = &mut state.nodes[pending_put.coordinator];
                     let sync_mutation = Mutation::Sync {
                         set: pending_put.delta.set.clone(),
-                        max_actors: usize::MAX,
+                        limits: ContextLimits::NONE,
                     };
                     node.update(sync_mutation, vec![primary]);
                     node.observed_writes.union_with(pending_put.covered_writes);

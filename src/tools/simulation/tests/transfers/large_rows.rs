@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
 use kinfold_protocol::effect::StoreRequest;
 use kinfold_protocol::hint::HINT_BATCH_SIZE;
@@ -54,8 +55,13 @@ fn store_items(
         let (partition, key) = sim.locate_item(RAW_TABLE, &key(index)).expect("a ring");
         let value = vec![0; if oversized.contains(&index) { ROW_BYTES } else { 1 }];
         let hints = hint_for.iter().map(|target| sim.node_id(*target)).collect();
-        let request =
-            StoreRequest::sync(partition, key, single_version(value.into(), None), 20, hints);
+        let request = StoreRequest::sync(
+            partition,
+            key,
+            single_version(value.into(), None),
+            ContextLimits::new(20),
+            hints,
+        );
         execute_sync(sim.nodes[node].disk.memory(), request).expect("the row is stored");
     }
     sim.crash(node);

@@ -4,6 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::anti_entropy::{PartitionLogPositions, RootComparison, sync_points};
@@ -149,7 +150,7 @@ impl FeedModelNode {
     }
 
     pub fn merge(&mut self, set: SiblingSet) {
-        let mutation = Mutation::Sync { set, max_actors: usize::MAX };
+        let mutation = Mutation::Sync { set, limits: ContextLimits::NONE };
         let request =
             StoreRequest::Update { partition: PARTITION, key: key(), mutation, hints: Vec::new() };
         self.modify_store(|store| drop(execute(store, request)));
