@@ -119,6 +119,33 @@ fn retried_save_is_applied_once() {
 }
 
 #[test]
+fn save_tells_its_client_to_read_before_the_context_gets_too_long() {
+    let cluster =
+        Cluster::start(1, ClusterConfig::from_toml("[tables.notes]\nreconciler = 'text'\nn = 1"));
+    let (client, path) = (cluster.client(0), item_url("notes", "long"));
+    let mut context = client.write(&path, "0");
+    let append = Request::post(format!("{path}/operations"), r#"{"insert":" unseen"}"#);
+    let appended = client.send(with_header(append, "prefer", "return=minimal")).context_token();
+    // From here on, the context needs one dot for each save.
+    let last_save = (1..1_000).find(|number| {
+        let response = client.put_with_context(&path, number.to_string(), &context);
+        if response.status != 204 {
+            assert!(response.assert_error(409, "stored_before").contains("read the item"));
+            return true;
+        }
+        context = response.context_token();
+        assert!(context.len() < 2_000, "{} characters after {number} saves", context.len());
+        false
+    });
+    let last_save = last_save.expect("the context reaches its limit");
+    assert_eq!(client.get_text(&path), format!("{last_save} unseen"));
+
+    // The client that appended has seen only its own text.
+    client.put_with_context(&path, "", &appended).assert_status(204);
+    assert_eq!(client.get_text(&path), last_save.to_string());
+}
+
+#[test]
 fn text_survives_context_truncation() {
     let (cluster, path) = (shared_cluster(), item_url("forgetful", "long"));
     let oldest_context = cluster.client(0).write(&path, "start");

@@ -146,3 +146,27 @@ fn context_of_a_clear_is_a_condition_in_a_strict_table() {
         assert_eq!(client.get(&item_url(table, "ada")).json_body(), view(table, &[]));
     }
 }
+
+#[test]
+fn context_of_a_response_without_a_view_removes_nothing() {
+    for (settings, [clear_status, delete_status]) in
+        [("n = 1", [200, 204]), ("consistency = \"strict\"", [412, 412])]
+    {
+        let cluster = start(1, settings);
+        let client = cluster.client(0);
+        let (table, path) = ("or-cart", item_url("or-cart", "ada"));
+        wait_for_response(404, || client.get(&path));
+        add(client, table, "lamp");
+        // The second request is a retry.
+        for _ in 0..2 {
+            let request = Request::post(format!("{path}/operations"), r#"{"add":"pear"}"#);
+            let request = with_header(request, "idempotency-key", "pear");
+            let response = client.send(with_header(request, "prefer", "return=minimal"));
+            let context = response.assert_status(204).context_token();
+            client.send(clear(table, &context)).assert_status(clear_status);
+            let delete = Request::delete(&path).context(&context).expect("a valid header");
+            client.send(delete).assert_status(delete_status);
+            assert_eq!(client.get(&path).json_body(), view(table, &["lamp", "pear"]));
+        }
+    }
+}

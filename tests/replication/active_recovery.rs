@@ -143,6 +143,22 @@ fn cart_that_expired_at_one_site_keeps_its_products_if_the_other_extended_it() {
 }
 
 #[test]
+fn ttl_survives_concurrent_operations_at_the_other_site() {
+    let sites = Sites::start("changes = '1h'\nreconciler = 'pn-counter'");
+    let ([east, west], counter) = (sites.clients(), item_url("t", "k"));
+    let add = |http: &HttpClient, query: &str| {
+        http.post(&format!("{counter}/operations{query}"), r#"{"add":1}"#).assert_status(200)
+    };
+    sites.links.iter().for_each(Link::cut);
+    let expires = add(east, "?expires=1h").header("kinfold-expires").map(str::to_owned);
+    add(west, "");
+    sites.links.iter().for_each(Link::heal);
+    sites.assert_converged("k", "2");
+    assert!(expires.is_some());
+    assert_eq!(add(west, "").header("kinfold-expires"), expires.as_deref());
+}
+
+#[test]
 #[ignore = "long tier"]
 fn large_siblings_of_both_sites_replicate_and_can_be_resolved() {
     let sites = Sites::start("changes = '1h'\nmax_value_bytes = 16000000");

@@ -12,6 +12,7 @@ mod clients;
 mod config_files;
 mod ensure_table;
 mod history;
+mod items;
 mod linked_sites;
 mod next_release;
 mod release;

@@ -607,10 +607,14 @@ impl Simulation {
 
 #[cfg(test)]
 mod tests {
+    mod acknowledged_writes;
+    mod ageing;
+    mod availability;
     mod change_of_n;
     mod disk_errors;
     mod hot_items;
     mod incomplete_node;
+    mod item_cluster;
     mod maintenance_costs;
     pub(crate) mod model;
     mod planted_bugs;

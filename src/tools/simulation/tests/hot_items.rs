@@ -2,119 +2,36 @@
 //! real built-in modules, while nodes crash and pause. Each safety check must find a planted bug.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::sync::LazyLock;
 
-use kinfold_causality::context::Context;
-use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
+use kinfold_causality::idempotency::MAX_IDEMPOTENCY_KEYS;
 use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
-use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo, ModuleKind, TableDefinition};
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, RequestId};
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_protocol::effect::RequestId;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, MAX_GROUP_SIZE, Rejection, Response};
-use kinfold_reconcile::native::COUNTER_DIGEST;
-use kinfold_reconcile::wasm::{Sandbox, SandboxLimits, run_blocking};
-use kinfold_reconcile::{registry, user_cache};
+use serde_json::json;
 
-use crate::client_requests::put_text;
-use crate::module_runner::Scenario;
+use super::item_cluster::{
+    self, KEY, TIMEOUT_MS, add_one, final_value, operation, put, send, text, wait_for,
+};
+use crate::Simulation;
 use crate::random::Choose;
-use crate::tables::module_info;
-use crate::{SimSettings, Simulation};
 
 const COUNTER: &str = "counter";
 /// A counter whose schema allows at most [`CAPACITY`].
 const BOUNDED: &str = "bounded";
 const CAPACITY: u64 = 5;
 const LWW: &str = "lww";
-const KEY: &[u8] = b"hot";
-const TIMEOUT_MS: u64 = 2_000;
 /// More operations than `pn-counter` remembers per actor.
 const PAST_MODULE_WINDOW: u64 = 400;
 
-fn run_built_in(request: &ModuleRequest) -> ModuleResponse {
-    static MODULES: LazyLock<(Sandbox, [Digest; 2])> = LazyLock::new(|| {
-        let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open()).unwrap();
-        let modules: BTreeMap<_, _> = registry::built_ins().iter().copied().collect();
-        let digests =
-            ["pn-counter", "lww"].map(|name| sandbox.load(modules[name]).unwrap().digest());
-        (sandbox, digests)
-    });
-    let (sandbox, [counter, lww]) = &*MODULES;
-    let digest = if request.digest == COUNTER_DIGEST { *counter } else { *lww };
-    run_blocking(sandbox, &ModuleRequest { digest, ..request.clone() })
-}
-
-fn define_tables(catalog: &mut Catalog) {
-    catalog.propose_reconciler(COUNTER, module_info(COUNTER_DIGEST, ModuleKind::DataType, ""));
-    let lww = module_info(Digest([1; 32]), ModuleKind::Reconciler, "");
-    catalog.propose_reconciler(LWW, ModuleInfo { eager: true, ..lww });
-    for (table, module) in [(COUNTER, COUNTER), (BOUNDED, COUNTER), (LWW, LWW)] {
-        let definition = TableDefinition {
-            reconciler: Some(module.into()),
-            json_schema: (table == BOUNDED)
-                .then(|| serde_json::json!({"maximum": CAPACITY}).into()),
-            ..TableDefinition::default()
-        };
-        catalog.propose_table(table, definition);
-    }
-}
-
 fn start_cluster(seed: u64, node_count: usize) -> Simulation {
-    let settings = SimSettings {
-        mixed_versions: false,
-        delay_max_ms: 1 + seed % 4,
-        max_commit_latency_ms: seed % 3 * 4,
-        ..SimSettings::fault_free(node_count)
-    };
-    let scenario = Scenario { define_tables: Rc::new(define_tables), ledger: None };
-    let mut sim = Simulation::with_scenario(seed, settings, scenario);
-    sim.execute_module = run_built_in;
-    assert!(sim.run_until(120_000, Simulation::is_stable));
-    sim
-}
-
-fn operation(body: &'static str) -> ItemOperation {
-    ItemOperation::ApplyOperation {
-        operation: body.into(),
-        minimal_response: false,
-        incarnation: None,
-    }
-}
-
-fn add_one() -> ItemOperation {
-    operation(r#"{"add":1}"#)
-}
-
-fn put(value: &str) -> ItemOperation {
-    put_text(Context::new(), value.to_owned().into())
-}
-
-/// Sends a write whose idempotency key is derived from `number`.
-fn send(
-    sim: &mut Simulation,
-    node: usize,
-    table: &str,
-    number: u64,
-    operation: ItemOperation,
-) -> RequestId {
-    sim.send_request(node, table, KEY, |request| ItemRequest {
-        operation,
-        idempotency: Some(IdempotencyRecord::new(&request.key, &number.to_be_bytes(), &[])),
-        timeout_ms: TIMEOUT_MS,
-        ..request
-    })
-}
-
-fn wait_for(sim: &mut Simulation, id: RequestId) -> Response {
-    assert!(sim.run_until(2 * TIMEOUT_MS, |sim| sim.responses.contains_key(&id)));
-    sim.responses.remove(&id).unwrap()
-}
-
-fn text(response: Response) -> String {
-    match response {
-        Response::Value(value) => String::from_utf8_lossy(&value.value).into_owned(),
-        other => panic!("expected a value, got {other:?}"),
-    }
+    let bounded = json!({"reconciler": "pn-counter", "json_schema": {"maximum": CAPACITY}});
+    let tables = [
+        (COUNTER, json!({"reconciler": "pn-counter"})),
+        (BOUNDED, bounded),
+        (LWW, json!({"reconciler": "lww"})),
+    ];
+    item_cluster::start(seed, item_cluster::settings(seed, node_count), &tables)
 }
 
 /// Sends one put per number at once, and waits until all have succeeded.
@@ -143,21 +60,6 @@ fn put_during_stall(sim: &mut Simulation, count: u64, value: &str, stall_ms: u64
         sim.release_frames(frames);
     }
     assert_written(sim, ids);
-}
-
-/// Heals the cluster, and reads the item from all its primaries.
-fn final_value(sim: &mut Simulation, table: &str) -> String {
-    sim.heal();
-    sim.run(2 * TIMEOUT_MS);
-    assert!(sim.run_until(240_000, |sim| sim.is_stable() && sim.pending_hints() == 0));
-    for machine in (0..sim.len()).filter_map(|node| sim.machine(node)) {
-        assert_eq!(machine.counters().requests_in_flight, 0, "a request or group has leaked");
-    }
-    let operation = ItemOperation::Get { raw: false };
-    let id = sim.send_request(0, table, KEY, |request| ItemRequest { operation, r: 3, ..request });
-    let response = wait_for(sim, id);
-    assert_eq!(sim.violation, None);
-    text(response)
 }
 
 /// Asserts that a check holds for every seed, and that it fails for one of them with `bug`.
