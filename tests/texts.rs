@@ -119,7 +119,7 @@ fn retried_save_is_applied_once() {
 }
 
 #[test]
-fn save_tells_its_client_to_read_before_the_context_gets_too_long() {
+fn save_requires_a_read_before_the_context_gets_too_long() {
     let cluster =
         Cluster::start(1, ClusterConfig::from_toml("[tables.notes]\nreconciler = 'text'\nn = 1"));
     let (client, path) = (cluster.client(0), item_url("notes", "long"));

@@ -313,7 +313,7 @@ mod tests {
                 assert_eq!(unseen_writes(&edit(&[(1, seen)]), &item_context, 20), []);
             }
             assert_eq!(unseen_writes(&edit(&[(1, &[6, 7])]), &item_context, 20), [(1, 8, 300)]);
-            // The writes from 6 on are unseen, but the item no longer tells them from earlier ones.
+            // The writes from 6 on are unseen, but the item cannot distinguish them from earlier ones.
             let result = edit(&[]).resolve_base(&item_context, 0, 20, 0);
             assert!(matches!(result, Err(Rejection::BadOperation(_))));
         }

@@ -508,7 +508,7 @@ impl StrictTables {
         }
     }
 
-    /// Passes the peers' zones and network latencies to the Raft groups, and tells them which peers
+    /// Passes the peers' zones and network latencies to the Raft groups, and reports which peers
     /// were removed, if an update is due.
     fn update_topology(&mut self, io: &Io<'_>) {
         let is_due = io.now.monotonic_ms >= self.next_topology_update_ms;

@@ -99,7 +99,7 @@ fn token_chars(context: &Context) -> usize {
     ((HEADER_BYTES + size.expect("a context has a size")) * 4).div_ceil(3)
 }
 
-/// Returns whether a context's token fits [`MAX_ISSUED_CHARS`], judging by a cheap upper bound.
+/// Returns whether a context's token fits [`MAX_ISSUED_CHARS`], based on a cheap upper bound.
 fn is_surely_short(context: &Context) -> bool {
     (HEADER_BYTES + context.max_encoded_bytes()) * 4 <= MAX_ISSUED_CHARS * 3
 }

@@ -13,8 +13,8 @@ use crate::effect::{StoreReply, StoreRequest, StoreResult};
 use crate::io::{Io, Job};
 use crate::strict_tables::StrictTables;
 
-/// Retention of change records whose table has no change feed. It leaves time for gossip to tell this
-/// node that the feed has been enabled.
+/// Retention of change records whose table has no change feed. It leaves time for this node to learn
+/// that the feed has been enabled.
 const DISABLED_FEED_RETENTION_MS: u64 = 60_000;
 
 /// Schedules the store requests that expire the change records of strict tables.

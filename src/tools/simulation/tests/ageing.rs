@@ -254,7 +254,7 @@ impl AgedItem {
         let members = self.sim.members();
         let restarting = self.sim.rng.choose(&members);
         members.iter().for_each(|node| self.write(*node));
-        // Modules tell the age of their operation ids in minutes.
+        // Modules record the age of their operation ids in minutes.
         self.sim.run(180_000);
         for _ in 0..RESTARTS_PER_CYCLE {
             self.sim.crash(restarting);
