@@ -359,7 +359,7 @@ pub fn raise_schema_version(connection: &Connection, version: i64) -> rusqlite::
 pub fn require_row_format(connection: &Connection, format_version: u32) -> rusqlite::Result<()> {
     match format_version {
         ..=FIRST_VERSION => Ok(()),
-        EXPIRY_CHANGE_FORMAT_VERSION => {
+        EXPIRY_CHANGE_FORMAT_VERSION.. => {
             raise_schema_version(connection, SCHEMA_VERSION_EXTENDED_ROWS | FORMAT_9_ROWS_FLAG)
         }
         _ => raise_schema_version(connection, SCHEMA_VERSION_EXTENDED_ROWS),
