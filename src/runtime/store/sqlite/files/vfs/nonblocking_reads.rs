@@ -106,8 +106,17 @@ unsafe fn read_cached(
     length: usize,
     offset: i64,
 ) -> io::Result<usize> {
+    type Preadv2Fn = unsafe extern "C" fn(c_int, *const libc::iovec, c_int, i64, c_int) -> isize;
+    // Looked up at run time, because releases are linked against a glibc that predates the function.
+    static PREADV2: OnceLock<Option<Preadv2Fn>> = OnceLock::new();
+    // SAFETY: this is the function's signature on 64-bit targets, and null converts to `None`.
+    let preadv2 = PREADV2.get_or_init(|| unsafe {
+        let address = libc::dlsym(libc::RTLD_DEFAULT, c"preadv2".as_ptr());
+        std::mem::transmute::<*mut c_void, Option<Preadv2Fn>>(address)
+    });
+    let preadv2 = preadv2.ok_or(io::ErrorKind::Unsupported)?;
     let slice = libc::iovec { iov_base: buffer, iov_len: length };
-    let count = unsafe { libc::preadv2(file, &raw const slice, 1, offset, libc::RWF_NOWAIT) };
+    let count = unsafe { preadv2(file, &raw const slice, 1, offset, libc::RWF_NOWAIT) };
     usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }
 
