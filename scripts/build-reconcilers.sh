@@ -51,8 +51,6 @@ fi
 
 # Keep local paths out of the modules.
 export RUSTFLAGS="--remap-path-prefix=$root=/kinfold --remap-path-prefix=$cargo_home=/cargo --remap-path-prefix=$sysroot=/rust"
-# Without this, the dependencies of yrs import a random number generator from JavaScript.
-RUSTFLAGS+=' --cfg getrandom_backend="unsupported"'
 
 # compile PACKAGE [RUSTC_FLAG...]: builds the package's core module in the target directory.
 compile() {

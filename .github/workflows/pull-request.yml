@@ -44,6 +44,6 @@ jobs:
           persist-credentials: false
       - run: cargo install --locked cargo-deny@0.19.0
       - run: cargo deny --locked --workspace check advisories licenses sources
-      # The benchmark in sessions/ is not shipped.
-      - run: cargo deny --locked --exclude kinfold-sessions check advisories licenses sources
+      # The modules' tests, and the benchmark in sessions/, are not shipped.
+      - run: cargo deny --locked --exclude-dev --exclude kinfold-sessions check advisories licenses sources
         working-directory: reconcilers

@@ -62,7 +62,6 @@ pub fn view(update: &[u8]) -> Result<String, String> {
     Ok(output)
 }
 
-/// Writes a value. `undefined`, `NaN` and the infinities become null.
 fn put(output: &mut String, value: impl Serialize) {
     output.push_str(&serde_json::to_string(&value).expect("all keys are strings"));
 }

@@ -1,8 +1,8 @@
 //! `yjs`: a Yjs document. States, views and operations are all Yjs updates in the v1 encoding.
 //!
 //! A merge takes the union of the updates, and discards deleted content. An update whose
-//! dependencies are missing stays in the state until they arrive. The `yrs` library decodes values
-//! for the JSON view, generates the samples, and is the reference for the tests.
+//! dependencies are missing stays in the state until they arrive. The `yrs` library is the reference
+//! for the tests.
 
 mod block;
 mod compact;
@@ -14,24 +14,18 @@ mod samples;
 mod tests;
 mod tree;
 mod update;
+mod value;
 mod wire;
 mod xml;
 
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, Outcome, Sibling, Strict, Syncable, View,
 };
-use yrs::{ClientID, Doc, OffsetKind, Options};
 
 use crate::update::Update;
 
 /// The built-in `yjs` data type.
 pub struct Yjs;
-
-/// Creates a document without a random id, which would be the library's default.
-fn new_document(client: u64) -> Doc {
-    let options = Options::with_guid_and_client_id("".into(), ClientID::new(client));
-    Doc::with_options(Options { offset_kind: OffsetKind::Utf16, ..options })
-}
 
 /// Returns the state that contains all of `updates`.
 fn merge(updates: &[&[u8]]) -> Result<Vec<u8>, String> {

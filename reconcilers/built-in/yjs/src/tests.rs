@@ -9,8 +9,8 @@ use yrs::types::ToJson;
 use yrs::updates::decoder::Decode;
 use yrs::updates::encoder::Encode;
 use yrs::{
-    Any, Array, ArrayPrelim, GetString, Map, MapPrelim, MapRef, Out, ReadTxn, StateVector, Text,
-    Transact, TransactionMut, XmlFragment, XmlTextPrelim,
+    Any, Array, ArrayPrelim, ClientID, Doc, GetString, Map, MapPrelim, MapRef, Number, OffsetKind,
+    Options, Out, ReadTxn, StateVector, Text, Transact, TransactionMut, XmlFragment, XmlTextPrelim,
 };
 
 use super::*;
@@ -20,6 +20,38 @@ fn passes_law_check() {
     for seed in 0..2 {
         conclude(&report_data_type::<Yjs>(seed, 100));
     }
+}
+
+/// Creates a document without a random id, which would be the library's default.
+fn new_document(client: u64) -> Doc {
+    let options = Options::with_guid_and_client_id("".into(), ClientID::new(client));
+    Doc::with_options(Options { offset_kind: OffsetKind::Utf16, ..options })
+}
+
+/// Returns the updates of three `yrs` clients, which edit a text and a map and sometimes synchronize.
+fn yrs_session(seed: u64, count: u32) -> Vec<Vec<u8>> {
+    let (mut rng, clients) = (SampleRng::new(seed), [1, 2, 3].map(new_document));
+    let mut edit = || {
+        let [client, other] = [(); 2].map(|()| &clients[rng.below(3) as usize]);
+        if rng.below(4) == 0 {
+            let state_vector = client.transact().state_vector();
+            let missing = yrs::Update::decode_v1(&other.transact().encode_diff_v1(&state_vector));
+            let result = client.transact_mut().apply_update(missing.expect("yrs encoded it"));
+            result.expect("the update is valid");
+        }
+        let (text, map) = (client.get_or_insert_text("text"), client.get_or_insert_map("map"));
+        let mut transaction = client.transact_mut();
+        let (len, key) = (text.len(&transaction), rng.pick(&["a", "b"]));
+        let at = rng.below(u64::from(len) + 1) as u32;
+        match rng.below(6) {
+            0 if at < len => text.remove_range(&mut transaction, at, 1),
+            1 => _ = map.insert(&mut transaction, key, "value"),
+            2 => _ = map.insert(&mut transaction, key, ArrayPrelim::from([1, 2])),
+            _ => text.insert(&mut transaction, at, rng.pick(&["a", "bc", "ñ"])),
+        }
+        transaction.encode_update_v1()
+    };
+    (0..count).map(|_| edit()).collect()
 }
 
 fn apply_to(document: &Doc, update: &[u8]) {
@@ -120,7 +152,64 @@ fn view_limits_repeated_format_tags_and_keeps_all_text() {
     assert_eq!(view.matches('?').count(), 200);
 }
 
+/// Objects have at most one key, because `yrs` writes several in any order.
+fn any_value() -> impl Strategy<Value = Any> {
+    let leaf = prop_oneof![
+        Just(Any::Null),
+        Just(Any::Undefined),
+        any::<bool>().prop_map(Any::Bool),
+        (any::<i64>(), 0..64).prop_map(|(bits, shift)| Any::Number(Number::Int(bits >> shift))),
+        prop::num::f32::ANY.prop_map(|number| Any::Number(Number::Float(number.into()))),
+        prop::num::f64::ANY.prop_map(|number| Any::Number(Number::Float(number))),
+        ".{0,4}".prop_map(Any::from),
+        any::<Vec<u8>>().prop_map(Any::from),
+    ];
+    leaf.prop_recursive(3, 12, 3, |inner| {
+        prop_oneof![
+            prop::collection::vec(inner.clone(), 0..3).prop_map(|all| Any::Array(all.into())),
+            prop::collection::hash_map(".{0,2}", inner, 0..2).prop_map(|all| Any::Map(all.into())),
+        ]
+    })
+}
+
+/// Asserts that a value has the same JSON and the same text as in `yrs`.
+fn assert_same_value(value: &value::Value, expected: &Any) {
+    assert_eq!(serde_json::to_string(value).ok(), serde_json::to_string(expected).ok());
+    assert_eq!(value.to_string(), expected.to_string());
+}
+
+#[test]
+fn json_that_cannot_be_represented_stays_text() {
+    for source in [r#""\ud800""#, "[1e999]", "[10000000000000000000]", &"[".repeat(200)] {
+        assert_same_value(&value::Value::from_json(source), &source.into());
+    }
+}
+
 proptest! {
+    #[test]
+    fn values_match_yrs(value in any_value()) {
+        let mut encoded = Vec::new();
+        value.encode(&mut encoded);
+        let expected = Any::decode(&mut yrs::encoding::read::Cursor::new(&encoded)).expect("valid");
+        assert_same_value(&wire::Parser::new(&encoded).decode_value().expect("valid"), &expected);
+        let json = serde_json::to_string(&value).expect("all keys are strings");
+        if let Ok(expected) = Any::from_json(&json) {
+            assert_same_value(&value::Value::from_json(&json), &expected);
+        }
+    }
+
+    #[test]
+    fn samples_are_edits_that_yrs_can_apply_in_order(seed: u64) {
+        let (updates, document) = (samples::session(seed, 40), new_document(0));
+        updates.iter().for_each(|update| apply_to(&document, update));
+        assert!(!document.transact().has_missing_updates());
+        let state = merge(&Vec::from_iter(updates.iter().map(Vec::as_slice))).expect("valid");
+        let (text, map) = (document.get_or_insert_text("text"), document.get_or_insert_map("map"));
+        let (view, transaction) = (view_of(&state), document.transact());
+        assert_eq!(view["text"].as_str().unwrap_or_default(), text.get_string(&transaction));
+        assert_eq!(*view.get("map").unwrap_or(&json!({})), json!(map.to_json(&transaction)));
+    }
+
     #[test]
     fn view_matches_yrs_unless_it_needs_escaping(seed: u64) {
         let (mut rng, document) = (SampleRng::new(seed), new_document(1));
@@ -150,7 +239,7 @@ proptest! {
     /// A room compares these bytes to recognize an update that adds nothing.
     #[test]
     fn known_deletions_leave_a_diff_unchanged(seed: u64, has_pending_blocks: bool) {
-        let (mut rng, mut updates) = (SampleRng::new(seed), samples::session(seed, 60));
+        let (mut rng, mut updates) = (SampleRng::new(seed), yrs_session(seed, 60));
         updates.retain(|_| !has_pending_blocks || rng.below(8) > 0);
         let view = merge(&Vec::from_iter(updates.iter().map(Vec::as_slice))).expect("valid");
         let diff = Yjs::diff(&view, &Yjs::summarize(&view).expect("valid")).expect("valid");
@@ -169,7 +258,7 @@ proptest! {
 
     #[test]
     fn states_and_diffs_match_yrs(seed: u64) {
-        let updates = samples::session(seed, 60);
+        let updates = yrs_session(seed, 60);
         let updates = Vec::from_iter(updates.iter().map(Vec::as_slice));
         let state = merge(&updates).expect("valid");
         assert_eq!(state, reference_state(&updates));
@@ -204,7 +293,7 @@ proptest! {
 
     #[test]
     fn updates_apply_in_any_order_and_more_than_once(seed: u64) {
-        let (mut rng, mut updates) = (SampleRng::new(seed), samples::session(seed, 30));
+        let (mut rng, mut updates) = (SampleRng::new(seed), yrs_session(seed, 30));
         let apply = |state: Vec<u8>, update: &Vec<u8>| merge(&[&state, update]).expect("valid");
         let expected = updates.iter().fold(yrs::Update::EMPTY_V1.to_vec(), apply);
         updates.extend_from_within(..10);
@@ -215,7 +304,7 @@ proptest! {
 
     #[test]
     fn corrupt_updates_are_rejected_or_leave_a_valid_state(seed: u64) {
-        let (mut rng, updates) = (SampleRng::new(seed), samples::session(seed, 12));
+        let (mut rng, updates) = (SampleRng::new(seed), yrs_session(seed, 12));
         let state = merge(&Vec::from_iter(updates[..8].iter().map(Vec::as_slice))).expect("valid");
         for mut update in updates.iter().cycle().take(60).chain([&state; 20]).cloned() {
             let index = rng.below(update.len() as u64) as usize;

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::iter::successors;
 
-use yrs::Any;
-use yrs::encoding::read::{Cursor, Error, Read};
-
 use crate::block::{Block, Parent, Position};
 use crate::compact;
 use crate::document::Document;
 use crate::update::Update;
-use crate::wire::{BINARY, EMBED, FORMAT, SHARED_TYPE, STRING, SUBDOCUMENT, VALUES};
+use crate::value::Value;
+use crate::wire::{
+    self, BINARY, EMBED, FORMAT, Parsed, Parser, SHARED_TYPE, STRING, SUBDOCUMENT, VALUES,
+};
 
 /// The kind of a shared type.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,10 +29,10 @@ pub enum Kind<'a> {
 
 /// An element of a sequence, or a value in a map.
 pub enum Node<'a> {
-    Value(Any),
+    Value(Value),
     Characters(String),
     /// Sets a format of the following text, or removes it if the value is null.
-    Format(&'a str, Any),
+    Format(&'a str, Value),
     Shared(Kind<'a>, Parent<'a>),
 }
 
@@ -79,7 +79,9 @@ impl<'a> Tree<'a> {
         self.heads
             .range((parent, Some(""))..)
             .take_while(move |((other, _), _)| *other == parent)
-            .filter_map(|(&(_, key), &head)| key.zip(self.list(Some(head)).flat_map(nodes).last()))
+            .filter_map(move |(&(_, key), _)| {
+                key.zip(self.visible(parent, key).flat_map(nodes).last())
+            })
     }
 
     /// Returns a text without its formats and embeds.
@@ -99,13 +101,25 @@ impl<'a> Tree<'a> {
     }
 
     fn sequence(&self, parent: Parent<'a>) -> impl Iterator<Item = &Block<'a>> {
-        self.list(self.heads.get(&(parent, None)).copied())
+        self.visible(parent, None)
     }
 
-    fn list(&self, head: Option<usize>) -> impl Iterator<Item = &Block<'a>> {
-        successors(head, |index| self.document.right_of(*index))
-            .map(|index| &self.blocks[index])
-            .filter(|block| !block.is_deleted())
+    fn visible(
+        &self,
+        parent: Parent<'a>,
+        key: Option<&'a str>,
+    ) -> impl Iterator<Item = &Block<'a>> {
+        self.list(parent, key).filter(|block| !block.is_deleted())
+    }
+
+    /// Returns the blocks of a sequence, or of one key of a map, including the deleted ones.
+    pub fn list(
+        &self,
+        parent: Parent<'a>,
+        key: Option<&'a str>,
+    ) -> impl Iterator<Item = &Block<'a>> {
+        let head = self.heads.get(&(parent, key)).copied();
+        successors(head, |index| self.document.right_of(*index)).map(|index| &self.blocks[index])
     }
 }
 
@@ -117,40 +131,31 @@ fn characters(block: &Block<'_>) -> String {
 
 /// Decodes the content of a block that is not deleted.
 fn nodes<'a>(block: &Block<'a>) -> impl Iterator<Item = Node<'a>> {
-    let mut content = Cursor::new(block.content);
+    let mut content = Parser::new(block.content);
     let count = if block.kind == VALUES { block.len } else { 1 };
     (0..count).map(move |_| read_node(block, &mut content).expect("decoding validated the block"))
 }
 
-fn read_node<'a>(block: &Block<'a>, content: &mut Cursor<'a>) -> Result<Node<'a>, Error> {
+fn read_node<'a>(block: &Block<'a>, content: &mut Parser<'a>) -> Parsed<Node<'a>> {
     Ok(match block.kind {
         STRING => Node::Characters(characters(block)),
-        BINARY => Node::Value(content.read_buf()?.into()),
-        EMBED => Node::Value(read_json(content)?),
-        FORMAT => Node::Format(read_string(content)?, read_json(content)?),
-        SUBDOCUMENT => Node::Value(yrs::any!({"guid": read_string(content)?})),
+        BINARY => Node::Value(Value::Bytes(content.bytes()?.to_vec())),
+        EMBED => Node::Value(Value::from_json(content.string()?)),
+        FORMAT => Node::Format(content.string()?, Value::from_json(content.string()?)),
+        SUBDOCUMENT => {
+            let guid = Value::String(content.string()?.to_owned());
+            Node::Value(Value::Object([("guid".to_owned(), guid)].into()))
+        }
         SHARED_TYPE => {
-            let kind = match content.read_u8()? {
-                yrs::types::TYPE_REFS_ARRAY => Kind::Array,
-                yrs::types::TYPE_REFS_MAP => Kind::Map,
-                yrs::types::TYPE_REFS_TEXT => Kind::Text,
-                yrs::types::TYPE_REFS_XML_ELEMENT => Kind::XmlElement(read_string(content)?),
+            let kind = match content.byte()? {
+                wire::ARRAY_TYPE => Kind::Array,
+                wire::MAP_TYPE => Kind::Map,
+                wire::TEXT_TYPE => Kind::Text,
+                wire::XML_ELEMENT_TYPE => Kind::XmlElement(content.string()?),
                 _ => Kind::XmlContent,
             };
             Node::Shared(kind, Parent::Nested(block.id))
         }
-        _ => Node::Value(Any::decode(content)?),
+        _ => Node::Value(content.decode_value()?),
     })
-}
-
-/// Reads a string that outlives the cursor.
-fn read_string<'a>(content: &mut Cursor<'a>) -> Result<&'a str, Error> {
-    let len = content.read_buf()?.len();
-    str::from_utf8(&content.buf[content.next - len..content.next])
-        .map_err(|_| Error::UnexpectedValue)
-}
-
-/// Reads JSON. Returns its source if it has a lone surrogate, a huge number or too many levels.
-fn read_json(content: &mut Cursor<'_>) -> Result<Any, Error> {
-    read_string(content).map(|source| Any::from_json(source).unwrap_or_else(|_| source.into()))
 }

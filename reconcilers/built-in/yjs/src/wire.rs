@@ -10,6 +10,7 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use crate::block::{Block, Id, Parent, Position};
+use crate::value::Value;
 
 /// Maximum nesting of a value, which every client decodes recursively.
 const MAX_DEPTH: u32 = 100;
@@ -48,10 +49,35 @@ pub const HAS_RIGHT_ORIGIN: u8 = 0x40;
 /// The block was inserted after another element.
 pub const HAS_ORIGIN: u8 = 0x80;
 
-/// The tag of a byte string among the values.
+// The kinds of shared types, in the first byte of such a block's content.
+/// A `Y.Array`.
+pub const ARRAY_TYPE: u8 = 0;
+/// A `Y.Map`.
+pub const MAP_TYPE: u8 = 1;
+/// A `Y.Text`.
+pub const TEXT_TYPE: u8 = 2;
+/// A `Y.XmlElement`, whose name follows.
+pub const XML_ELEMENT_TYPE: u8 = 3;
+const XML_FRAGMENT_TYPE: u8 = 4;
+const XML_TEXT_TYPE: u8 = 6;
+
+// The first byte of each type of value.
+const UNDEFINED_TAG: u8 = 127;
+const NULL_TAG: u8 = 126;
+/// An integer, with its sign in bit 6 of a variable-length number.
+pub const INTEGER_TAG: u8 = 125;
+const FLOAT32_TAG: u8 = 124;
+const FLOAT64_TAG: u8 = 123;
+const BIGINT_TAG: u8 = 122;
+const FALSE_TAG: u8 = 121;
+const TRUE_TAG: u8 = 120;
+const STRING_TAG: u8 = 119;
+const OBJECT_TAG: u8 = 118;
+const ARRAY_TAG: u8 = 117;
 const BYTES_TAG: u8 = 116;
 
-type Parsed<T = ()> = Result<T, &'static str>;
+/// The result of reading, or the reason why the input is malformed.
+pub type Parsed<T = ()> = Result<T, &'static str>;
 
 /// Returns the message for an invalid update.
 fn malformed(reason: impl Display) -> String {
@@ -89,13 +115,15 @@ pub fn size_of_values(content: &[u8], count: u32) -> usize {
     parser.position
 }
 
-struct Parser<'a> {
+/// Reads an update, or the content of a block.
+pub struct Parser<'a> {
     input: &'a [u8],
     position: usize,
 }
 
 impl<'a> Parser<'a> {
-    fn new(input: &'a [u8]) -> Self {
+    /// Starts at the first byte of `input`.
+    pub fn new(input: &'a [u8]) -> Self {
         Parser { input, position: 0 }
     }
 
@@ -113,7 +141,8 @@ impl<'a> Parser<'a> {
         Ok(bytes)
     }
 
-    fn byte(&mut self) -> Parsed<u8> {
+    /// Reads one byte.
+    pub fn byte(&mut self) -> Parsed<u8> {
         let byte = *self.input.get(self.position).ok_or("it is truncated")?;
         self.position += 1;
         Ok(byte)
@@ -133,12 +162,14 @@ impl<'a> Parser<'a> {
         Err("a number is too large")
     }
 
-    fn bytes(&mut self) -> Parsed<&'a [u8]> {
+    /// Reads a length, and then that many bytes.
+    pub fn bytes(&mut self) -> Parsed<&'a [u8]> {
         let len = self.number(MAX_CLOCK)?;
         self.take(len)
     }
 
-    fn string(&mut self) -> Parsed<&'a str> {
+    /// Reads a length, and then that many bytes of UTF-8.
+    pub fn string(&mut self) -> Parsed<&'a str> {
         str::from_utf8(self.bytes()?).map_err(|_| "a string is not UTF-8")
     }
 
@@ -253,9 +284,8 @@ impl<'a> Parser<'a> {
             EMBED => self.json(),
             FORMAT => self.string().and_then(|_| self.json()),
             SHARED_TYPE => match self.byte()? {
-                // An XML element has a name.
-                3 => self.string().map(drop),
-                0..=2 | 4 | 6 => Ok(()),
+                XML_ELEMENT_TYPE => self.string().map(drop),
+                ARRAY_TYPE | MAP_TYPE | TEXT_TYPE | XML_FRAGMENT_TYPE | XML_TEXT_TYPE => Ok(()),
                 _ => Err("the shared type is not supported"),
             },
             SUBDOCUMENT => self.string().and_then(|_| self.options()),
@@ -265,27 +295,61 @@ impl<'a> Parser<'a> {
 
     /// Reads the options of a subdocument, which must be an object.
     fn options(&mut self) -> Parsed {
-        let is_object = self.input.get(self.position) == Some(&118);
+        let is_object = self.input.get(self.position) == Some(&OBJECT_TAG);
         if is_object { self.value(0) } else { Err("a subdocument has no options") }
     }
 
-    /// Reads a value in the encoding of lib0.
+    /// Validates a value in the encoding of lib0, without allocating.
     fn value(&mut self, depth: u32) -> Parsed {
         if depth == MAX_DEPTH {
             return Err("a value is nested more than 100 levels deep");
         }
         match self.byte()? {
-            // Undefined, null and the booleans.
-            127 | 126 | 121 | 120 => Ok(()),
-            125 => self.number(MAX_CLIENT).map(drop),
-            124 => self.take(4).map(drop),
-            123 | 122 => self.take(8).map(drop),
-            119 => self.string().map(drop),
-            118 => self.repeat(|parser| parser.string().and_then(|_| parser.value(depth + 1))),
-            117 => self.repeat(|parser| parser.value(depth + 1)),
+            UNDEFINED_TAG | NULL_TAG | FALSE_TAG | TRUE_TAG => Ok(()),
+            INTEGER_TAG => self.number(MAX_CLIENT).map(drop),
+            FLOAT32_TAG => self.take(4).map(drop),
+            FLOAT64_TAG | BIGINT_TAG => self.take(8).map(drop),
+            STRING_TAG => self.string().map(drop),
+            OBJECT_TAG => {
+                self.repeat(|parser| parser.string().and_then(|_| parser.value(depth + 1)))
+            }
+            ARRAY_TAG => self.repeat(|parser| parser.value(depth + 1)),
             BYTES_TAG => self.bytes().map(drop),
             _ => Err("a value has an unknown type"),
         }
+    }
+
+    /// Decodes a value of a decoded block, whose validation has bounded the nesting.
+    pub fn decode_value(&mut self) -> Parsed<Value> {
+        Ok(match self.byte()? {
+            UNDEFINED_TAG => Value::Undefined,
+            NULL_TAG => Value::Null,
+            tag @ (FALSE_TAG | TRUE_TAG) => Value::Bool(tag == TRUE_TAG),
+            INTEGER_TAG => {
+                let bits = self.number(MAX_CLIENT)?.cast_signed();
+                let magnitude = (bits >> 7 << 6) | (bits & 0x3f);
+                Value::Integer(if bits & 0x40 == 0 { magnitude } else { -magnitude })
+            }
+            FLOAT32_TAG => Value::Float(f32::from_be_bytes(self.array()?).into()),
+            FLOAT64_TAG => Value::Float(f64::from_be_bytes(self.array()?)),
+            BIGINT_TAG => Value::Integer(i64::from_be_bytes(self.array()?)),
+            STRING_TAG => Value::String(self.string()?.to_owned()),
+            OBJECT_TAG => {
+                let count = self.number(MAX_CLOCK)?;
+                let entry = |_| Ok((self.string()?.to_owned(), self.decode_value()?));
+                Value::Object((0..count).map(entry).collect::<Parsed<_>>()?)
+            }
+            ARRAY_TAG => {
+                let count = self.number(MAX_CLOCK)?;
+                Value::Array((0..count).map(|_| self.decode_value()).collect::<Parsed<_>>()?)
+            }
+            BYTES_TAG => Value::Bytes(self.bytes()?.to_vec()),
+            _ => return Err("a value has an unknown type"),
+        })
+    }
+
+    fn array<const N: usize>(&mut self) -> Parsed<[u8; N]> {
+        self.take(N as u64).map(|bytes| bytes.try_into().expect("it has this length"))
     }
 }
 

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use yrs::Any;
-
 use crate::block::Parent;
 use crate::tree::{Kind, Node, Tree};
+use crate::value::Value;
 
 /// Maximum size of a view's format tags, per byte of the document. Every run repeats its tags,
 /// which could take quadratic space. Text beyond this limit is written without its formats.
@@ -35,10 +34,10 @@ impl Tags {
         Tags { start: start + ">", end: format!("</{name}>") }
     }
 
-    fn for_format(name: &str, value: &Any) -> Self {
-        let Any::Map(attributes) = value else { return Tags::new(name, []) };
+    fn for_format(name: &str, value: &Value) -> Self {
+        let Value::Object(attributes) = value else { return Tags::new(name, []) };
         let attributes = attributes.iter().map(|(key, value)| (key.as_str(), value.to_string()));
-        Tags::new(name, BTreeMap::from_iter(attributes))
+        Tags::new(name, attributes)
     }
 }
 
@@ -84,7 +83,7 @@ impl<'a> XmlWriter<'a> {
                     self.put_run(&mut output, &run, formats);
                 }
                 Some(Node::Value(embed)) => self.put_run(&mut output, &embed.to_string(), formats),
-                Some(Node::Format(name, Any::Null)) => _ = formats.remove(name),
+                Some(Node::Format(name, Value::Null)) => _ = formats.remove(name),
                 Some(Node::Format(name, value)) => {
                     formats.insert(name.to_owned(), Tags::for_format(name, &value));
                 }
