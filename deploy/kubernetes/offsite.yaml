@@ -72,7 +72,7 @@ spec:
           containers:
             - name: upload
               # Build it from deploy/offsite/Containerfile, and point this at your registry.
-              image: kinfold-offsite:1
+              image: kinfold-offsite:0.7.0
               args: [upload, all.backup]
               workingDir: /backup
               env:

@@ -39,8 +39,10 @@ matches() { sed -n "s/$2/\1/p" "$1"; }
         $(matches docs/upgrading.md '^## \([0-9][^ ]*\).*' | head -n 1)
     check_version deploy/kubernetes/kinfold.yaml "the image" \
         $(matches deploy/kubernetes/kinfold.yaml '^ *image: .*:\([^:]*\)$')
-    check_version deploy/kubernetes/offsite.yaml "the image" \
-        $(matches deploy/kubernetes/offsite.yaml '^ *image: kinfold:\(.*\)$')
+    check_version deploy/kubernetes/offsite.yaml "an image" \
+        $(matches deploy/kubernetes/offsite.yaml '^ *image: kinfold[a-z-]*:\(.*\)$')
+    check_version deploy/offsite/Containerfile "the image" \
+        $(matches deploy/offsite/Containerfile '.* --tag kinfold-offsite:\([^ ]*\) .*')
 }
 [[ ! $mismatch ]] || exit 1
 echo "$version"
