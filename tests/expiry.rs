@@ -2,12 +2,12 @@
 
 use std::time::UNIX_EPOCH;
 
-use crate::common::http::runtime;
+use kinfold_client::Reply;
+use serde_json::json;
+
 use crate::common::{
     Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_for_response, wait_until,
 };
-use kinfold_client::{Answer, Ask, Client, Found, Reply};
-use serde_json::json;
 
 const TABLE_CONFIG: &str = "exchange_interval = \"1s\"
 
@@ -19,9 +19,6 @@ expire_after = \"1h\"
 
 [tables.counters]
 reconciler = \"pn-counter\"
-
-[tables.baskets]
-reconciler = \"cart-union\"
 ";
 
 /// Parses the `Kinfold-Expires` header as Unix seconds. Returns `None` if the item has no expiry
@@ -88,29 +85,4 @@ fn item_expires_on_all_nodes_and_can_be_recreated() {
     wait_until("the counter has expired", || is_expired(&counter));
     let count = cluster.client(2).apply_operation(&counter, json!({"add": 1}));
     assert_eq!(count, json!(1));
-}
-
-#[test]
-fn expired_items_are_removed_and_not_resurrected() {
-    const ITEM_COUNT: usize = 600;
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
-    let client = Client::new(&cluster.seeds().join(",")).expect("endpoints");
-    let put = |number: usize| {
-        Ask::put("sessions", format!("{number}"), "short", "text/plain").expires("5s")
-    };
-    let requests: Vec<Ask> = (0..ITEM_COUNT).map(put).collect();
-    let responses = runtime().block_on(client.batch(&requests)).expect("responses");
-    for response in responses {
-        assert!(matches!(response, Answer::Written(_)), "{response:?}");
-    }
-    // Kill one node, so that it misses the background removal of the expired items.
-    cluster.nodes[2].kill9();
-    let removed = |node: usize| cluster.nodes[node].metric("kinfold_expired_items_removed_total");
-    wait_until("a majority has removed them", || removed(0) + removed(1) >= ITEM_COUNT as f64);
-    cluster.restart(2);
-    assert!(cluster.wait_healthy());
-    let get_result = runtime().block_on(client.table("sessions").get("7").into_future());
-    assert_eq!(get_result.expect("a response").found, Found::Absent);
-    let basket = item_url("baskets", "7");
-    cluster.client(2).get(&basket).assert_status(404);
 }

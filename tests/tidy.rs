@@ -1,9 +1,10 @@
-//! Checks the dependency rules between crates, the determinism of simulated code, and that every
-//! source file has a module comment.
+//! Checks the dependency rules between crates, the determinism of simulated code, that every
+//! source file has a module comment, and which test stages a changed file selects.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Each crate in `src/`, and the workspace crates that it depends on. The other layers may use every
 /// crate in `src/core`, so their entries omit those.
@@ -28,9 +29,10 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tools/backup", &["api", "base", "client", "reconcile"]),
     ("tools/bench", &["base", "client", "net"]),
     ("tools/memory_cluster", &["base", "node", "reconcile", "store", "transport"]),
-    ("tools/simulated_host", &["base", "store"]),
+    ("tools/simulated_host", &["base", "store", "test-support"]),
     ("tools/simulation", &["base", "reconcile", "store"]),
     ("tools/site_simulation", &["base", "jobs", "memory-cluster", "node", "replication"]),
+    ("tools/test_support", &[]),
 ];
 
 /// Parts of the standard library that do I/O or are nondeterministic.
@@ -327,7 +329,8 @@ fn crates_have_only_the_listed_dependencies() {
 
 /// Returns whether a file contains only tests or test support.
 fn is_test_code(name: &str) -> bool {
-    const TEST_MODULES: &[&str] = &["planted_bugs", "samples", "simulated_host", "tests"];
+    const TEST_MODULES: &[&str] =
+        &["planted_bugs", "samples", "simulated_host", "test_support", "tests"];
     name.trim_end_matches(".rs").split('/').any(|part| TEST_MODULES.contains(&part))
 }
 
@@ -401,4 +404,30 @@ fn no_unfinished_code_markers() {
         .map(|(name, _)| name)
         .collect();
     assert!(unfinished.is_empty(), "{unfinished:?}");
+}
+
+/// Returns the stages that `scripts/test-all --changed` runs after a change of these paths.
+fn affected_stages(paths: &str) -> Vec<String> {
+    let output = Command::new("bash")
+        .args(["-c", "printf '%s\\n' $0 | scripts/affected-stages", paths])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .expect("bash runs");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn changed_paths_select_their_stages() {
+    assert_eq!(affected_stages("tests/docs/check tests/console/check"), ["console", "docs"]);
+    let unit_tests = ["default-tier", "ignore-reasons", "planted-bugs-and-models"];
+    assert_eq!(affected_stages("src/core/protocol/put/tests.rs"), unit_tests);
+    for path in [
+        "src/core/protocol/hint.rs",
+        "Cargo.lock",
+        "src/cli/reconciler/template/readme.md",
+        "new/file",
+    ] {
+        assert_eq!(affected_stages(path), ["all"], "{path}");
+    }
 }

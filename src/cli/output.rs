@@ -5,6 +5,7 @@ use std::io::{IsTerminal, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
+use data_encoding::HEXLOWER;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_base::logging;
 use serde_json::Value;
@@ -211,7 +212,7 @@ pub fn preview(bytes: &[u8]) -> String {
         }
         None => {
             let max_bytes = PREVIEW_CHARS / 2 - 1;
-            let hex: String = bytes.iter().take(max_bytes).map(|b| format!("{b:02x}")).collect();
+            let hex = HEXLOWER.encode(&bytes[..bytes.len().min(max_bytes)]);
             (format!("0x{hex}"), bytes.len() <= max_bytes)
         }
     };

@@ -259,6 +259,7 @@ impl NodeComponents {
         let node = self.node;
         tracing::info!(node = %node.name(), "draining");
         node.begin_shutdown();
+        self.monitors.shutdown().await;
         stop.send_replace(true);
         let wait_for_drain = async {
             while node.requests.in_flight_requests() > 0 {
@@ -274,7 +275,6 @@ impl NodeComponents {
         // Keep peer connections open briefly, so that requests already forwarded to this node get a
         // rejection instead of being lost. The rejections also tell peers of the shutdown.
         tokio::time::sleep(connections::SHUTDOWN_LINGER).await;
-        self.monitors.shutdown().await;
         self.transport.close().await;
         let (workers, store) = (self.workers, self.store);
         let close_task = host::spawn_blocking(move || {

@@ -18,7 +18,7 @@ use kinfold_cluster::membership::{GossipTiming, MembershipRecord, StartupPhase};
 use kinfold_node::config_file::ConfigApplier;
 use kinfold_node::host::spawn_compilation;
 use kinfold_node::metrics::Metrics;
-use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices};
+use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices, cluster_events};
 use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
@@ -158,7 +158,7 @@ pub(super) struct NodeComponents {
     pub workers: Arc<WorkerPool>,
     pub metrics: Arc<Metrics>,
     pub config_applier: Arc<ConfigApplier>,
-    /// The rebuild and health monitors, which are cancelled before the transport and store close.
+    /// Tasks that watch the rebuild and the peers. They are cancelled when the shutdown begins.
     pub monitors: JoinSet<()>,
 }
 
@@ -410,6 +410,7 @@ pub(super) async fn start(
     }
     let (name, weak_node) = (config.node.name.to_string(), Arc::downgrade(&node));
     tokio::spawn(exit_if_data_dir_lost(host.clone(), name, data_dir.clone(), weak_node));
+    monitors.spawn(cluster_events::monitor_liveness(Arc::downgrade(&node)));
     monitors.spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
     node.storage.set_importing(!stores_to_import.is_empty());

@@ -1,5 +1,5 @@
 //! Compares point-in-time restores with a model, after writes, changes of settings, dropped tables
-//! and backups. `KINFOLD_FAULTS_SEED` sets the first seed.
+//! and backups. `KINFOLD_SEED` sets the first seed.
 
 use std::time::Duration;
 
@@ -299,11 +299,9 @@ fn random_step(rng: &mut SeededRng, state: Option<&TableState>) -> Step {
 
 /// Runs one scenario per seed. Even seeds use the DynamoDB API.
 fn check_seeds(count: u64) {
-    let first_seed: u64 =
-        std::env::var("KINFOLD_FAULTS_SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let (cluster, mut exact_restores) = (start_cluster(), 0);
-    for seed in (0..count).map(|offset| first_seed.wrapping_add(offset)) {
-        println!("KINFOLD_FAULTS_SEED={seed}");
+    for seed in kinfold_test_support::seeds(1..1 + count) {
+        println!("KINFOLD_SEED={seed}");
         let mut rng = SeededRng::from_seed(seed);
         let mut scenario = Scenario::new(&cluster, seed.is_multiple_of(2));
         for _ in 0..40 {

@@ -12,7 +12,6 @@ use std::time::Duration;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
 
 use super::checker::{History, check_history};
-use super::env_number;
 use super::heal::{wait_for_convergence, wait_for_recovery};
 use super::isolation::{IsolationState, try_isolate};
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
@@ -182,10 +181,9 @@ fn faults_at_random() {
         // Without network namespaces, run only the other faults.
         IsolationState::Unsupported => None,
     };
-    let minutes = env_number("KINFOLD_FAULTS_MINUTES").unwrap_or(1);
-    let seed =
-        env_number("KINFOLD_FAULTS_SEED").unwrap_or_else(|| SeededRng::from_system().next_u64());
-    println!("{minutes} minutes of faults; KINFOLD_FAULTS_SEED={seed} replays them");
+    let minutes = kinfold_test_support::duration().map_or(1, |duration| duration.as_secs() / 60);
+    let seed = kinfold_test_support::seed().unwrap_or_else(|| SeededRng::from_system().next_u64());
+    println!("{minutes} minutes of faults; KINFOLD_SEED={seed} replays them");
     let config = ClusterConfig::from_toml(WORKLOAD_TABLES);
     let cluster = match &network {
         Some(network) => network.prepare(config),
@@ -236,7 +234,7 @@ fn faults_at_random() {
                 }
                 assert!(
                     report.violations.is_empty(),
-                    "KINFOLD_FAULTS_SEED={seed}, round {round} as node {} sees it after {} more: \
+                    "KINFOLD_SEED={seed}, round {round} as node {} sees it after {} more: \
                      {report}\n{}",
                     node.name,
                     rounds.len() - 1 - round,

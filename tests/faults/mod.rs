@@ -9,8 +9,8 @@
 //! captured.
 //!
 //! The short tests run in the full tier. The long test injects random faults for a given time and
-//! prints its seed: `KINFOLD_FAULTS_MINUTES=30 cargo test --test program -- --ignored --nocapture
-//! faults::long`. `KINFOLD_FAULTS_SEED` replays a seed's faults, though not their exact
+//! prints its seed: `KINFOLD_MINUTES=30 cargo test --test program -- --ignored --nocapture
+//! faults::long`. `KINFOLD_SEED` replays a seed's faults, though not their exact
 //! interleaving with client requests.
 
 mod checker;
@@ -43,9 +43,3 @@ mod strict_faults;
 mod table_creation;
 mod undo_log;
 mod workload;
-
-/// Parses an environment variable as a number. Returns `None` if it is unset.
-fn env_number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
-}

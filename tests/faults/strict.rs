@@ -8,8 +8,8 @@
 //! checked. Every round uses new items, because indeterminate operations make long histories very
 //! expensive to check.
 //!
-//! `KINFOLD_FAULTS_MINUTES=60 cargo test --test program -- faults::strict --nocapture` runs for an
-//! hour. `KINFOLD_FAULTS_SEED` overrides the default seed of 1.
+//! `KINFOLD_MINUTES=60 cargo test --test program -- faults::strict --nocapture` runs for an
+//! hour. `KINFOLD_SEED` overrides the default seed of 1.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,7 +22,6 @@ use kinfold_causality::planted_bugs;
 use kinfold_strict::linearizability::{Operation, RegisterRequest, RegisterResponse, check};
 use kinfold_strict::request::{Condition, Version, WriteOutcome};
 
-use super::env_number;
 use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
 use super::shim::{FaultShim, shim_available};
@@ -198,8 +197,8 @@ impl Client<'_> {
 type Histories = BTreeMap<String, Vec<Operation>>;
 
 fn seed() -> u64 {
-    let seed = env_number("KINFOLD_FAULTS_SEED").unwrap_or(1);
-    println!("KINFOLD_FAULTS_SEED={seed}");
+    let seed = kinfold_test_support::seed().unwrap_or(1);
+    println!("KINFOLD_SEED={seed}");
     seed
 }
 
@@ -286,7 +285,7 @@ fn strict_tables_are_linearizable_under_faults() {
     }
     let mut injector = FaultInjector::new(&cluster, network, shims, seed());
     let clock = SystemClock::new();
-    let deadline_ms = env_number("KINFOLD_FAULTS_MINUTES").unwrap_or(0) * 60_000;
+    let deadline_ms = kinfold_test_support::duration().unwrap_or_default().as_millis() as u64;
     for round in 0.. {
         let histories = run_round(&mut injector, round, &FAULT_SCHEDULE);
         check_linearizability(&histories).unwrap_or_else(|error| panic!("{error}"));

@@ -10,7 +10,7 @@
 //! - peak memory within a linear bound of the input size, measured by this process's allocator;
 //! - round trip: re-encoding a decoded value and decoding it again gives the same value.
 //!
-//! `KINFOLD_FUZZ_CASES` sets the number of cases per target (default 2,000) and `KINFOLD_FUZZ_SEED`
+//! `KINFOLD_RUNS` sets the number of cases per target (default 2,000) and `KINFOLD_SEED`
 //! the seed. A failure reports its case, seed and input. The fuzzer is not coverage-guided.
 
 mod credentials;
@@ -202,13 +202,6 @@ impl Mutator {
     }
 }
 
-fn env_number(name: &str, default_value: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} must be a number")),
-        Err(_) => default_value,
-    }
-}
-
 /// Limit on a decoder's peak memory: `per_byte` times the input size, plus `constant`.
 #[derive(Clone, Copy)]
 struct MemoryBound {
@@ -226,8 +219,8 @@ fn fuzz<T: PartialEq + Debug>(
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) {
-    let (cases, seed) =
-        (env_number("KINFOLD_FUZZ_CASES", 2_000), env_number("KINFOLD_FUZZ_SEED", 1));
+    let cases = kinfold_test_support::runs().unwrap_or(2_000);
+    let seed = kinfold_test_support::seed().unwrap_or(1);
     for bytes in &seed_inputs {
         assert!(decode(&add_framing(bytes)).is_some(), "{target}: a seed input was rejected");
     }

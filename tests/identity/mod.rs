@@ -6,7 +6,6 @@
 mod bootstrap;
 mod cloned_cluster;
 mod node_names;
-mod outdated_directory;
 mod provisional_cluster;
 mod rejected_startup;
 

@@ -221,7 +221,7 @@ async fn try_scan(site: &Site, node: usize, table: &str, options: &str) -> anyho
 }
 
 mod tests {
-    use kinfold_causality::planted_bugs::PlantedBug;
+    use kinfold_backup::planted_bugs::PlantedBug;
     use kinfold_simulated_host::Seeds;
 
     use crate::cluster::simulate;
@@ -232,6 +232,10 @@ mod tests {
         let run =
             |seed| simulate(seed, |cluster| run_only(cluster, |site| Box::pin(super::run(site))));
         let command = "cargo test --test node_simulation backups -- --nocapture";
-        Seeds { run, command }.assert_finds(PlantedBug::BackupHashesUnverified, 0..40);
+        Seeds { run, command }.assert_finds(
+            PlantedBug::BackupHashesUnverified,
+            "the restore differs",
+            0..40,
+        );
     }
 }

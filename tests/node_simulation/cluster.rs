@@ -36,6 +36,7 @@ use kinfold_net::{DialTarget, Stream};
 use kinfold_simulated_host::{Crash, Disk};
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::Level;
 
 use self::network::Network;
 use self::server::{Host, Server};
@@ -57,6 +58,9 @@ const TRANSITION_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The address of all clients. Like those of the hosts, it is reserved for documentation.
 const CLIENT_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+
+/// The files of a data directory, with their contents.
+pub type Snapshot = Vec<(PathBuf, Vec<u8>)>;
 
 /// Runs a scenario, and returns a hash of its packets, their times and the disk calls.
 pub fn simulate(seed: u64, scenario: impl AsyncFnOnce(Cluster)) -> u64 {
@@ -160,7 +164,17 @@ impl Cluster {
 
     /// Returns the errors that nodes have logged or exited with.
     pub fn error_logs(&self) -> Vec<String> {
-        output::errors()
+        output::logs(Level::ERROR)
+    }
+
+    /// Keeps the nodes' log lines up to `level` from now on, for [`Cluster::logs`].
+    pub fn keep_logs(&self, level: Level) {
+        output::keep_logs(level);
+    }
+
+    /// Returns the kept log lines that contain `text`. Each starts like `host 0 WARN`.
+    pub fn logs(&self, text: &str) -> Vec<String> {
+        output::logs(Level::TRACE).into_iter().filter(|line| line.contains(text)).collect()
     }
 
     /// Adds a machine with an empty disk, and returns its index.
@@ -195,6 +209,21 @@ impl Cluster {
     /// Durably writes a file in [`Cluster::dir`].
     pub fn write_file(&self, index: usize, name: &str, contents: impl AsRef<[u8]>) {
         self.disk(index).replace(Path::new(name), Some(contents.as_ref()));
+    }
+
+    /// Copies a host's data directory atomically, like a volume snapshot.
+    pub fn snapshot(&self, index: usize) -> Snapshot {
+        let (disk, dir) = (self.disk(index), self.data_dir(index));
+        let paths =
+            disk.files().into_iter().map(|(path, _)| path).filter(|path| path.starts_with(&dir));
+        paths.map(|path| (path.clone(), disk.read(&path))).collect()
+    }
+
+    /// Replaces the data directory of a stopped server.
+    pub fn restore(&self, index: usize, snapshot: Snapshot) {
+        let disk = self.disk(index);
+        self.snapshot(index).iter().for_each(|(path, _)| disk.replace(path, None));
+        snapshot.iter().for_each(|(path, bytes)| disk.replace(path, Some(bytes)));
     }
 
     fn load_config(&self, index: usize) -> Config {

@@ -38,14 +38,32 @@ pub async fn bootstrap(site: &Site, size: usize) {
     }
 }
 
+/// Starts `size` new nodes with the same tables, and waits until the cluster is healthy.
+pub async fn bootstrap_with(site: &Site, size: usize, reap_after: &str, tables: Value) {
+    let nodes = Vec::from_iter((0..size).map(|_| site.cluster.add_host()));
+    let seeds = Vec::from_iter(nodes.iter().map(|&node| site.cluster.address(node)));
+    let file = json!({
+        "node": {"seeds": seeds},
+        "cluster": {"partitions": 8, "reap_after": reap_after, "exchange_interval": "2s"},
+        "tables": tables,
+    });
+    nodes.into_iter().for_each(|node| start_from(site, node, file.clone()));
+    site.wait_until_healthy(|_| ()).await;
+}
+
 /// Starts a new node from a copy of `file`. Half of the copies have other table settings.
 pub fn start_node(site: &Site, node: usize, mut file: Value) {
-    file["node"]["name"] = json!(format!("n{node}"));
-    file["node"]["listen"] = json!(site.cluster.address(node));
-    file["node"]["data_dir"] = json!(site.cluster.data_dir(node));
     if site.one_in(2) {
         file["tables"] = draw_tables(site);
     }
+    start_from(site, node, file);
+}
+
+/// Starts a new node from a copy of `file`.
+pub fn start_from(site: &Site, node: usize, mut file: Value) {
+    file["node"]["name"] = json!(format!("n{node}"));
+    file["node"]["listen"] = json!(site.cluster.address(node));
+    file["node"]["data_dir"] = json!(site.cluster.data_dir(node));
     write(site, node, &file);
     site.cluster.start(node);
     site.add_node(node);

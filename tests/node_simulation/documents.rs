@@ -156,8 +156,8 @@ impl Document {
 }
 
 mod tests {
-    use kinfold_causality::planted_bugs::PlantedBug;
     use kinfold_simulated_host::Seeds;
+    use kinfold_yjs::planted_bugs::PlantedBug;
 
     use crate::cluster::simulate;
     use crate::scenario::run_only;
@@ -167,6 +167,10 @@ mod tests {
         let run =
             |seed| simulate(seed, |cluster| run_only(cluster, |site| Box::pin(super::run(site))));
         let command = "cargo test --test node_simulation documents -- --nocapture";
-        Seeds { run, command }.assert_finds(PlantedBug::RoomMissesRecreation, 0..40);
+        Seeds { run, command }.assert_finds(
+            PlantedBug::RoomMissesRecreation,
+            "a tab missed the deletion",
+            0..40,
+        );
     }
 }

@@ -11,9 +11,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use kinfold_backup::host::{Scheduler, run_scheduled};
+use kinfold_backup::planted_bugs::PlantedBug;
 use kinfold_base::clock::SeededRng;
 use kinfold_base::simulated::Environment;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted, with_bug};
+use kinfold_causality::planted_bugs::{is_planted, with_bug};
 use kinfold_client::simulated::{Host, with_host};
 use kinfold_net::simulated::{Network, set_network};
 use tokio::runtime::Handle;

@@ -276,7 +276,8 @@ fn is_inconclusive(response: &Response) -> bool {
 }
 
 mod tests {
-    use kinfold_causality::planted_bugs::PlantedBug;
+    use kinfold_node::planted_bugs::PlantedBug as NodeBug;
+    use kinfold_protocol::planted_bugs::PlantedBug;
     use kinfold_simulated_host::Seeds;
 
     use super::{Kind, run_with};
@@ -289,13 +290,21 @@ mod tests {
     fn finds_unmerged_reads_on_a_ready_node() {
         const ACTIVITY: Activity = |site| Box::pin(run_with(site, Kind::MergeFunction));
         let run = |seed| simulate(seed, |cluster| run_only(cluster, ACTIVITY));
-        Seeds { run, command: COMMAND }.assert_finds(PlantedBug::ReadyWithoutModule, 0..40);
+        Seeds { run, command: COMMAND }.assert_finds(
+            PlantedBug::ReadyWithoutModule,
+            "did not merge",
+            0..40,
+        );
     }
 
     #[test]
     fn finds_effects_out_of_order() {
         const ACTIVITY: Activity = |site| Box::pin(run_with(site, Kind::StrictDataType));
         let run = |seed| simulate(seed, |cluster| run_only(cluster, ACTIVITY));
-        Seeds { run, command: COMMAND }.assert_finds(PlantedBug::EffectsOutOfOrder, 0..40);
+        Seeds { run, command: COMMAND }.assert_finds(
+            NodeBug::EffectsOutOfOrder,
+            "follows a failed write",
+            0..40,
+        );
     }
 }

@@ -3,20 +3,19 @@
 //! The operator proceeds as soon as every node is ready and its status is healthy. Every table must
 //! then have all items and accept writes on all replicas, and no node may report a loss.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::ensure;
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_simulated_host::Crash;
 use kinfold_simulation::Procedure;
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::client::{Request, eventually};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Snapshot};
 use crate::config_files;
-use crate::items::{Items, elements, scan};
+use crate::items::{Items, scan};
 use crate::site::Site;
 
 const TABLES: [&str; 2] = ["eventual", "strict"];
@@ -26,9 +25,6 @@ const PROCEDURE_COUNT: usize = 2;
 const SNAPSHOT_AGE: Duration = Duration::from_secs(15);
 /// Time after a clock correction within which writes must succeed again.
 const CLOCK_RECOVERY: Duration = Duration::from_secs(60);
-
-/// The files of a data directory, with their contents.
-type Snapshot = Vec<(PathBuf, Vec<u8>)>;
 
 struct Operator {
     site: Site,
@@ -73,7 +69,7 @@ impl Operator {
                 for node in nodes {
                     cluster.stop(node).await;
                     if procedure == Procedure::ReplaceEachDisk {
-                        self.restore(node, Snapshot::new());
+                        cluster.restore(node, Snapshot::new());
                     }
                     self.start_later(node).await;
                     self.end_step().await;
@@ -101,16 +97,16 @@ impl Operator {
                     .await;
             }
             Procedure::RestoreSnapshot => {
-                let snapshot = self.snapshot(node);
+                let snapshot = cluster.snapshot(node);
                 self.end_step().await;
                 sleep(SNAPSHOT_AGE).await;
                 cluster.crash(node, Crash::PowerLoss);
-                self.restore(node, snapshot);
+                cluster.restore(node, snapshot);
                 self.start_later(node).await;
             }
             Procedure::ColdStart => {
                 nodes.iter().for_each(|&node| cluster.crash(node, Crash::PowerLoss));
-                self.restore(node, Snapshot::new());
+                cluster.restore(node, Snapshot::new());
                 self.add_node();
                 for node in nodes {
                     self.start_later(node).await;
@@ -172,24 +168,17 @@ impl Operator {
         }
     }
 
-    fn snapshot(&self, node: usize) -> Snapshot {
-        let (disk, dir) = (self.site.cluster.disk(node), self.site.cluster.data_dir(node));
-        let paths =
-            disk.files().into_iter().map(|(path, _)| path).filter(|path| path.starts_with(&dir));
-        paths.map(|path| (path.clone(), disk.read(&path))).collect()
-    }
-
-    /// Replaces the data directory of a stopped node.
-    fn restore(&self, node: usize, snapshot: Snapshot) {
-        let disk = self.site.cluster.disk(node);
-        self.snapshot(node).iter().for_each(|(path, _)| disk.replace(path, None));
-        snapshot.iter().for_each(|(path, bytes)| disk.replace(path, Some(bytes)));
-    }
-
     /// Waits for a healthy status, checks what it promises, and adds items.
     async fn end_step(&mut self) {
-        eventually("the cluster is healthy", async || self.check_status().await).await;
         let site = &self.site;
+        site.wait_until_healthy(|status| {
+            assert!(
+                status["data_loss"].is_null(),
+                "no last copy was lost: {}",
+                status["data_loss"]
+            );
+        })
+        .await;
         for table in TABLES {
             assert_eq!(scan(site, table).await, self.items, "the healthy table {table} differs");
         }
@@ -207,38 +196,14 @@ impl Operator {
             self.items.insert(key, value);
         }
     }
-
-    /// Fails with the first reason to keep waiting that a node shows.
-    async fn check_status(&self) -> anyhow::Result<()> {
-        let nodes = self.site.nodes();
-        for &node in &nodes {
-            let readiness = self.site.send(node, &Request::get("/readyz")).await?;
-            ensure!(readiness.is_success(), "node {node}: {readiness}");
-            let status = self.site.send(node, &Request::get("/v1/cluster")).await?.json();
-            assert!(
-                status["data_loss"].is_null(),
-                "no last copy was lost: {}",
-                status["data_loss"]
-            );
-            ensure!(
-                status["under_replicated"] == 0 && status["strict"]["says"] == json!([]),
-                "{status}"
-            );
-            let members = elements(&status["members"]);
-            ensure!(members.len() == nodes.len(), "{status}");
-            for member in members {
-                ensure!(
-                    member["status"] == "up" && member["up"] == true && member["hints"] == 0,
-                    "{status}"
-                );
-            }
-        }
-        Ok(())
-    }
 }
 
 #[test]
 fn seeds_find_a_skipped_rebuild() {
     let seeds = (0..500).filter(|seed| crate::has_operator(*seed));
-    crate::SEEDS.assert_finds(PlantedBug::RebuildSkipped, seeds);
+    crate::SEEDS.assert_finds(
+        PlantedBug::RebuildSkipped,
+        "the healthy table eventual differs",
+        seeds,
+    );
 }

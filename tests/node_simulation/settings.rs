@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use anyhow::ensure;
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_node::planted_bugs::PlantedBug;
 use serde_json::{Value, json};
 
 use crate::client::{Request, eventually};
@@ -161,5 +161,5 @@ impl Operator {
 
 #[test]
 fn seeds_find_a_config_file_applied_before_the_join() {
-    crate::SEEDS.assert_finds(PlantedBug::ConfigAppliedBeforeJoin, 6..50);
+    crate::SEEDS.assert_finds(PlantedBug::ConfigAppliedBeforeJoin, "no operator changed", 6..50);
 }

@@ -8,7 +8,6 @@ mod indexes;
 mod leader_failover;
 mod membership;
 mod module_upgrades;
-mod outdated_directory;
 mod recovery;
 mod status;
 mod stock;

@@ -158,7 +158,7 @@ export function requestDocument(socket) {
 }
 
 /** Returns a function that generates the same integers below its argument for the same seed. */
-export function seededRandom(seed = Number(process.env.KINFOLD_FUZZ_SEED ?? 1)) {
+export function seededRandom(seed = Number(process.env.KINFOLD_SEED ?? 1)) {
   const generator = prng.create(seed);
   return (bound) => prng.int31(generator, 0, bound - 1);
 }

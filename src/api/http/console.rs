@@ -8,6 +8,7 @@ use std::future::ready;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use http_body_util::Full;
 use hyper::header::{
     CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue, IF_NONE_MATCH, LOCATION,
@@ -86,8 +87,7 @@ files![
 
 impl StaticFile {
     fn new(name: &'static str, bytes: &'static [u8]) -> Self {
-        let hash = Sha256::digest(bytes);
-        let digits: String = hash[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = HEXLOWER.encode(&Sha256::digest(bytes)[..16]);
         StaticFile {
             name,
             bytes,

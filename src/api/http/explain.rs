@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use hyper::{Response, StatusCode};
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::{ItemKey, NodeId};
@@ -62,11 +63,7 @@ pub fn value_as_json(bytes: &[u8], content_type: &str) -> (Value, bool) {
 
 fn value_sha256(version: &Version) -> Option<String> {
     let value = version.value.as_ref()?;
-    let mut text = String::from("sha256:");
-    for byte in Sha256::digest(value) {
-        text.push_str(&format!("{byte:02x}"));
-    }
-    Some(text)
+    Some(format!("sha256:{}", HEXLOWER.encode(&Sha256::digest(value))))
 }
 
 fn plural(count: usize, noun: &str) -> String {

@@ -346,7 +346,7 @@ impl From<Rejection> for Problem {
             Rejection::CursorExpired => ErrorCode::CursorExpired,
             Rejection::ValueRejected(_) => ErrorCode::ValueRejected,
             Rejection::Storage(StoreError::Full) => ErrorCode::StorageFull,
-            Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
+            Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Closed) => {
                 ErrorCode::StorageFailed
             }
         };
@@ -355,7 +355,7 @@ impl From<Rejection> for Problem {
             // Mark the write's outcome as unknown: some replicas may have stored the write, and a
             // commit that reported an I/O error may still have reached the disk.
             Rejection::QuorumUnmet { may_be_stored: true, .. }
-            | Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
+            | Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Closed) => {
                 problem.with_unknown_outcome()
             }
             Rejection::ReconcileFailed(reason)

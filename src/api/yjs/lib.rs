@@ -20,6 +20,7 @@ mod keystroke;
 mod metrics;
 mod outbox;
 mod peer_messages;
+pub mod planted_bugs;
 mod presence;
 mod room;
 mod rooms;

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::id::{ItemKey, NodeId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use tokio::time::Instant;
 
 use crate::peer_messages::{ANNOUNCEMENT_TTL, PeerMessage};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of items with subscribers: the rooms of eight full nodes. Any other room is
 /// notified at each announcement, so it polls.

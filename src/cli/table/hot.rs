@@ -2,6 +2,7 @@
 //!
 //! Guarantees: each key is one line, and cannot control the terminal.
 
+use data_encoding::HEXLOWER;
 use kinfold_client::Client;
 use serde_json::Value;
 
@@ -56,8 +57,7 @@ fn format_key(key: &Value) -> String {
         return cell(text);
     }
     let bytes = key["partition_key_base64"].as_str().and_then(output::decode_base64);
-    let hex: String = bytes.iter().flatten().map(|byte| format!("{byte:02x}")).collect();
-    format!("0x{hex}")
+    format!("0x{}", HEXLOWER.encode(&bytes.unwrap_or_default()))
 }
 
 #[cfg(test)]

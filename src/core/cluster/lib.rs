@@ -19,5 +19,6 @@ pub mod detector;
 pub mod format;
 pub mod layout;
 pub mod membership;
+pub mod planted_bugs;
 pub mod preference;
 pub mod ring;

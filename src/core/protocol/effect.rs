@@ -33,6 +33,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::merkle::MerkleHash;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::access::limits::{BucketId, Usage};
+use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, Digest};
+use kinfold_strict::entry::Entry;
+use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
 use serde::{Deserialize, Serialize};
 
 pub use self::file_scan::{ALL_ROW_IDS, FilePage, FileRow, FileScan};
@@ -45,15 +53,6 @@ pub use self::module_calls::{
     ResourceLimit, SchemaCheck, SyncCall, ValidatedWrite,
 };
 pub(crate) use self::typed_replies::{LeafBatch, RowBatch, RowOrHash, SessionRead};
-use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
-use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::merkle::MerkleHash;
-use kinfold_causality::siblings::{SiblingSet, StateHash};
-use kinfold_cluster::access::limits::{BucketId, Usage};
-use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, Digest};
-use kinfold_strict::entry::Entry;
-use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
-
 use crate::changes::{
     self, ChangeFeedPage, ChangeFeedRequest, ChangeLogEntry, ChangeLogPosition, ChangeRetention,
     LogSyncPoint,
@@ -547,6 +546,11 @@ pub enum StoreError {
     Corrupt(String),
     #[error("the store failed: {0}")]
     Io(String),
+    /// The node is stopping, which is not a fault. The request may have been executed. Peers receive
+    /// this as [`StoreError::Io`].
+    #[error("the store is closed, because the node is stopping")]
+    #[serde(skip)]
+    Closed,
 }
 
 impl StoreError {

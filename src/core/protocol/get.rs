@@ -9,10 +9,10 @@
 //! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::message::ReadResponse;
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The progress of a quorum read on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,7 +14,6 @@ use kinfold_causality::dot::Epoch;
 use kinfold_causality::expiry::ClusterClock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_causality::time::Now;
 
@@ -27,6 +26,7 @@ use crate::effect::{DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError
 use crate::hint::DeliveredHint;
 use crate::item::PendingRequestId;
 use crate::message::{Message, MessageId, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::RepairSettings;
 use crate::repair::anti_entropy_rounds::SessionId;
 use crate::repair::budget::BackgroundBudget;

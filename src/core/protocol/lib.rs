@@ -112,6 +112,7 @@ pub mod machine;
 pub mod message;
 pub mod module_logs;
 mod pages;
+pub mod planted_bugs;
 pub mod put;
 pub mod relay;
 mod repair;

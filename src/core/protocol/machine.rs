@@ -30,7 +30,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 use kinfold_cluster::access::limits::{BucketId, Usage};
 use kinfold_cluster::detector::LivenessEvent;
@@ -39,17 +38,26 @@ use kinfold_cluster::membership::{
 };
 
 use crate::cluster::ClusterView;
+pub use crate::cluster::Tables;
 use crate::cluster::lease::HeartbeatLeaseRenewer;
+pub use crate::cluster::modules::MODULE_IDLE_TIMEOUT_MS;
 use crate::cluster::modules::ModuleTracker;
+pub use crate::cluster::publisher::PublishError;
 use crate::cluster::publisher::{CatalogPublisher, PublisherContext};
+pub use crate::cluster::record::MEMBERSHIP_RECORD;
+pub use crate::counters::{Counters, MetricKind};
 use crate::effect::{Effect, Input};
+pub use crate::io::RandomSource;
 use crate::io::{InternalEvent, NodeState};
 use crate::item::ItemCoordinator;
+pub use crate::item::rendering::{merged_content_type, module_siblings};
 use crate::message::{ItemOperation, Message, MessageId};
 use crate::pages::bucket_hashes::BucketHashQueries;
 use crate::pages::change_feed::ChangeFeedCoordinator;
 use crate::pages::page::ScanCoordinator;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::anti_entropy_rounds::AntiEntropy;
+pub use crate::repair::change_log::CLOCK_STEP_DELAY_MS;
 use crate::repair::change_log::ChangeLog;
 use crate::repair::change_record_expiry::ChangeRecordExpiry;
 use crate::repair::corrupt_rows::CorruptRows;
@@ -59,29 +67,20 @@ use crate::repair::hints::HintedHandoff;
 use crate::repair::idempotency_expiry::IdempotencyKeyExpiry;
 use crate::repair::ingest::{IngestQueue, RowSource};
 use crate::repair::misplaced::{self, MisplacedHandoff};
+pub use crate::repair::rebuild::TransferProgress;
 use crate::repair::rebuild::{Rebuild, RebuildProgress, RebuildStage};
 use crate::repair::rebuild_meter::RebuildMeter;
+pub use crate::repair::saved_cursors::CURSORS_RECORD;
 use crate::repair::saved_cursors::{CursorWriter, Cursors};
 use crate::repair::scrub::Scrubber;
+pub use crate::repair::tombstone_gc::REQUIRED_GC_VOTES;
 use crate::repair::tombstone_gc::TombstoneGc;
 use crate::repair::tree_loader::TreeLoader;
-use crate::replica::peer_requests::PeerRequestHandler;
-use crate::strict_tables::StrictTables;
-
-pub use crate::cluster::Tables;
-pub use crate::cluster::modules::MODULE_IDLE_TIMEOUT_MS;
-pub use crate::cluster::publisher::PublishError;
-pub use crate::cluster::record::MEMBERSHIP_RECORD;
-pub use crate::counters::{Counters, MetricKind};
-pub use crate::io::RandomSource;
-pub use crate::item::rendering::{merged_content_type, module_siblings};
-pub use crate::repair::change_log::CLOCK_STEP_DELAY_MS;
-pub use crate::repair::rebuild::TransferProgress;
-pub use crate::repair::saved_cursors::CURSORS_RECORD;
-pub use crate::repair::tombstone_gc::REQUIRED_GC_VOTES;
 pub use crate::repair::{
     DEFAULT_BACKGROUND_PERCENT, DEFAULT_TRANSFER_BYTES_PER_SECOND, RepairSettings,
 };
+use crate::replica::peer_requests::PeerRequestHandler;
+use crate::strict_tables::StrictTables;
 
 /// Interval at which the progress of background work is measured and saved.
 const PROGRESS_INTERVAL_MS: u64 = 1_000;

@@ -16,17 +16,17 @@ use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::ItemIncarnation;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::access::limits::{BucketId, Usage};
 use kinfold_cluster::catalog::{Catalog, Digest};
 use kinfold_cluster::membership::{GossipDelta, GossipDigest, GossipMessage};
 use kinfold_strict::groups;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::editing::DocumentEdit;
 use crate::effect::{Address, ModuleCost, StoreError};
 use crate::format;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::MAX_SIBLING_SET_BYTES;
 use crate::rpc::{PeerRequest, PeerResponse};
 
@@ -289,7 +289,7 @@ pub enum Rejection {
     #[error("the table's module failed, and nothing was written: {0}")]
     ReconcileFailed(String),
     #[error("{0}")]
-    Storage(StoreError),
+    Storage(#[serde(serialize_with = "serialize_store_error")] StoreError),
     #[error("the reconciler is quarantined on this node, and nothing was written: {0}")]
     Quarantined(String),
     /// The write failed validation. Never sent to release 0.1, which has no value validation.
@@ -322,6 +322,26 @@ impl Rejection {
     /// Returns the rejection for a request to which only `got` of the `needed` replicas responded.
     pub fn quorum_unmet(needed: u32, got: u32, may_be_stored: bool) -> Self {
         Rejection::QuorumUnmet { needed, got, may_be_stored }
+    }
+}
+
+impl From<StoreError> for Rejection {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Overloaded => Rejection::Overloaded,
+            error => Rejection::Storage(error),
+        }
+    }
+}
+
+/// Encodes a closed store as an I/O error, which every release can decode.
+fn serialize_store_error<S: Serializer>(
+    error: &StoreError,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match error {
+        StoreError::Closed => StoreError::Io(error.to_string()).serialize(serializer),
+        error => error.serialize(serializer),
     }
 }
 

@@ -12,9 +12,10 @@
 //! durable hint on a node that stored it.
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::MAX_REPLICATION_FACTOR;
 use kinfold_cluster::membership::MAX_LAYOUTS;
+
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of replica sets per write: one for each active layout and value of `n`.
 pub const MAX_REPLICA_SETS: usize = MAX_LAYOUTS * MAX_REPLICATION_FACTOR as usize;

@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::pending::PendingMap;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::random::Rng;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_cluster::ring::Ring;
@@ -44,6 +43,7 @@ use crate::effect::{
 };
 use crate::io::{Io, Job};
 use crate::message::{Message, MessageId};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::write_validation::{CheckStep, TableRules, WriteChecks};
 
 /// Tick interval for the Raft groups while they are idle.
@@ -470,6 +470,7 @@ impl StrictTables {
                 Ok(StrictStoreReply::Unreadable(corruption.to_string()))
             }
             Err(StoreError::Full) => Err(StorageError::Full),
+            Err(StoreError::Closed) => Err(StorageError::Closed),
             Err(error) => Err(StorageError::Failed(error.to_string())),
         };
         self.page_reads.on_reply(io, job_id, &reply);

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::derived::rows;
 use crate::edits;
 use crate::entry::{Change, DedupRecord, Write};
 use crate::migration::evaluate_migration;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{
     Condition, ExpiryPolicy, Item, MAX_DEDUP_VALUE_BYTES, Rejection, Request, RequestAttempt,
     RequestKind, Response, Version, WriteOutcome,

@@ -49,6 +49,7 @@ pub mod groups;
 pub mod in_memory;
 pub mod linearizability;
 mod migration;
+pub mod planted_bugs;
 pub mod raft;
 pub mod request;
 pub mod standby;

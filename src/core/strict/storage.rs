@@ -386,6 +386,9 @@ pub enum StorageError {
     /// The disk has no space for the write.
     #[error("{DISK_FULL_MESSAGE}")]
     Full,
+    /// The node is stopping, which is not a fault.
+    #[error("the store is closed, because the node is stopping")]
+    Closed,
     /// The store could not execute the request for another reason.
     #[error("{0}")]
     Failed(String),
@@ -395,9 +398,7 @@ impl From<StorageError> for Rejection {
     fn from(error: StorageError) -> Self {
         Rejection::Storage(match error {
             StorageError::Full => StorageFailure::DiskFull,
-            StorageError::Corrupt(reason) | StorageError::Failed(reason) => {
-                StorageFailure::Other(reason)
-            }
+            error => StorageFailure::Other(error.to_string()),
         })
     }
 }

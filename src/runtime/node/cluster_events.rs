@@ -4,7 +4,7 @@
 //! node that received the request also logs which client sent it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
 use kinfold_cluster::access::{AccessKey, KeyId};
@@ -14,9 +14,13 @@ use kinfold_cluster::catalog::{
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::machine::Machine;
 
+use crate::Node;
+
 /// Maximum number of simultaneous changes logged individually. Larger batches, such as when a node
 /// joins, are logged as a count.
 const MAX_LOGGED_CHANGES: usize = 16;
+/// Interval at which changes in peer liveness are logged.
+const LIVENESS_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Describes a requested change relative to the current catalog, for the log.
 pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> String {
@@ -188,10 +192,21 @@ pub fn log_member_changes(old_members: &MemberDescriptions, new_members: &Member
 }
 
 /// Whether the failure detector considers each peer up, by name.
-pub type PeerLiveness = BTreeMap<Arc<str>, bool>;
+type PeerLiveness = BTreeMap<Arc<str>, bool>;
+
+/// Logs changes in peer liveness until the node is dropped. Cancel it before closing the node's
+/// connections, after which all peers seem down.
+pub async fn monitor_liveness(node: Weak<Node>) {
+    let mut previous_liveness = PeerLiveness::new();
+    while let Some(liveness) = node.upgrade().map(|node| peer_liveness(&node.cluster.machine())) {
+        log_liveness_changes(&previous_liveness, &liveness);
+        previous_liveness = liveness;
+        tokio::time::sleep(LIVENESS_LOG_INTERVAL).await;
+    }
+}
 
 /// Returns the liveness of all peers that have not been removed.
-pub fn peer_liveness(machine: &Machine) -> PeerLiveness {
+fn peer_liveness(machine: &Machine) -> PeerLiveness {
     let membership = machine.membership();
     let local_id = membership.local_member().node;
     let members = membership.members();
@@ -216,7 +231,7 @@ fn diff_liveness(old_liveness: &PeerLiveness, new_liveness: &PeerLiveness) -> Ve
 }
 
 /// Logs liveness changes, followed by a warning that lists any unreachable members.
-pub fn log_liveness_changes(old_liveness: &PeerLiveness, new_liveness: &PeerLiveness) {
+fn log_liveness_changes(old_liveness: &PeerLiveness, new_liveness: &PeerLiveness) {
     let changes = diff_liveness(old_liveness, new_liveness);
     let unreachable_members = new_liveness.iter().filter(|(_, is_up)| !**is_up);
     let unreachable_count = unreachable_members.clone().count();

@@ -17,7 +17,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::{Catalog, CatalogChange, CatalogChangeError, Digest};
 use kinfold_cluster::config_file::{SectionName, TableSections};
 use kinfold_reconcile::registry::is_built_in;
@@ -25,6 +24,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::status::ConfigStatus;
 use self::worker::Worker;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::{AdminError, CatalogAdmin, ClusterState, Diagnostics, Modules, Readiness, Storage};
 
 /// The tables and modules of a config file.

@@ -11,7 +11,6 @@ use std::cell::Cell;
 use std::sync::{Arc, OnceLock, Weak};
 
 use kinfold_base::simulated;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::Catalog;
 use kinfold_protocol::effect::{
@@ -24,7 +23,8 @@ use tokio::sync::oneshot;
 use crate::driver::inbox::Inbox;
 use crate::host::{self, Delay, DelayCause};
 use crate::machine_lock::{MachineGuard, MachineLock};
-use crate::{AdminError, NodeServices, Readiness};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::{AdminError, NodeServices};
 
 /// Maximum capacity, in elements, of a per-thread effect or input buffer that is kept for reuse.
 /// Larger buffers are freed.
@@ -63,7 +63,6 @@ pub struct Driver {
     transport: OnceLock<Arc<dyn Transport>>,
     /// Weak, because the components that handle effects use the driver.
     handler: Weak<dyn EffectHandler>,
-    readiness: Arc<Readiness>,
     /// Whether the Tokio runtime is single-threaded. If so, client requests are queued and
     /// processed in batches, which saves about 10% CPU through cache locality. On a multi-threaded
     /// runtime, one thread's batch would block the other threads.
@@ -76,7 +75,6 @@ impl Driver {
     pub(crate) fn new(
         machine: Arc<MachineLock>,
         services: NodeServices,
-        readiness: &Arc<Readiness>,
         handler: Weak<dyn EffectHandler>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|weak_self| Driver {
@@ -86,7 +84,6 @@ impl Driver {
             services,
             transport: OnceLock::new(),
             handler,
-            readiness: readiness.clone(),
             is_single_threaded: !host::is_multi_threaded(),
             is_simulated: simulated::is_active(),
         })
@@ -296,13 +293,11 @@ impl Driver {
 
     /// Converts a store's reply to an input, and logs it if it is an unexpected error.
     fn store_result(&self, job: JobId, reply: StoreResult) -> Input {
-        // Overload is not logged per request, and the store logs a full disk once. During shutdown
-        // the store is closed, which does not affect acknowledged writes.
-        if let Err(error) = &reply
-            && !matches!(error, StoreError::Overloaded | StoreError::Full)
-            && !self.readiness.is_shutting_down()
-        {
-            tracing::error!(%error, "store request failed");
+        match &reply {
+            // Overload is not logged per request, and the store logs a full disk once.
+            Ok(_) | Err(StoreError::Overloaded | StoreError::Full) => {}
+            Err(StoreError::Closed) => tracing::debug!("a request reached the closed store"),
+            Err(error) => tracing::error!(%error, "store request failed"),
         }
         Input::StoreResult { job, reply }
     }
@@ -349,9 +344,7 @@ impl Driver {
         // this future.
         let callback = Box::new(move |result| drop(reply_sender.send(result)));
         self.services.store.submit(request, callback);
-        async {
-            reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
-        }
+        async { reply.await.unwrap_or(Err(StoreError::Closed)) }
     }
 
     pub(crate) fn transport(&self) -> &Arc<dyn Transport> {

@@ -46,10 +46,6 @@ impl EffectHandler for Node {
             Effect::ItemChanged { key } => {
                 self.live_clients.on_item_event(&key, ItemEvent::Changed)
             }
-            // The state machine keeps running while the store closes, so its last writes can fail.
-            Effect::ReportFault { text } if self.readiness.is_shutting_down() => {
-                tracing::warn!(node = %self.name(), "during shutdown: {text}")
-            }
             Effect::ReportFault { text } => tracing::error!(node = %self.name(), "{text}"),
             response => self.requests.complete(response),
         }

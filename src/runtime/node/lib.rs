@@ -32,6 +32,7 @@ pub mod metrics;
 mod modules;
 mod no_modules;
 mod node;
+pub mod planted_bugs;
 mod readiness;
 mod replication;
 mod requests;

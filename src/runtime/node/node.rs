@@ -70,7 +70,7 @@ impl Node {
         let cluster = ClusterState::new(name, clock, &machine);
         let readiness = Readiness::new(&cluster);
         Arc::new_cyclic(|node: &Weak<Node>| {
-            let driver = Driver::new(machine, services.clone(), &readiness, node.clone());
+            let driver = Driver::new(machine, services.clone(), node.clone());
             let requests = Requests::new(&driver, &cluster, &readiness);
             let scans = Scans::new(&cluster, &requests);
             let feeds = Feeds::new(&cluster, &readiness, &requests, metrics);

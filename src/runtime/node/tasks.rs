@@ -12,14 +12,11 @@ use kinfold_protocol::effect::Input;
 use tokio::time::MissedTickBehavior;
 
 use crate::driver::inbox::Inbox;
-use crate::{Node, cluster_events, lock};
+use crate::{Node, lock};
 
 /// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
 /// and an idle tick costs about a microsecond.
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Interval at which changes in peer liveness are logged.
-const LIVENESS_LOG_INTERVAL_MS: u64 = 1_000;
 
 /// Interval at which rate limit usage is broadcast to peers. Between broadcasts, nodes admit
 /// requests independently and can jointly exceed a limit.
@@ -74,8 +71,6 @@ async fn process_inbox(inbox: Arc<Inbox>, node: Weak<Node>) {
 async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
     let mut has_reported_join = false;
     let mut last_usage_broadcast_ms = 0;
-    let mut last_liveness_check_ms = 0;
-    let mut previous_liveness = cluster_events::PeerLiveness::new();
     let mut not_ready_reason = None;
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -91,15 +86,6 @@ async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
             if !usage.is_empty() {
                 node.driver.step(Input::LocalUsage { usage });
             }
-        }
-        // A stopping node closes its connections, so all peers seem down while its store closes.
-        if now_ms >= last_liveness_check_ms + LIVENESS_LOG_INTERVAL_MS
-            && !node.readiness.is_shutting_down()
-        {
-            last_liveness_check_ms = now_ms;
-            let liveness = cluster_events::peer_liveness(&node.cluster.machine());
-            cluster_events::log_liveness_changes(&previous_liveness, &liveness);
-            previous_liveness = liveness;
         }
         node.readiness.log_readiness_change(&mut not_ready_reason);
         if !has_reported_join {

@@ -87,7 +87,9 @@ impl Error {
             Error::Admin(AdminError::Rejected(rejection)) => matches!(
                 rejection,
                 Rejection::QuorumUnmet { may_be_stored: true, .. }
-                    | Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_))
+                    | Rejection::Storage(
+                        StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Closed
+                    )
             ),
             Error::PromotionIncomplete(_) => true,
             Error::Context(_, error) => error.may_be_stored(),

@@ -36,7 +36,6 @@ pub(crate) mod storage;
 mod trees;
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_protocol::effect::StoreReply;
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +47,7 @@ use self::runs::Run;
 use self::scrub::{Scrub, ScrubPosition};
 pub(crate) use self::storage::{IndexError, RowStorage, Storage, StorageMut};
 use self::storage::{IndexResult, MANIFEST_KEY};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Number of buffered entries that triggers a flush. They take 4 MiB of memory, and a flush blocks
 /// the file's writes for about 10 ms.

@@ -24,6 +24,7 @@
 mod copy;
 mod leaf_index;
 pub mod memory;
+pub mod planted_bugs;
 pub mod sqlite;
 pub mod startup;
 mod strict;

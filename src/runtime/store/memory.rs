@@ -19,7 +19,6 @@ use std::sync::{Mutex, MutexGuard};
 
 use kinfold_causality::evicted_keys::{apply_with_evicted_keys, keys_to_look_up};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes::ChangeLogPosition;
 use kinfold_protocol::effect::{DueTimes, LeafChange, StoreError, StoreReply, StoreRequest};
@@ -31,6 +30,7 @@ use self::evicted_keys::EvictedIdempotencyKeys;
 use self::leaf_storage::IndexedFile;
 use self::strict::StrictMemoryStore;
 use crate::leaf_index::{LeafIndex, Task};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::{ReplyCallback, Store, StoreStats};
 
 /// Number of simulated database files, each of which can lose data independently. Partitions are
@@ -212,7 +212,7 @@ impl MemoryStore {
 impl MemoryStoreState {
     fn execute(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
         if self.is_closed {
-            return Err(StoreError::Io("the store is closed".into()));
+            return Err(StoreError::Closed);
         }
         let corruption_count = &mut self.stats.corrupt_rows;
         let contents = &mut self.contents;

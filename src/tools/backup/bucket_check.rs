@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::merkle::{bucket_of, key_hash, leaf_hash};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::format::backup_stream::PartitionHashes;
 use rusqlite::OptionalExtension;
@@ -26,6 +25,7 @@ use crate::checksums::{ChecksumsByPartition, load_checksums, save_checksums};
 use crate::cluster_client::{ClusterInfo, TableInfo};
 use crate::cpu_yield::CpuYielder;
 use crate::file::BackupFile;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::scanner::TableScanPlan;
 
 /// Returns the metadata key for the number of the latest run that checked the table's buckets.

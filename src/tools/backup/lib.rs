@@ -43,6 +43,7 @@ pub mod live_restore;
 mod loader;
 mod modules;
 mod operations;
+pub mod planted_bugs;
 pub mod resolver;
 pub mod restore;
 mod restore_point;

@@ -12,7 +12,7 @@ mod threads;
 
 pub use self::disk::{Corruption, Crash, Disk, Fault};
 pub use self::options::random_options;
-pub use self::seeds::{Seeds, env_number};
+pub use self::seeds::Seeds;
 pub use self::threads::{Entered, Process};
 
 #[cfg(test)]

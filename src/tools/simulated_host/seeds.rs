@@ -1,10 +1,9 @@
 //! Runs, replays and searches the seeds of a simulation.
 
 use std::fmt::Debug;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kinfold_base::clock::{SeededRng, Stopwatch};
-use kinfold_causality::planted_bugs::{self, PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::{self, Bug, assert_found, catch_panic, with_bug};
 
 /// The seeds of one simulation. `T` is what must be equal in two runs of a seed.
 pub struct Seeds<T> {
@@ -16,7 +15,7 @@ pub struct Seeds<T> {
 
 impl<T: PartialEq + Debug> Seeds<T> {
     fn try_run(&self, seed: u64) -> Result<T, String> {
-        attempt(|| (self.run)(seed))
+        catch_panic(|| (self.run)(seed))
     }
 
     fn describe_failure(&self, seed: u64, violation: &str) -> String {
@@ -41,32 +40,28 @@ impl<T: PartialEq + Debug> Seeds<T> {
         );
     }
 
-    /// Asserts that one of `seeds` fails with the bug, fails identically again, and passes without it.
-    pub fn assert_finds(&self, bug: PlantedBug, seeds: impl IntoIterator<Item = u64>) {
-        let run_with_bug = |seed| with_bug(bug, || self.try_run(seed));
-        let failure = seeds.into_iter().find_map(|seed| Some((seed, run_with_bug(seed).err()?)));
-        let (seed, violation) = failure.unwrap_or_else(|| panic!("no seed finds {bug:?}"));
-        println!("seed {seed} finds {bug:?}: {violation}");
-        assert_eq!(run_with_bug(seed), Err(violation), "seed {seed} is not deterministic");
-        self.assert_passes(seed);
+    /// Asserts that one of `seeds` fails `check` with the bug, fails identically again, and passes
+    /// without it. See [`assert_found`].
+    pub fn assert_finds(&self, bug: impl Bug, check: &str, seeds: impl IntoIterator<Item = u64>) {
+        let (seed, violation) = assert_found(bug, check, seeds, |seed| self.try_run(seed).err());
+        let replay = with_bug(bug, || self.try_run(seed));
+        assert_eq!(replay, Err(violation), "seed {seed} is not deterministic");
     }
 
     /// Runs seeds from `KINFOLD_SEED` on, or from a random one, until `KINFOLD_RUNS` or
     /// `KINFOLD_MINUTES` is reached. Without either, runs one. `KINFOLD_BROKEN` names a planted bug.
     pub fn run_from_env(&self) {
-        let first_seed =
-            env_number("KINFOLD_SEED").unwrap_or_else(|| SeededRng::from_system().next_u64() >> 32);
-        let minutes = env_number("KINFOLD_MINUTES");
-        let max_runs = env_number("KINFOLD_RUNS").unwrap_or(minutes.map_or(1, |_| u64::MAX));
+        let first_seed = kinfold_test_support::seed()
+            .unwrap_or_else(|| SeededRng::from_system().next_u64() >> 32);
+        let duration = kinfold_test_support::duration();
+        let max_runs = kinfold_test_support::runs().unwrap_or(duration.map_or(1, |_| u64::MAX));
         if let Ok(name) = std::env::var("KINFOLD_BROKEN") {
             planted_bugs::enable_for_process(name);
         }
 
         let stopwatch = Stopwatch::start();
         let (mut runs, mut failed_seeds) = (0, Vec::new());
-        while runs < max_runs
-            && minutes.is_none_or(|minutes| stopwatch.elapsed().as_secs() / 60 < minutes)
-        {
+        while runs < max_runs && duration.is_none_or(|duration| stopwatch.elapsed() < duration) {
             let seed = first_seed.wrapping_add(runs);
             if let Err(violation) = self.try_run(seed) {
                 println!("{}", self.describe_failure(seed, &violation));
@@ -77,18 +72,4 @@ impl<T: PartialEq + Debug> Seeds<T> {
         println!("ran {runs} seeds from {first_seed} in {} s", stopwatch.elapsed().as_secs());
         assert!(failed_seeds.is_empty(), "these seeds fail: {failed_seeds:?}");
     }
-}
-
-/// Returns the message of a failed check as an error.
-pub(crate) fn attempt<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-        text.or(panic.downcast_ref::<String>().cloned()).unwrap_or_default()
-    })
-}
-
-/// Returns the value of an environment variable. Panics unless it is unset or a whole number.
-pub fn env_number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a whole number, not {text:?}")))
 }

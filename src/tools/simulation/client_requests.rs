@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, RingPosition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::planted_bugs::is_planted;
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_protocol::effect::{Input, RequestId, StoreRequest};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_protocol::replica::{ClientWrite, Mutation};
 
 use crate::coverage::Check;

@@ -17,7 +17,6 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Digest;
 use kinfold_cluster::membership::lease::LEASE_RECORD;
@@ -33,6 +32,7 @@ use kinfold_store::startup::StoredState;
 use kinfold_strict::storage::{StoredNode, StrictStoreReply, StrictStoreRequest};
 
 use crate::coverage::Check;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::random::Choose;
 use crate::storage::{Storage, StoredRow};
 use crate::{SimEvent, Simulation};

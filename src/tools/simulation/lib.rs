@@ -46,6 +46,7 @@ pub mod module_simulation;
 mod network;
 mod operator;
 pub mod plan;
+pub mod planted_bugs;
 mod publish;
 mod random;
 mod rebuild_check;
@@ -66,6 +67,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
 use bytes::Bytes;
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::event_queue::EventQueue;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::{ChangeOutcome, Digest};
+use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+use kinfold_protocol::changes::ChangeFeedPage;
+use kinfold_protocol::data_loss::DataLoss;
+use kinfold_protocol::effect::{
+    Address, Effect, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage,
+    StoreRequest, StoreResult,
+};
+use kinfold_protocol::machine::{Machine, PublishError};
+use kinfold_protocol::message::{ItemRequest, Rejection, Response};
+use kinfold_reconcile::native::NativeModuleRunner;
+use kinfold_store::startup::Startup;
+use kinfold_strict::request::Response as StrictResponse;
 
 use self::audit::StoreAudit;
 pub use self::check::wait_for_convergence;
@@ -86,25 +106,6 @@ use self::storage::StorageFactory;
 pub use self::tables::{RAW_TABLE, UNION_TABLE};
 use self::trace::Tracer;
 pub use self::violation::Violation;
-use kinfold_base::clock::SeededRng;
-use kinfold_causality::dot::Dot;
-use kinfold_causality::event_queue::EventQueue;
-use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
-use kinfold_causality::siblings::SiblingSet;
-use kinfold_causality::time::Now;
-use kinfold_cluster::catalog::{ChangeOutcome, Digest};
-use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
-use kinfold_protocol::changes::ChangeFeedPage;
-use kinfold_protocol::data_loss::DataLoss;
-use kinfold_protocol::effect::{
-    Address, Effect, Input, JobId, ModuleRequest, ModuleResponse, RequestId, ScanPage,
-    StoreRequest, StoreResult,
-};
-use kinfold_protocol::machine::{Machine, PublishError};
-use kinfold_protocol::message::{ItemRequest, Rejection, Response};
-use kinfold_reconcile::native::NativeModuleRunner;
-use kinfold_store::startup::Startup;
-use kinfold_strict::request::Response as StrictResponse;
 
 /// An event for one incarnation of a node. It is dropped if the node has restarted since.
 struct NodeEvent {

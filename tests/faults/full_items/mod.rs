@@ -2,7 +2,7 @@
 //! shrunk, replicated and backed up.
 //!
 //! Each of three isolated replicas fills the same items to the table's limit, so most merged values
-//! are far above it. `KINFOLD_FAULTS_SEED` selects the sizes of the elements.
+//! are far above it. `KINFOLD_SEED` selects the sizes of the elements.
 
 mod encoding;
 mod item;
@@ -11,7 +11,6 @@ use kinfold_cluster::catalog::TableDefinition;
 
 use self::encoding::BUILT_INS;
 use self::item::{Item, Shape};
-use super::env_number;
 use super::heal::wait_for_convergence;
 use crate::common::{Cluster, ClusterConfig, Node, use_batch_scheduling, wait_until};
 
@@ -39,8 +38,8 @@ fn full_items_stay_usable_with_default_limits() {
 
 fn check_full_items(limits: Limits) {
     use_batch_scheduling();
-    let seed = env_number("KINFOLD_FAULTS_SEED").unwrap_or(1);
-    println!("KINFOLD_FAULTS_SEED={seed}");
+    let seed = kinfold_test_support::seed().unwrap_or(1);
+    println!("KINFOLD_SEED={seed}");
     let shapes = [Shape::SmallElements, Shape::LargeElements, Shape::ManyWriters];
     let new_items = |module| shapes.map(|shape| Item::new(module, shape, limits, seed));
     let mut items: Vec<Item> = BUILT_INS.into_iter().flat_map(new_items).collect();

@@ -5,8 +5,9 @@ use std::fmt::{self, Write};
 use std::panic;
 use std::sync::{LazyLock, Once};
 
-use kinfold_simulated_host::env_number;
+use kinfold_test_support::env_number;
 use tracing::field::Field;
+use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 /// 1 prints the scenario's events and the nodes' logs, 2 adds debug logs, and 3 adds packets.
@@ -14,7 +15,9 @@ pub static TRACE_LEVEL: LazyLock<u64> = LazyLock::new(|| env_number("KINFOLD_TRA
 
 thread_local! {
     static NOW_MS: Cell<u64> = const { Cell::new(0) };
-    static ERRORS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static LOGS: RefCell<Vec<(Level, String)>> = const { RefCell::new(Vec::new()) };
+    /// The most verbose level that `LOGS` keeps.
+    static KEPT_LEVEL: Cell<Level> = const { Cell::new(Level::ERROR) };
     static FIRST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -30,7 +33,8 @@ pub fn reset() {
             print_panic(info);
         }));
     });
-    ERRORS.take();
+    LOGS.take();
+    KEPT_LEVEL.set(Level::ERROR);
     FIRST_PANIC.take();
 }
 
@@ -46,9 +50,16 @@ pub fn trace(line: fmt::Arguments) {
     }
 }
 
-/// Returns the errors that nodes have logged.
-pub fn errors() -> Vec<String> {
-    ERRORS.with_borrow(Clone::clone)
+/// Keeps the following log lines up to `level`, instead of only the errors.
+pub fn keep_logs(level: Level) {
+    KEPT_LEVEL.set(level);
+}
+
+/// Returns the kept log lines up to `max_level`, in order.
+pub fn logs(max_level: Level) -> Vec<String> {
+    LOGS.with_borrow(|logs| {
+        logs.iter().filter(|(level, _)| *level <= max_level).map(|(_, line)| line.clone()).collect()
+    })
 }
 
 /// Returns the message of the run's first panic, even if Tokio has caught it.
@@ -59,13 +70,18 @@ pub fn first_panic() -> Option<String> {
 struct Collector;
 
 impl Subscriber for Collector {
+    /// Prevents caching, because each thread has its own level.
+    fn register_callsite(&self, _: &Metadata<'_>) -> Interest {
+        Interest::sometimes()
+    }
+
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let max_level = match *TRACE_LEVEL {
             0 => Level::ERROR,
             1 => Level::INFO,
             _ => Level::DEBUG,
         };
-        metadata.is_event() && *metadata.level() <= max_level
+        metadata.is_event() && *metadata.level() <= max_level.max(KEPT_LEVEL.get())
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -84,8 +100,8 @@ impl Subscriber for Collector {
         // The directory's name differs between runs.
         let line = line.replace(&*host.disk.path().to_string_lossy(), "");
         trace(format_args!("{line}"));
-        if level == Level::ERROR {
-            ERRORS.with_borrow_mut(|errors| errors.push(line));
+        if level <= KEPT_LEVEL.get() {
+            LOGS.with_borrow_mut(|logs| logs.push((level, line)));
         }
     }
 

@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use tokio::time::Instant;
 
 use super::{ClientId, Effect, REJECTION_TTL, Room};
 use crate::frames::{self, SyncKind};
 use crate::outbox::{Close, CloseCause};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::token::Access;
 
 /// The size of a client's unstored updates at which its socket is no longer read.

@@ -2,20 +2,21 @@
 //!
 //! Two nodes have rooms, and a third stores the item. Messages between nodes are lost and reordered,
 //! tasks fail before or after they take effect, nodes crash, and the item is written over HTTP,
-//! deleted and restored. `KINFOLD_CASES` sets the number of seeds.
+//! deleted and restored. `KINFOLD_RUNS` sets the number of seeds.
 
 mod table;
 mod world;
 
 use std::time::Duration;
 
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::assert_found;
 
 use self::table::{Doc, OVERSIZED_EDIT};
 use self::world::World;
 use super::*;
 use crate::frames::SyncKind;
 use crate::outbox::CloseCause;
+use crate::planted_bugs::PlantedBug;
 
 const DEFAULT_SEEDS: u64 = 1_000;
 const STEPS: usize = 300;
@@ -81,30 +82,26 @@ fn check(world: &World) -> Result<(), &'static str> {
 
 #[test]
 fn rooms_keep_their_guarantees() {
-    let seeds = std::env::var("KINFOLD_CASES").map(|count| count.parse().expect("a number"));
-    for seed in 0..seeds.unwrap_or(DEFAULT_SEEDS) {
+    for seed in kinfold_test_support::seeds(0..DEFAULT_SEEDS) {
         assert_eq!(run(seed), Ok(()), "seed {seed}");
     }
 }
 
 #[test]
 fn model_finds_each_planted_bug() {
-    for bug in [
-        PlantedBug::RoomRespondsBeforeRequest,
-        PlantedBug::RoomRejectsSilently,
-        PlantedBug::RoomDropsEditsAfterOutage,
-        PlantedBug::RoomWriteHidesOthers,
-        PlantedBug::RoomSkipsResync,
-        PlantedBug::RoomMissesRecreation,
-        PlantedBug::RoomWritesToAnyIncarnation,
-        PlantedBug::RoomClosesLaterVisitors,
-        PlantedBug::RoomRelaysAcrossIncarnations,
-        PlantedBug::RoomNotifiedOnlyOnce,
+    for (bug, check) in [
+        (PlantedBug::RoomRespondsBeforeRequest, "an edit was lost silently"),
+        (PlantedBug::RoomRejectsSilently, "an edit was lost silently"),
+        (PlantedBug::RoomDropsEditsAfterOutage, "an edit was lost silently"),
+        (PlantedBug::RoomWriteHidesOthers, "a client differs from the stored document"),
+        (PlantedBug::RoomSkipsResync, "a client differs from the stored document"),
+        (PlantedBug::RoomMissesRecreation, "a deleted edit came back"),
+        (PlantedBug::RoomWritesToAnyIncarnation, "a deleted edit came back"),
+        (PlantedBug::RoomClosesLaterVisitors, "a later visitor was disconnected"),
+        (PlantedBug::RoomRelaysAcrossIncarnations, "a deleted edit came back"),
+        (PlantedBug::RoomNotifiedOnlyOnce, "a client differs from the stored document"),
     ] {
-        let search = || (0..DEFAULT_SEEDS).find_map(|seed| Some((seed, run(seed).err()?)));
-        let (seed, violation) =
-            with_bug(bug, search).unwrap_or_else(|| panic!("{bug:?} is missed"));
-        println!("{bug:?}: seed {seed}: {violation}");
+        assert_found(bug, check, 0..DEFAULT_SEEDS, |seed| run(seed).err().map(str::to_owned));
     }
 }
 

@@ -12,12 +12,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::incarnation::ItemIncarnation;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use tokio::time::Instant;
 
 use super::{ClientId, Effect, Room};
 use crate::frames::{self, ClientMessage, PresenceEntry, SyncKind};
 use crate::peer_messages::{ANNOUNCEMENT_TTL, PeerMessage};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::presence::{Presence, Source};
 
 /// The number of ticks between announcements.

@@ -11,7 +11,6 @@ use kinfold_base::backoff::Backoff;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::incarnation::ItemIncarnation;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use tokio::time::Instant;
 
@@ -19,6 +18,7 @@ use super::edits::Edit;
 use super::{Client, ClientId, Effect, Room};
 use crate::frames::{self, SyncKind};
 use crate::outbox::{Close, CloseCause};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::token::Access;
 
 /// Minimum interval between a round and a read for which no client waits.

@@ -15,10 +15,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::TableId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::{Catalog, TableEntry};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The first format version whose nodes follow the stages.
 pub(crate) const STAGED_CHANGE_FORMAT_VERSION: u32 = 7;

@@ -22,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinfold_causality::id::{ClusterId, NodeId, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::lease::HeartbeatLease;
@@ -32,6 +31,7 @@ use super::{
 };
 use crate::format;
 use crate::layout::{Layout, PlacementCandidate};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 mod provisional;
 

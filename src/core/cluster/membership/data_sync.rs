@@ -15,11 +15,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{NodeId, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::member::PENDING_TRANSFERS;
 use super::{Member, Membership};
 use crate::catalog::{Catalog, STAGED_CHANGE_FORMAT_VERSION, VersionedCounts};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// How a catalog change reached this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -22,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::expiry;
 use kinfold_causality::id::{ClusterId, NodeId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +33,7 @@ use super::{
 use crate::catalog::{Catalog, EntryDigest};
 use crate::format;
 use crate::layout::Layout;
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Number of peers to which a metadata change is pushed immediately. With a fanout of three, a
 /// change reaches a thousand nodes in about seven hops.

@@ -9,7 +9,6 @@ use std::collections::{BTreeSet, VecDeque};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle::{FANOUT, MerkleHash};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{
@@ -17,6 +16,7 @@ use super::{
     MAX_LEAVES_PER_MESSAGE, MAX_LEVEL, RESPONSE_TIMEOUT_MS, SyncTarget, estimate_rows_bytes,
 };
 use crate::effect::StoreRequest;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::MerkleTrees;
 
 /// The delay before a pull asks an overloaded peer again.

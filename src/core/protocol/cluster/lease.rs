@@ -1,11 +1,11 @@
 //! Durably reserves ranges of heartbeat numbers before the node gossips them. See
 //! [`membership::lease`](kinfold_cluster::membership::lease) for the rationale.
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
 
 use crate::effect::StoreRequest;
 use crate::io::{Io, Job};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Renews this node's durable reservation of heartbeat numbers.
 #[derive(Default)]

@@ -16,13 +16,13 @@ use std::sync::Arc;
 
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
 use kinfold_cluster::layout::Layout;
 use kinfold_cluster::membership::{MemberStatus, Membership, SyncGoal};
 use kinfold_cluster::ring::Ring;
 
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// The cluster's tables, by name.

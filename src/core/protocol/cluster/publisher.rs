@@ -26,7 +26,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome, Digest,
 };
@@ -37,6 +36,7 @@ use super::modules::ModuleTracker;
 use crate::effect::{Effect, RequestId};
 use crate::io::{Io, Job, NodeState};
 use crate::message::{Message, MessageId};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of concurrent catalog changes per node. They are rare, and each holds a
 /// definition in memory.

@@ -13,12 +13,11 @@
 
 use std::collections::VecDeque;
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::deferred::DeferredRequest;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::io::Io;
 use crate::message::{Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Returns the rejection for a request that arrived after its deadline.
 pub(super) fn deadline_exceeded() -> Rejection {

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestOrigin, RequestStage};
 use crate::effect::StoreError;
 use crate::io::{Io, PendingRpc};
 use crate::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Number of request ids that a node remembers, to detect a forwarded request that the network
 /// delivered twice. Enough for at least a second of traffic, while duplicates arrive within

@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::replica::LastMintedDot;
 use kinfold_causality::siblings::SiblingSet;
 
@@ -23,6 +22,7 @@ use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestOrigin, Re
 use crate::effect::{StoreError, StoreRequest};
 use crate::io::{Io, Job};
 use crate::message::{ItemRequest, MAX_GROUP_SIZE, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{Mutation, Row};
 
 /// Maximum total payload of a group with several members. Larger writes gain little from sharing a

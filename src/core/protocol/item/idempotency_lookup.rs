@@ -11,13 +11,13 @@
 
 use kinfold_causality::evicted_keys::{self, RETENTION_MS};
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::group_commit::GROUP_READ_MIN_VERSION;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::io::Io;
 use crate::message::{Message, MessageId};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Interval between checks that all peers are reachable.
 const CHECK_INTERVAL_MS: u64 = 1_000;

@@ -11,7 +11,6 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, Expiry, ExpiryChange};
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::incarnation::{INCARNATION_FORMAT_VERSION, ItemIncarnation};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::group_commit::Group;
@@ -22,6 +21,7 @@ use crate::editing::{self, DocumentEdit};
 use crate::effect::{ModuleRequest, ModuleResponse, Operation};
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{
     LastMintedDot, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
 };

@@ -5,7 +5,6 @@
 use kinfold_causality::context::Context;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyStatus;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
@@ -15,6 +14,7 @@ use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, ReadResponse, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Row;
 
 impl ItemCoordinator {

@@ -11,12 +11,12 @@ use kinfold_causality::context::Context;
 use kinfold_causality::expiry::{self, Expiry, NEVER_EXPIRES_US};
 use kinfold_causality::format::token;
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
 use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 use crate::message::{Rejection, Response, ValueResponse};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The media type of a CRDT's internal state, which clients never see.
 pub(crate) const STATE_CONTENT_TYPE: &str = "application/octet-stream";

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::put::{PutAction, QuorumWrite, ReplicaSet};
 use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome, SiblingLimits};
 
@@ -318,9 +318,8 @@ impl ItemCoordinator {
         pending_request.stage = RequestStage::AwaitingReplicas;
         pending_request.has_pending_job = false;
         let rejection = match error {
-            StoreError::Overloaded => Rejection::Overloaded,
             // Another primary may have an intact row and free space, so forward the request.
-            StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Full
+            StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Full | StoreError::Closed
                 if pending_request.local_store_error.is_none()
                     && !pending_request.has_responded
                     && pending_request.origin.is_client() =>
@@ -328,7 +327,7 @@ impl ItemCoordinator {
                 pending_request.local_store_error = Some(error);
                 return self.start_request(io, id);
             }
-            error => Rejection::Storage(error),
+            error => error.into(),
         };
         self.reject(io, id, rejection);
     }

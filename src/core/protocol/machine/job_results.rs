@@ -3,7 +3,6 @@
 //! Invariant: the Merkle trees are updated with each row change before any component sees it.
 
 use kinfold_causality::id::{Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::{Machine, io};
 use crate::effect::{
@@ -11,6 +10,7 @@ use crate::effect::{
     StoreResult,
 };
 use crate::io::Job;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::peers;
 
 impl Machine {

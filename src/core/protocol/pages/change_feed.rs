@@ -15,8 +15,8 @@ mod fetcher;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use fetcher::ChangeFetcher;
 use kinfold_causality::id::{NodeId, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::Table;
 
 use super::renderer::PageRenderer;
@@ -29,9 +29,9 @@ use crate::cluster::primaries;
 use crate::effect::{Effect, ModuleResponse, RequestId};
 use crate::io::{Io, Job};
 use crate::message::Rejection;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::change_log::now_us;
 use crate::trees::ReplicationFactor;
-use fetcher::ChangeFetcher;
 
 /// Maximum concurrent change feed consumers per node; more are rejected. A long-polling consumer
 /// takes about 1 KB.

@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::catalog::Table;
 
 use super::range_read::{JoinedRow, QuorumRangeRead, QuorumStatus};
@@ -24,6 +23,7 @@ use crate::effect::{
 };
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::scan::{KeyRange, ScanRequest, ScanResponse};
 
 /// Maximum number of scan pages that a node builds concurrently; further requests are rejected.

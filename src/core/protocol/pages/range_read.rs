@@ -12,9 +12,9 @@
 //! Items stored only on fallbacks can be missed.
 
 use kinfold_causality::id::{ItemKey, NodeId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::scan::{KeyRange, ScanResponse, ScanRow};
 
 /// The progress of a range read on one replica.

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::file_pulls::FilePulls;
 use super::ingest::RowSource;
@@ -23,6 +22,7 @@ use crate::cluster::primaries;
 use crate::effect::{RowBatch, SessionRead, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Maximum number of anti-entropy sessions that compare trees at once.

@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::planted_bugs::is_planted;
 use kinfold_causality::siblings::SiblingSet;
+use kinfold_strict::planted_bugs::PlantedBug;
 
 use crate::anti_entropy::RESPONSE_TIMEOUT_MS;
 use crate::cluster::primaries;

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::budget::{BackgroundTask, StepTiming};
 use crate::effect::{
@@ -21,6 +20,7 @@ use crate::effect::{
     StoreResult,
 };
 use crate::io::{Io, Job};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Rows per page: as many as one vote covers.
 const PAGE_ROWS: usize = 512;

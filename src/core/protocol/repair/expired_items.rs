@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::expiry::ItemExpiry;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::budget::{BackgroundTask, StepTiming};
@@ -28,6 +27,7 @@ use crate::anti_entropy::{
 use crate::cluster::primaries;
 use crate::effect::{DueKind, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
 use crate::io::{Io, Job};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// Maximum number of expired items queued for removal, at about 100 bytes each. Sweeps wait

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use kinfold_causality::id::NodeId;
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 
 use super::budget::{BackgroundTask, StepTiming};
@@ -16,6 +15,7 @@ use crate::effect::{Hint, StoreReply, StoreRequest, StoreResult};
 use crate::hint::{DeliveredHint, HINT_BATCH_SIZE, HINT_INTERVAL_MS, HintScheduler};
 use crate::io::{Io, Job, PendingRpc};
 use crate::message::{Message, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::large_rows::fits_all_formats;
 
 /// Delivery state of the hints that this node holds for other nodes.

@@ -19,7 +19,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::ring::Ring;
 
@@ -34,6 +33,7 @@ use crate::cluster::{ClusterView, primaries};
 use crate::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{Message, ReadResponse, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Number of misplaced items offered to the primaries per batch under client load.

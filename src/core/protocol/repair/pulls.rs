@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterView;
 use crate::io::Io;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// A tree is pulled if the peer's item count exceeds the local count by more than this factor.

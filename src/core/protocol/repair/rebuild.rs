@@ -16,14 +16,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{NodeId, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_cluster::membership::{MemberStatus, SyncGoal};
+use kinfold_cluster::planted_bugs::PlantedBug as ClusterBug;
 use kinfold_cluster::ring::Ring;
 
 use crate::anti_entropy::SyncTarget;
 use crate::cluster::modules::ModuleTracker;
 use crate::cluster::{ClusterView, primaries};
 use crate::io::{InternalEvent, Io};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Delay before retrying a failed rebuild of a partition from the same peer.
@@ -222,7 +223,7 @@ impl Rebuild {
         let is_outdated = |layout_sync: &LayoutSync| {
             Some(layout_sync.goal) != cluster.membership.sync_goal()
                 || layout_sync.replication_factors != *cluster.replication_factors()
-                    && !is_planted(PlantedBug::RebuildIgnoresLateTables)
+                    && !is_planted(ClusterBug::RebuildIgnoresLateTables)
         };
         if self.layout_sync.as_ref().is_some_and(is_outdated) {
             self.end_layout_sync();

@@ -28,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::membership::MemberStatus;
 
@@ -44,6 +43,7 @@ use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use crate::cluster::primaries;
 use crate::effect::{DueKind, MerkleLeaf, StoreResult};
 use crate::io::Io;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replication_reports::REPLICATION_FORMAT_VERSION;
 use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle::{FANOUT, MerkleHash};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::anti_entropy::{
@@ -27,6 +26,7 @@ use crate::effect::{
 };
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::budget::{BackgroundTask, StepTiming};
 use crate::repair::ingest::RowSource;
 use crate::repair::pulls::TreeId;
@@ -535,7 +535,7 @@ impl PeerRequestHandler {
         if *rows_remaining == 0 {
             let response = first_error
                 .take()
-                .map_or(Ok(AntiEntropyResponse::PushAck), |e| Err(rejection_for(e)));
+                .map_or(Ok(AntiEntropyResponse::PushAck), |e| Err(Rejection::from(e)));
             let sender = pending_request.sender;
             self.in_flight_requests.remove(&request_id);
             send_response(io, sender, response);
@@ -572,7 +572,7 @@ impl PeerRequestHandler {
                 if let PendingOperation::CompareBucketChildren { partition, .. } = operation {
                     io.reload_trees_if_corrupt(partition, &error);
                 }
-                return send_response(io, sender, Err(rejection_for(error)));
+                return send_response(io, sender, Err(Rejection::from(error)));
             }
             (PendingOperation::CompareBucketChildren { level, peer_nodes, .. }, Ok(reply)) => {
                 let hashes: Vec<Vec<MerkleHash>> = reply.into_payload();
@@ -723,13 +723,6 @@ fn send_response(io: &mut Io<'_>, sender: RequestSender, mut response: AntiEntro
         io.remove_oversized_rows(sender.0, rows);
     }
     io.send_response::<AntiEntropyRequest>(sender, response);
-}
-
-fn rejection_for(error: StoreError) -> Rejection {
-    match error {
-        StoreError::Overloaded => Rejection::Overloaded,
-        error => Rejection::Storage(error),
-    }
 }
 
 #[cfg(test)]

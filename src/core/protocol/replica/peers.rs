@@ -4,12 +4,12 @@
 //! never as an absent item.
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::effect::{RowOrHash, StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Returns the rejection to send if this node cannot serve `message`, or `None` if it can. A node
 /// that is not an active cluster member rejects all data requests. A rebuilding node accepts writes
@@ -129,11 +129,6 @@ pub(crate) fn on_write_finished(
 /// Converts a store error into a rejection for the coordinator. On corruption, has
 /// anti-entropy replace the row.
 fn rejection_for(io: &mut Io<'_>, partition: Partition, error: StoreError) -> Rejection {
-    match error {
-        StoreError::Overloaded => Rejection::Overloaded,
-        error => {
-            io.reload_trees_if_corrupt(partition, &error);
-            Rejection::Storage(error)
-        }
-    }
+    io.reload_trees_if_corrupt(partition, &error);
+    error.into()
 }

@@ -5,7 +5,6 @@
 
 use kinfold_causality::id::Partition;
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::wire::{ListedItem, Position, SourceRequest, SourceResponse};
@@ -17,6 +16,7 @@ use crate::changes::{
 use crate::effect::{ScanPage, ScanPageRequest, ScanPosition};
 use crate::format::NEWEST;
 use crate::message::{ItemRequest, Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::large_rows::max_row_bytes;
 use crate::scan::KeyRange;
 

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::join::{forgets_superseded_sibling, join};
@@ -16,6 +15,7 @@ use super::wire::{ListedItem, MAX_FETCH_ITEMS, Position, SourceRequest, SourceRe
 use super::{CLOCK_TOLERANCE_US, Checkpoint, Site};
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use crate::message::{ItemOperation, ItemRequest, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of pages in the pipeline: one for each stage.
 const MAX_PAGES: usize = 4;

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, Version};
 
 /// The hidden table that holds a Raft group's undelivered global index updates (the outbox).

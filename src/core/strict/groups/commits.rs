@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::Partition;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group_core::GroupCore;
 use super::membership::status::StoreFault;
 use crate::entry::{Command, Entry, Index};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::storage::{Commit, HardState, MissingState, StorageError, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
@@ -135,7 +135,9 @@ impl CommitPipeline {
         }
         self.error.as_ref().map(|error| match error {
             StorageError::Full => StoreFault::DiskFull,
-            StorageError::Corrupt(_) | StorageError::Failed(_) => StoreFault::Failing,
+            StorageError::Corrupt(_) | StorageError::Closed | StorageError::Failed(_) => {
+                StoreFault::Failing
+            }
         })
     }
 

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::pending::PendingMap;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::time::Now;
 
 use super::apply_batch::ApplyBatch;
@@ -30,6 +29,7 @@ use super::requests::wait_queue::Turn;
 use super::{ControlMessage, Effect, ForwardedRequest, Message, Topology};
 use crate::derived::Derivation;
 use crate::entry::{DedupRecord, Index, Member};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::raft;
 use crate::request::{self, Item, Request, RequestKind, Response, Version};
 use crate::storage::{Commit, StorageError, StrictStoreReply, StrictStoreRequest};
@@ -552,9 +552,10 @@ impl GroupContext {
         let now_ms = self.now_ms();
         if now_ms >= self.next_store_error_log_ms {
             self.next_store_error_log_ms = now_ms + STORE_ERROR_LOG_INTERVAL_MS;
-            self.log_fault(format!(
-                "store write for strict tables failed, retrying every second: {error}"
-            ));
+            self.log_store_fault(
+                "store write for strict tables failed, retrying every second",
+                error,
+            );
         }
     }
 
@@ -570,6 +571,13 @@ impl GroupContext {
                  diverged. If a node was cloned, restored or lost synced writes, empty its data \
                  directory; otherwise please report this bug"
             ));
+        }
+    }
+
+    /// Logs that an action failed in the store, unless the store is merely closed.
+    pub fn log_store_fault(&mut self, consequence: &str, error: &StorageError) {
+        if *error != StorageError::Closed {
+            self.log_fault(format!("{consequence}: {error}"));
         }
     }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::context::{GroupContext, Job, PendingRequest, RequestSender};
 use super::group::leader_reads::LeaderRead;
@@ -13,6 +12,7 @@ use super::requests::dedup_horizon::DedupHorizon;
 use super::requests::overlay::WriteOverlay;
 use super::requests::response_queue::{PendingResponse, ReadRound, ResponseQueue};
 use crate::entry::{Command, Index, Term};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::raft::{Action, Raft};
 use crate::request::{Item, RangeScan, RangeScanPage, Rejection, Response, Version};
 use crate::storage::{GroupState, StrictStoreRequest};

@@ -248,9 +248,9 @@ fn on_snapshot_page_read(
         }
         Ok(_) => {}
         // Only log the error: the requester times out and tries another replica.
-        Err(error) => ctx.log_fault(format!(
-            "failed to read a snapshot page of partition {} for node {to}: {error}",
-            group.0
-        )),
+        Err(error) => ctx.log_store_fault(
+            &format!("failed to read a snapshot page of partition {} for node {to}", group.0),
+            &error,
+        ),
     }
 }

@@ -6,12 +6,12 @@
 //! probe the leader instead.
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::follower::FollowerState;
 use super::progress::quorum_value;
 use super::{Action, Message, MessageBody, Raft, Role};
 use crate::entry::{Index, Member, Term};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::storage::HardState;
 
 /// The minimum election timeout, chosen to be far above a busy node's response time. Followers pick

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::election::ELECTION_TIMEOUT_MS;
 use super::follower::FollowerState;
@@ -11,6 +10,7 @@ use super::log::RaftLog;
 use super::progress::{FollowerProgress, quorum_value};
 use super::{Action, Message, MessageBody, Raft, Role};
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The heartbeat interval of a group that is not quiescent. Followers learn that an entry is
 /// committed with the next entry, or within two heartbeats.

@@ -7,14 +7,13 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::election::ELECTION_TIMEOUT_MS;
 use super::follower::FollowerState;
 use super::leader::LeadershipTransfer;
 use super::progress::FollowerProgress;
 use super::{Action, MessageBody, Raft, Role};
 use crate::entry::{Command, Index, Member, Membership};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 impl Raft {
     /// Starts a membership change towards `target`, whose first voter is the preferred leader.

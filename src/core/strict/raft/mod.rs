@@ -41,6 +41,8 @@ mod violation;
 
 use std::sync::Arc;
 
+use kinfold_causality::id::NodeId;
+use kinfold_causality::random::Rng;
 use serde::{Deserialize, Serialize};
 
 use self::follower::FollowerState;
@@ -48,11 +50,8 @@ use self::leader::LeaderState;
 use self::log::RaftLog;
 pub use self::log::{MIN_RETAINED_SEGMENTS, SEGMENT_BYTES, entry_size_bytes as size_bytes};
 pub use self::violation::ProtocolViolation;
-use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-use kinfold_causality::random::Rng;
-
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::storage::{HardState, StoredGroup};
 use crate::well_formed::are_within_peer_limit;
 

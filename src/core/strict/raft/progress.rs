@@ -3,11 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::election::ELECTION_TIMEOUT_MS;
 use super::log;
 use crate::entry::{Entry, Index, Member, Membership, Term};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The limit on unacknowledged entry bytes per follower. Enough to saturate a fast disk, and small
 /// compared with the network's buffers.

@@ -5,7 +5,6 @@
 //! transaction. The first decision in a transaction record is final.
 
 use bytes::Bytes;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::intent::{IntentEffect, WriteIntent};
 use super::{
@@ -14,6 +13,7 @@ use super::{
 };
 use crate::entry::{Change, DedupRecord, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{
     Item, Rejection, Request, RequestAttempt, RequestKind, Response, Version, WriteOutcome,
 };

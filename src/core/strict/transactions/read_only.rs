@@ -4,8 +4,7 @@
 //! versions, all items had these values between the rounds. An absent item has no version, so the
 //! version of its whole group must be unchanged instead.
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, Response, Version};
 
 /// How many read rounds may find changed items before the transaction falls back to write intents.

@@ -1,7 +1,6 @@
 //! Prepares a transaction's per-item responses for the client and for the transaction record.
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{MAX_DEDUP_VALUE_BYTES, Response, WriteOutcome};
 
 /// Clears the responses of the parts of an aborted transaction that would have succeeded.

@@ -26,9 +26,7 @@ const DEFAULT_RUNS: u64 = 3;
 
 /// Runs `test` in a new simulation for each seed, starting at `KINFOLD_SEED`.
 fn for_each_seed(test: impl AsyncFn(u64)) {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
-    let first = number("KINFOLD_SEED").unwrap_or(0);
-    for seed in first..first + number("KINFOLD_RUNS").unwrap_or(DEFAULT_RUNS) {
+    for seed in kinfold_test_support::seeds(0..DEFAULT_RUNS) {
         println!("seed {seed}");
         paused_runtime().block_on(async {
             let _simulation = enter_simulation(seed);

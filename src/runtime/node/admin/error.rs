@@ -55,10 +55,7 @@ pub enum AdminError {
 
 impl From<StoreError> for AdminError {
     fn from(error: StoreError) -> Self {
-        AdminError::Rejected(match error {
-            StoreError::Overloaded => Rejection::Overloaded,
-            error => Rejection::Storage(error),
-        })
+        AdminError::Rejected(error.into())
     }
 }
 

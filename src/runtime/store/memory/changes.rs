@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::changes::{
     ChangeBatch, ChangeLogEntry, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangeRetention,
@@ -13,6 +12,7 @@ use kinfold_protocol::effect::StoreReply;
 use kinfold_protocol::trees::ReplicationFactor;
 
 use super::{FILE_COUNT, StoreSnapshot, file_for_partition};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::{RETENTION_PERIODS, SYNC_POINTS_PER_PERIOD};
 
 type FileSequences = [u64; FILE_COUNT as usize];

@@ -41,6 +41,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use kinfold_protocol::replica::Row;
+use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
+
 pub use self::files::archive::{archive_store, archive_strict_store, restore_strict_store};
 use self::files::corruption::{CorruptionTracker, is_corruption};
 pub use self::files::disk_full_marker::has_disk_full_marker;
@@ -55,11 +60,6 @@ use self::files::open::{
 };
 pub use self::files::peek::{peek_metadata, peek_missed_time_us};
 pub use self::files::vacuum::{VacuumError, VacuumedFile, vacuum_store};
-use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
-use kinfold_protocol::replica::Row;
-use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
-
 use self::files::{prefetch, repair};
 use self::large_rows::LargeRowTracker;
 use self::queue::{PushError, Queue};
@@ -92,7 +92,7 @@ impl Responder {
     /// Returns a responder, and a future of the reply that it sends.
     fn channel() -> (Responder, impl Future<Output = StoreResult>) {
         let (sender, receiver) = oneshot();
-        let reply = async { receiver.receive().await.unwrap_or_else(|| Err(closed_error())) };
+        let reply = async { receiver.receive().await.unwrap_or(Err(StoreError::Closed)) };
         (Responder(Some(Box::new(|reply| sender.send(reply)))), reply)
     }
 
@@ -106,13 +106,9 @@ impl Responder {
 impl Drop for Responder {
     fn drop(&mut self) {
         if let Some(callback) = self.0.take() {
-            callback(Err(closed_error()));
+            callback(Err(StoreError::Closed));
         }
     }
-}
-
-fn closed_error() -> StoreError {
-    StoreError::Io("the store is closed".into())
 }
 
 /// State shared by the store's reader and writer threads.
@@ -445,7 +441,7 @@ impl SqliteStore {
         {
             Ok(()) => {}
             Err(PushError::Full(job)) => job.responder.send(Err(StoreError::Overloaded)),
-            Err(PushError::Closed(job)) => job.responder.send(Err(closed_error())),
+            Err(PushError::Closed(job)) => job.responder.send(Err(StoreError::Closed)),
         }
     }
 
@@ -578,7 +574,7 @@ impl Store for SqliteStore {
     fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let (responder, receiver) = oneshot();
         self.enqueue_read(ReadQuery::Meta { request_id: name.to_owned(), responder });
-        block_on(receiver.receive()).unwrap_or_else(|| Err(closed_error()))
+        block_on(receiver.receive()).unwrap_or(Err(StoreError::Closed))
     }
 
     fn load_strict_state(&self) -> Result<StoredNode, StoreError> {

@@ -152,11 +152,9 @@ fn sqlite_error_fails_only_the_affected_write() {
     let (dir, store) = new_store(1);
     // Simulate a corrupt page with an index whose expression overflows for one key. That fails the
     // insert and leaves the transaction partly applied.
-    let failing_key = key("bad");
-    let failing_key = failing_key.as_bytes().iter().map(|byte| format!("{byte:02x}"));
     let index_sql = format!(
         "CREATE INDEX spoil ON items(abs(-9223372036854775807 - (key = x'{}')))",
-        failing_key.collect::<String>()
+        data_encoding::HEXLOWER.encode(key("bad").as_bytes())
     );
     external_connection(&dir, 0).execute_batch(&index_sql).expect("create index");
     let write_lock = acquire_write_lock(&dir);

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use proptest::test_runner::{FileFailurePersistence, RngSeed};
+use proptest::test_runner::FileFailurePersistence;
 use tempfile::TempDir;
 
 mod change_feed;
@@ -30,6 +30,8 @@ use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::samples::mint_params;
+pub use kinfold_causality::samples::peer_delta;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::effect::{
     BucketSet, Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest,
 };
@@ -45,18 +47,11 @@ use self::strict_snapshots::*;
 use crate::Store;
 use crate::memory::MemoryStore;
 use crate::sqlite::{SqliteStore, StoreOptions};
-pub use kinfold_causality::samples::peer_delta;
-use kinfold_causality::siblings::{SiblingSet, StateHash};
 
-/// Returns the configuration of a property test. The seed is fixed unless `KINFOLD_SEED` sets another
-/// one, and `KINFOLD_RUNS` overrides the number of cases.
+/// Returns the configuration of a property test. `KINFOLD_RUNS` overrides the number of cases.
 pub fn proptest_config(cases: u32) -> ProptestConfig {
-    fn env_var<T: std::str::FromStr>(name: &str) -> Option<T> {
-        std::env::var(name).ok()?.parse().ok()
-    }
     ProptestConfig {
-        cases: env_var("KINFOLD_RUNS").unwrap_or(cases),
-        rng_seed: RngSeed::Fixed(env_var("KINFOLD_SEED").unwrap_or(1)),
+        cases: kinfold_test_support::runs().map_or(cases, |runs| runs as u32),
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
         ..ProptestConfig::default()
     }

@@ -9,12 +9,12 @@ use std::fs;
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
 use kinfold_causality::merkle::MIN_WIDTH;
-use kinfold_causality::planted_bugs::PlantedBug;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use self::server::{BeforePage, Change, Server};
 use super::*;
+use crate::planted_bugs::PlantedBug;
 
 const TABLES: [&str; 2] = ["jobs", "users"];
 /// Number of keys per table. With 32 buckets, some share a bucket and others have their own.
@@ -143,10 +143,7 @@ async fn run_history(seed: u64, bug: Option<PlantedBug>) -> Vec<String> {
 
 #[test]
 fn one_more_backup_equals_a_full_one_after_any_history() {
-    let variable = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
-    let first_seed: u64 = variable("KINFOLD_SEED").unwrap_or(0);
-    for offset in 0..variable("KINFOLD_RUNS").unwrap_or(DEFAULT_RUNS) {
-        let seed = first_seed.wrapping_add(offset);
+    for seed in kinfold_test_support::seeds(0..DEFAULT_RUNS) {
         assert_eq!(block_on(run_history(seed, None)), [""; 0], "KINFOLD_SEED={seed}");
     }
 }

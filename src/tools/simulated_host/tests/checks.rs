@@ -26,9 +26,8 @@ impl World {
     pub fn check_error(&self, error: &StoreError) {
         let is_explained = match error {
             StoreError::Corrupt(_) => self.is_damaged,
-            StoreError::Io(_) => {
-                self.has_io_failed() || self.has_damaged_schema || self.is_stopping
-            }
+            StoreError::Io(_) => self.has_io_failed() || self.has_damaged_schema,
+            StoreError::Closed => self.is_stopping,
             StoreError::Full => self.has_io_failed() || self.was_space_limited,
             StoreError::Overloaded => false,
         };

@@ -16,7 +16,7 @@ mod sweeps;
 mod workload;
 mod world;
 
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_store::planted_bugs::PlantedBug;
 
 use self::faults::{FaultKind, TRANSIENT_FAULTS};
 use self::world::World;
@@ -84,11 +84,6 @@ fn store_seeds() {
 }
 
 #[test]
-fn salvage_prefers_a_repair_to_the_row_with_a_flipped_id() {
-    run(1_000_506);
-}
-
-#[test]
 fn seeds_replay_identically() {
     for seed in 0..12 {
         SEEDS.assert_replays(seed);
@@ -102,18 +97,18 @@ fn random_seeds_find_planted_store_bugs() {
     /// Several times as many as the rarest bug needs.
     const MAX_SEEDS: u64 = 3_000;
     // To save time, each search starts at the first seed that is known to find the bug.
-    for (bug, first_seed) in [
-        (CommitSkipsFsync, 1),
-        (StoreAcksBeforeCommit, 1),
-        (AckBeforePublication, 0),
-        (UnindexedRowLost, 5),
-        (LeafJournalSkipped, 66),
-        (ReadErrorTakenForCorruption, 1),
-        (CorruptFileNotSalvaged, 44),
-        (OutdatedFileUndetected, 9),
-        (PageCacheTrusted, 221),
-        (CorruptPageIsFatal, 161),
+    for (bug, check, first_seed) in [
+        (CommitSkipsFsync, "an intact store reports a loss", 1),
+        (StoreAcksBeforeCommit, "misses write", 1),
+        (AckBeforePublication, "misses write", 0),
+        (UnindexedRowLost, "an intact write is lost", 5),
+        (LeafJournalSkipped, "a stored tree differs", 66),
+        (ReadErrorTakenForCorruption, "no fault explains this error", 1),
+        (CorruptFileNotSalvaged, "an intact write is lost", 44),
+        (OutdatedFileUndetected, "a loss is not reported", 9),
+        (PageCacheTrusted, "an intact store reports a loss", 221),
+        (CorruptPageIsFatal, "stops without an I/O error", 161),
     ] {
-        SEEDS.assert_finds(bug, first_seed..MAX_SEEDS);
+        SEEDS.assert_finds(bug, check, first_seed..MAX_SEEDS);
     }
 }

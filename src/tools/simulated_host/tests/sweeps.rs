@@ -3,13 +3,14 @@
 use std::ops::Range;
 use std::path::Path;
 
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::{assert_detects, catch_panic};
+use kinfold_store::planted_bugs::PlantedBug;
 use kinfold_store::sqlite::Durability;
+use kinfold_test_support::env_number;
 
 use super::faults::{PAGE_BYTES, structural_offsets};
 use super::items::Item;
 use super::world::World;
-use crate::seeds::{attempt, env_number};
 use crate::{Corruption, Crash, Fault};
 
 /// Returns a host with a few items of both table types, and the smallest limits.
@@ -56,16 +57,15 @@ fn copy_of(original: &World) -> World {
 
 /// Runs every case, or only the one whose number is `KINFOLD_CASE`.
 fn check_each<T>(cases: impl IntoIterator<Item = T>, check: impl Fn(T)) {
-    let (selected, mut failed_cases) = (env_number("KINFOLD_CASE"), Vec::new());
+    let (selected, mut failures) = (env_number("KINFOLD_CASE"), Vec::new());
     for (case, number) in cases.into_iter().zip(0..) {
         if selected.is_none_or(|selected| selected == number)
-            && let Err(message) = attempt(|| check(case))
+            && let Err(message) = catch_panic(|| check(case))
         {
-            println!("KINFOLD_CASE={number} fails: {message}");
-            failed_cases.push(number);
+            failures.push(format!("KINFOLD_CASE={number} fails: {message}"));
         }
     }
-    assert_eq!(failed_cases, [0; 0]);
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 /// Injects a fault at the first I/O call of `workload`, then at the second, and so on.
@@ -157,7 +157,7 @@ fn interrupted_recovery_still_reports_a_loss() {
 fn power_loss_during_a_salvage_keeps_the_readable_rows() {
     /// Startup reads this table, which holds no items.
     const PROPERTIES_PAGE: usize = 9 * PAGE_BYTES;
-    assert_detects(PlantedBug::SalvagedCopyNotSynced, || {
+    assert_detects(PlantedBug::SalvagedCopyNotSynced, "an intact write is lost", || {
         interrupt_recovery("items-00.db", PROPERTIES_PAGE, Fault::Halt)
     });
 }

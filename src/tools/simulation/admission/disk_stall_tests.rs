@@ -1,6 +1,7 @@
 //! Tests that a disk which stops accepting writes is not mistaken for one that was rolled back.
 
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
+use kinfold_protocol::planted_bugs::PlantedBug;
 
 use crate::disk::SimDisk;
 use crate::{SimSettings, Simulation};

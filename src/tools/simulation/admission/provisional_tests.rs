@@ -1,7 +1,8 @@
 //! Tests which cluster survives after a wiped first seed has bootstrapped a second one.
 
 use kinfold_causality::id::ClusterId;
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
+use kinfold_cluster::planted_bugs::PlantedBug;
 
 use crate::{SimSettings, Simulation};
 

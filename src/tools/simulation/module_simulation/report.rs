@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use kinfold_causality::id::NodeId;
 use kinfold_protocol::effect::ModuleSibling;
 use serde_json::{Value as Json, json};
@@ -68,10 +69,7 @@ pub fn format_value(value: &[u8]) -> String {
         Ok(text) if !text.chars().any(|char| char.is_control() && char != '\n') => {
             format!("{text:?}")
         }
-        _ => {
-            let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("bytes {hex}")
-        }
+        _ => format!("bytes {}", HEXLOWER.encode(value)),
     };
     match text.char_indices().nth(MAX_DISPLAY_CHARS) {
         Some((truncation_offset, _)) => {

@@ -1,7 +1,9 @@
 //! Runs each procedure on several setups, and shows that the operator's checks find planted bugs.
 
 use kinfold_causality::limits::with_limits;
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::{Bug, assert_found};
+use kinfold_cluster::planted_bugs::PlantedBug as ClusterBug;
+use kinfold_protocol::planted_bugs::PlantedBug;
 
 use super::progress::{CopyState, SAMPLE_INTERVAL_MS};
 use super::*;
@@ -70,16 +72,26 @@ fn transfer_makes_progress_until_it_repeats_itself() {
 #[test]
 #[ignore = "full tier"]
 fn operator_detects_planted_bugs() {
-    for (bug, procedure) in [
-        (PlantedBug::RebuildSkipped, Procedure::ScaleOut),
-        (PlantedBug::RebuildIgnoresLateTables, Procedure::ReplaceEachDisk),
-        (PlantedBug::RebuildSkipsModules, Procedure::ReplaceEachDisk),
-        (PlantedBug::LeafPagesSkipped, Procedure::RestoreSnapshot),
-        (PlantedBug::NewPrimariesReadEarly, Procedure::ChangeN),
-        (PlantedBug::RemovedReplicaIgnored, Procedure::ReplaceEachMachine),
-    ] {
-        let seed = (0..100).find(|&seed| with_bug(bug, || run_procedure(seed, procedure)).is_err());
-        let seed = seed.unwrap_or_else(|| panic!("{bug:?} was not detected"));
-        assert_eq!(run_procedure(seed, procedure), Ok(()), "seed {seed} fails without {bug:?}");
+    const UNDER_REPLICATED: &str = "is only on the nodes";
+    fn assert_detected(bug: impl Bug, check: &str, procedure: Procedure) {
+        assert_found(bug, check, 0..100, |seed| run_procedure(seed, procedure).err());
     }
+    assert_detected(PlantedBug::RebuildSkipped, UNDER_REPLICATED, Procedure::ScaleOut);
+    assert_detected(
+        ClusterBug::RebuildIgnoresLateTables,
+        UNDER_REPLICATED,
+        Procedure::ReplaceEachDisk,
+    );
+    assert_detected(
+        PlantedBug::RebuildSkipsModules,
+        "lacks the uploaded module",
+        Procedure::ReplaceEachDisk,
+    );
+    assert_detected(PlantedBug::LeafPagesSkipped, UNDER_REPLICATED, Procedure::RestoreSnapshot);
+    assert_detected(ClusterBug::NewPrimariesReadEarly, "a read of", Procedure::ChangeN);
+    assert_detected(
+        PlantedBug::RemovedReplicaIgnored,
+        UNDER_REPLICATED,
+        Procedure::ReplaceEachMachine,
+    );
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use kinfold_base::clock::SeededRng;
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs::assert_found;
 use kinfold_cluster::catalog::{
     Catalog, CatalogChangeError, ChangeOutcome, ModuleInfo, ModuleKind, TableDefinition,
 };
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, MODULE_IDLE_TIMEOUT_MS, Machine, PublishError};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_store::Store;
 
 use super::*;
@@ -237,11 +238,7 @@ fn planted_publish_bugs_are_detected() {
         PlantedBug::MissingModuleAcknowledged,
         PlantedBug::CatalogAckBeforePersist,
     ] {
-        let run_with_bug = |seed| planted_bugs::with_bug(bug, || run_random_catalog_changes(seed));
-        let violation = (0..SEED_COUNT).find_map(|seed| Some((seed, run_with_bug(seed)?)));
-        let (seed, violation) = violation.unwrap_or_else(|| panic!("{bug:?} was not detected"));
-        println!("{bug:?}, seed {seed}: {violation}");
-        assert_eq!(run_random_catalog_changes(seed), None, "seed {seed} fails without {bug:?} too");
+        assert_found(bug, "is stored on only", 0..SEED_COUNT, run_random_catalog_changes);
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs::assert_found;
+use kinfold_protocol::planted_bugs::PlantedBug;
 
 use crate::explore::{replay_command, run_seed};
 use crate::plan::{SimulationPlan, Tempo};
@@ -28,13 +29,11 @@ fn assert_seeds_pass(seeds: Range<u64>, tempo: Tempo) {
     }
 }
 
-fn assert_detected(bug: PlantedBug, faults: &str) {
+/// To save time, the search starts at the first seed that is known to find the bug.
+fn assert_detected(bug: PlantedBug, faults: &str, first_seed: u64) {
     let plan = two_sites(Tempo::Hectic, faults, 3_000);
-    let run_with_bug = |seed| planted_bugs::with_bug(bug, || run_seed(seed, plan));
-    let failure = (0..MAX_SEEDS).find_map(|seed| Some((seed, run_with_bug(seed).violation?)));
-    let (seed, violation) = failure.unwrap_or_else(|| panic!("{bug:?} was not detected"));
-    println!("{bug:?}, seed {seed}: {violation}");
-    assert_passes(seed, plan);
+    let run = |seed| Some(run_seed(seed, plan).violation?.to_string());
+    assert_found(bug, "the sites disagree", first_seed..MAX_SEEDS, run);
 }
 
 #[test]
@@ -66,17 +65,17 @@ fn many_seeds_converge_under_faults() {
 #[test]
 #[ignore = "full tier"]
 fn detects_unreplicated_delete() {
-    assert_detected(PlantedBug::ReplicationSkipsTombstones, "none");
+    assert_detected(PlantedBug::ReplicationSkipsTombstones, "none", 0);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_checkpoint_ahead_of_applied_changes() {
-    assert_detected(PlantedBug::ReplicationCheckpointsEarly, "kill");
+    assert_detected(PlantedBug::ReplicationCheckpointsEarly, "kill", 0);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_fetch_from_stale_replica() {
-    assert_detected(PlantedBug::ReplicationAcceptsStaleRead, "slow-disk,disk-full,read-errors");
+    assert_detected(PlantedBug::ReplicationAcceptsStaleRead, "slow-disk,disk-full,read-errors", 13);
 }

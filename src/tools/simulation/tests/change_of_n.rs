@@ -1,8 +1,9 @@
 //! Changes of a table's replication factor: a model of the stages, in which every read quorum of
 //! every node must include an acknowledged write.
 
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
 use kinfold_cluster::catalog::ReplicaCounts;
+use kinfold_cluster::planted_bugs::PlantedBug;
 use stateright::{Checker, Model, Property};
 
 const NODE_COUNT: usize = 3;

@@ -4,13 +4,15 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kinfold_causality::context::{Context, ContextLimits};
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_cluster::catalog::{CatalogChange, QuorumSize, TableDefinition};
 use kinfold_protocol::data_loss::{DataLoss, MAX_LISTED_ITEMS};
 use kinfold_protocol::effect::StoreRequest;
 use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_protocol::storage_reports::{StorageReport, StorageReportRequest};
+use kinfold_strict::planted_bugs::PlantedBug as StrictBug;
 
 use super::maintenance_costs::{row_count, single_version};
 use super::repair::key;
@@ -22,8 +24,12 @@ const TIMEOUT_MS: u64 = 120_000;
 const ITEMS: usize = 120;
 const VALUE: Bytes = Bytes::from_static(b"value");
 
-fn wait_until(sim: &mut Simulation, is_done: impl Fn(&Simulation) -> bool) {
-    assert!(sim.run_until(TIMEOUT_MS, is_done), "{:?}", sim.instability_reason());
+fn wait_until(sim: &mut Simulation, goal: &str, is_done: impl Fn(&Simulation) -> bool) {
+    assert!(
+        sim.run_until(TIMEOUT_MS, is_done),
+        "timed out waiting until {goal}: {:?}",
+        sim.instability_reason()
+    );
 }
 
 fn set_n(sim: &mut Simulation, n: u32) {
@@ -38,7 +44,7 @@ fn set_n_and_w(sim: &mut Simulation, n: u32, w: u32) {
         CatalogChange::SetTable { name: RAW_TABLE.into(), definition, base: None, file_edit: None };
     sim.publish(0, change, TIMEOUT_MS);
     sim.run(10_000);
-    wait_until(sim, Simulation::is_stable);
+    wait_until(sim, "the new n is in effect", Simulation::is_stable);
 }
 
 /// Returns a cluster whose table has `n` replicas of each item.
@@ -50,7 +56,7 @@ fn cluster(nodes: usize, n: u32, repair: RepairSettings, expires_in_us: Option<u
         ..SimSettings::fault_free(nodes)
     };
     let mut sim = Simulation::new(1, settings);
-    wait_until(&mut sim, Simulation::is_stable);
+    wait_until(&mut sim, "the cluster is stable", Simulation::is_stable);
     set_n(&mut sim, n);
     let expires_at_us = expires_in_us.map(|ttl_us| sim.now(0).wall_us + ttl_us);
     for index in 0..ITEMS {
@@ -90,7 +96,7 @@ fn send(sim: &mut Simulation, node: usize, index: usize, operation: ItemOperatio
         w: 1,
         ..request
     });
-    wait_until(sim, |sim| sim.responses.contains_key(&id));
+    wait_until(sim, "the response arrives", |sim| sim.responses.contains_key(&id));
     sim.responses.remove(&id).expect("a response")
 }
 
@@ -114,13 +120,15 @@ fn losses(sim: &mut Simulation) -> Vec<DataLoss> {
 
 #[test]
 fn lowering_n_replaces_corrupt_rows_before_it_deletes_their_copies() {
-    assert_detects(PlantedBug::HandoffTrustsMerkleTree, || {
+    assert_detects(PlantedBug::HandoffTrustsMerkleTree, "the corrupt rows are replaced", || {
         let mut sim = cluster(3, 3, NO_REPAIR, None);
         for index in (0..ITEMS).step_by(3) {
             assert!(sim.corrupt_row(ranked_nodes(&sim, index)[0], RAW_TABLE, &key(index)));
         }
         set_n(&mut sim, 1);
-        wait_until(&mut sim, |sim| (0..3).map(|node| row_count(sim, node)).sum::<usize>() == ITEMS);
+        wait_until(&mut sim, "the corrupt rows are replaced", |sim| {
+            (0..3).map(|node| row_count(sim, node)).sum::<usize>() == ITEMS
+        });
         assert!((0..ITEMS).all(|index| has_value(&mut sim, 0, index)));
         assert_eq!(losses(&mut sim), []);
     });
@@ -128,14 +136,17 @@ fn lowering_n_replaces_corrupt_rows_before_it_deletes_their_copies() {
 
 #[test]
 fn row_without_intact_copy_is_reported_until_acknowledged_and_can_be_written_again() {
-    assert_detects(PlantedBug::LostRowKept, || {
+    assert_detects(StrictBug::LostRowKept, "the item cannot be written again", || {
         for (nodes, n) in [(1, 1), (3, 1), (3, 3)] {
             let mut sim = cluster(nodes, n, FAST_REPAIR, None);
             let holders = (0..nodes).filter(|node| sim.corrupt_row(*node, RAW_TABLE, &key(7)));
             assert_eq!(holders.count(), n as usize);
             sim.run(30_000);
             let response = send(&mut sim, 0, 7, put_text(Context::new(), VALUE));
-            assert!(matches!(response, Response::Written { .. }), "{response:?}");
+            assert!(
+                matches!(response, Response::Written { .. }),
+                "the item cannot be written again: {response:?}"
+            );
 
             restart(&mut sim, 0..nodes);
             let items = vec![sim.locate_item(RAW_TABLE, &key(7)).expect("a ring").1];
@@ -153,22 +164,26 @@ fn row_without_intact_copy_is_reported_until_acknowledged_and_can_be_written_aga
 fn record_of_lost_items_is_bounded() {
     let mut sim = cluster(1, 1, FAST_REPAIR, None);
     (0..ITEMS).for_each(|index| assert!(sim.corrupt_row(0, RAW_TABLE, &key(index))));
-    wait_until(&mut sim, |sim| sim.nodes[0].disk.memory().corrupt_rows().is_empty());
+    wait_until(&mut sim, "the corrupt row is gone", |sim| {
+        sim.nodes[0].disk.memory().corrupt_rows().is_empty()
+    });
     let loss = report(&mut sim, 0, false).loss;
     assert_eq!((loss.item_count, loss.items.len()), (ITEMS as u64, MAX_LISTED_ITEMS));
 }
 
 #[test]
 fn row_is_not_given_up_while_a_replica_is_down() {
-    assert_detects(PlantedBug::RowGivenUpEarly, || {
+    assert_detects(StrictBug::RowGivenUpEarly, "the item was given up", || {
         let mut sim = cluster(3, 3, FAST_REPAIR, None);
         sim.crash(2);
         (0..2).for_each(|node| assert!(sim.corrupt_row(node, RAW_TABLE, &key(7))));
         sim.run(30_000);
         sim.start(2);
-        wait_until(&mut sim, |sim| sim.is_stable() && sim.divergence_reason().is_none());
+        wait_until(&mut sim, "the replicas agree", |sim| {
+            sim.is_stable() && sim.divergence_reason().is_none()
+        });
         assert!(has_value(&mut sim, 0, 7));
-        assert_eq!(losses(&mut sim), []);
+        assert_eq!(losses(&mut sim), [], "the item was given up");
     });
 }
 
@@ -187,7 +202,7 @@ fn lost_disk_is_reported_only_for_tables_whose_writes_may_have_no_other_copy() {
             sim.fail_permanently(2);
         }
         sim.run(60_000);
-        wait_until(&mut sim, Simulation::is_stable);
+        wait_until(&mut sim, "the cluster is stable", Simulation::is_stable);
         let table = sim.machine(0).expect("up").tables()[RAW_TABLE].id;
         let losses = losses(&mut sim);
         assert_eq!(losses.is_empty(), w > 1, "{losses:?}");
@@ -204,7 +219,7 @@ fn old_snapshot_starts_and_keeps_the_items_that_have_no_other_replica() {
     sim.crash(2);
     sim.nodes[2].disk.restore(0);
     sim.start(2);
-    wait_until(&mut sim, Simulation::is_stable);
+    wait_until(&mut sim, "the cluster is stable", Simulation::is_stable);
     assert!((0..ITEMS).all(|index| has_value(&mut sim, 0, index)));
     assert_eq!(losses(&mut sim).len(), 1, "any later writes are lost");
 }
@@ -220,7 +235,7 @@ fn fill_disk(sim: &mut Simulation, lacks_index: bool) {
 
 #[test]
 fn node_joins_and_takes_rows_from_a_full_disk() {
-    assert_detects(PlantedBug::RebuildWaitsForFullSource, || {
+    assert_detects(PlantedBug::RebuildWaitsForFullSource, "the new node joins", || {
         for (n, lacks_index) in
             [(3, false), (3, true), (2, false), (2, true), (1, false), (1, true)]
         {
@@ -231,7 +246,7 @@ fn node_joins_and_takes_rows_from_a_full_disk() {
             sim.cut_link(new_node, 2);
             sim.run(10_000);
             sim.restore_links();
-            wait_until(&mut sim, |sim| {
+            wait_until(&mut sim, "the new node joins", |sim| {
                 let is_ready = sim.machine(new_node).is_some_and(|node| node.readiness().is_ok());
                 is_ready && sim.machine(0).expect("up").write_rings().len() == 1
             });
@@ -254,7 +269,7 @@ fn join_finishes_whichever_node_turns_out_to_be_full() {
         let mut sim = cluster(3, n, FAST_REPAIR, None);
         sim.nodes[full_node].disk.has_only_reserve = true;
         let new_node = sim.join_node();
-        wait_until(&mut sim, Simulation::is_stable);
+        wait_until(&mut sim, "the cluster is stable", Simulation::is_stable);
         let version = |sim: &Simulation| sim.machine(0)?.ring().map(|ring| ring.layout().version());
         let version_after_join = version(&sim);
         sim.run(60_000);
@@ -271,7 +286,7 @@ fn node_with_a_full_disk_is_decommissioned() {
         sim.join_node();
         sim.run(10_000);
         assert!(sim.leave(2));
-        wait_until(&mut sim, |sim| sim.is_removed(2));
+        wait_until(&mut sim, "the node has left", |sim| sim.is_removed(2));
         assert!((0..ITEMS).all(|index| has_value(&mut sim, 0, index)), "n = {n}");
         assert_eq!(losses(&mut sim), []);
     }
@@ -279,7 +294,7 @@ fn node_with_a_full_disk_is_decommissioned() {
 
 #[test]
 fn items_expire_and_are_purged_without_a_leaf_index() {
-    assert_detects(PlantedBug::SweepsNeedLeafIndex, || {
+    assert_detects(PlantedBug::SweepsNeedLeafIndex, "the expired items are purged", || {
         for (nodes, n) in [(1, 1), (3, 3)] {
             let mut sim = cluster(nodes, n, FAST_REPAIR, Some(40_000_000));
             for node in &mut sim.nodes {
@@ -289,7 +304,9 @@ fn items_expire_and_are_purged_without_a_leaf_index() {
             let status = report(&mut sim, 0, false);
             assert_eq!((status.partitions_without_index, status.is_disk_full), (8, true));
             assert!(has_value(&mut sim, 0, 7));
-            wait_until(&mut sim, |sim| (0..nodes).all(|node| row_count(sim, node) == 0));
+            wait_until(&mut sim, "the expired items are purged", |sim| {
+                (0..nodes).all(|node| row_count(sim, node) == 0)
+            });
         }
     });
 }

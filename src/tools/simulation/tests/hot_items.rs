@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::idempotency::MAX_IDEMPOTENCY_KEYS;
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_protocol::effect::RequestId;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, MAX_GROUP_SIZE, Rejection, Response};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use serde_json::json;
 
 use super::item_cluster::{
@@ -321,7 +322,7 @@ fn total_is_exact_after_an_outage(seed: u64) -> bool {
 #[test]
 #[ignore = "full tier"]
 fn hot_counter_is_exact_after_crashes_pauses_and_partitions() {
-    let seeds = std::env::var("KINFOLD_RUNS").map_or(12, |runs| runs.parse().unwrap());
+    let seeds = kinfold_test_support::runs().unwrap_or(12);
     let bug = PlantedBug::ContestedRetryUsesMainActor;
     assert_holds_and_detects(bug, seeds, total_is_exact_after_an_outage);
 }

@@ -7,10 +7,12 @@ use std::rc::Rc;
 
 use kinfold_base::clock::SeededRng;
 use kinfold_causality::context::Context;
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_cluster::catalog::{CatalogChange, Digest, ModuleInfo, ModuleKind, TableDefinition};
+use kinfold_cluster::planted_bugs::PlantedBug;
 use kinfold_protocol::machine::Machine;
 use kinfold_protocol::message::{ItemRequest, Response};
+use kinfold_protocol::planted_bugs::PlantedBug as ProtocolBug;
 
 use super::repair::key;
 use crate::client_requests::put_text;
@@ -143,7 +145,9 @@ fn replace_every_disk(seed: u64) {
 
 #[test]
 fn replacing_every_disk_in_turn_loses_no_item() {
-    assert_detects(PlantedBug::RebuildIgnoresLateTables, || (0..16).for_each(replace_every_disk));
+    assert_detects(PlantedBug::RebuildIgnoresLateTables, "lacks item", || {
+        (0..16).for_each(replace_every_disk)
+    });
 }
 
 /// Returns a cluster in which only n0 has the items, and is down. n1 has been wiped along with its
@@ -173,7 +177,7 @@ fn start_n0_until_n1_knows_table(sim: &mut Simulation) {
 
 #[test]
 fn table_that_arrives_after_readiness_is_fetched_before_the_status_is_healthy() {
-    assert_detects(PlantedBug::RebuildIgnoresLateTables, || {
+    assert_detects(PlantedBug::RebuildIgnoresLateTables, "lacks item", || {
         for seed in 0..4 {
             let mut sim = rebuild_from_stale_peer(seed, false);
             sim.start(0);
@@ -187,7 +191,7 @@ fn table_that_arrives_after_readiness_is_fetched_before_the_status_is_healthy() 
 
 #[test]
 fn late_table_is_not_read_before_it_is_fetched_even_after_a_restart() {
-    assert_detects(PlantedBug::RebuildIgnoresLateTables, || {
+    assert_detects(PlantedBug::RebuildIgnoresLateTables, "denies that an item exists", || {
         let mut sim = rebuild_from_stale_peer(1, false);
         sim.nodes[0].disk.read_error_percent = 100;
         start_n0_until_n1_knows_table(&mut sim);
@@ -207,7 +211,7 @@ fn late_table_is_not_read_before_it_is_fetched_even_after_a_restart() {
 
 #[test]
 fn rebuild_syncs_with_a_source_that_returns_even_after_a_restart() {
-    assert_detects(PlantedBug::RebuildForgetsDownSource, || {
+    assert_detects(ProtocolBug::RebuildForgetsDownSource, "lacks item", || {
         let mut sim = rebuild_from_stale_peer(1, true);
         sim.crash(1);
         sim.start(1);
@@ -220,7 +224,7 @@ fn rebuild_syncs_with_a_source_that_returns_even_after_a_restart() {
 
 #[test]
 fn two_wiped_nodes_wait_for_the_node_that_has_the_data() {
-    assert_detects(PlantedBug::RebuildTrustsEmptySource, || {
+    assert_detects(ProtocolBug::RebuildTrustsEmptySource, "a wiped node is ready", || {
         let mut sim = start_cluster(1, settings(3));
         set_table(&mut sim, 3);
         write_items(&mut sim, 0, 3);
@@ -230,7 +234,7 @@ fn two_wiped_nodes_wait_for_the_node_that_has_the_data() {
         assert!(!is_healthy(&sim, 0), "n0 counts its empty peers as replicas");
         sim.crash(0);
         sim.run(SETTLE_MS);
-        assert!(!is_ready(&sim, 1) && !is_ready(&sim, 2));
+        assert!(!is_ready(&sim, 1) && !is_ready(&sim, 2), "a wiped node is ready");
 
         sim.nodes[0].disk.read_error_percent = 0;
         sim.start(0);
@@ -241,7 +245,7 @@ fn two_wiped_nodes_wait_for_the_node_that_has_the_data() {
 
 #[test]
 fn new_primaries_fetch_a_table_whose_replication_factor_was_raised() {
-    assert_detects(PlantedBug::RebuildIgnoresLateTables, || {
+    assert_detects(PlantedBug::RebuildIgnoresLateTables, "lacks item", || {
         for reads_items in [false, true] {
             let mut sim = start_cluster(1, settings(4));
             set_table(&mut sim, 1);
@@ -259,7 +263,7 @@ fn new_primaries_fetch_a_table_whose_replication_factor_was_raised() {
 
 #[test]
 fn rebuild_waits_for_each_uploaded_module_unless_it_is_lost() {
-    assert_detects(PlantedBug::RebuildSkipsModules, || {
+    assert_detects(ProtocolBug::RebuildSkipsModules, "a ready node lacks modules", || {
         let mut sim = start_cluster(1, settings(5));
         // Each of the first four versions survives on one node, and the last one is lost.
         let digests = [0, 1, 2, 3, 4].map(|version| Digest::of(&[version]));
@@ -274,7 +278,11 @@ fn rebuild_waits_for_each_uploaded_module_unless_it_is_lost() {
         }
         replace_disk(&mut sim, 4);
         assert!(sim.run_until(TIMEOUT_MS, |sim| is_ready(sim, 4)));
-        assert_eq!(sim.nodes[4].disk.stored_modules, digests[..4].iter().copied().collect());
+        assert_eq!(
+            sim.nodes[4].disk.stored_modules,
+            digests[..4].iter().copied().collect(),
+            "a ready node lacks modules"
+        );
     });
 }
 
@@ -322,13 +330,16 @@ fn request_is_not_failed_by_a_coordinator_that_lacks_the_table() {
 fn assert_all_items_are_readable(sim: &mut Simulation, node: usize, r: u32) {
     let read = |request| ItemRequest { r, strict_quorum: true, ..request };
     for response in request_items(sim, node, read) {
-        assert!(matches!(response, Response::Siblings { .. }), "n{node}: {response:?}");
+        assert!(
+            matches!(response, Response::Siblings { .. }),
+            "n{node} cannot read an item: {response:?}"
+        );
     }
 }
 
 #[test]
 fn reads_use_the_old_primaries_through_restarts_until_the_new_ones_have_the_items() {
-    assert_detects(PlantedBug::NewPrimariesReadEarly, || {
+    assert_detects(PlantedBug::NewPrimariesReadEarly, "cannot read an item", || {
         let mut sim = start_cluster(1, settings(3));
         set_table(&mut sim, 1);
         sim.run(1_000);
@@ -352,7 +363,7 @@ fn reads_use_the_old_primaries_through_restarts_until_the_new_ones_have_the_item
 
 #[test]
 fn lowering_n_keeps_the_writes_that_the_remaining_primary_has_missed() {
-    assert_detects(PlantedBug::NewPrimariesReadEarly, || {
+    assert_detects(PlantedBug::NewPrimariesReadEarly, "cannot read an item", || {
         let mut sim = start_cluster(1, settings(3));
         set_table(&mut sim, 3);
         sim.run(1_000);

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_cluster::planted_bugs::PlantedBug as ClusterBug;
 use kinfold_protocol::effect::StoreRequest;
 use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_protocol::replica::Mutation;
 
 use crate::client_requests::put_text;
@@ -80,7 +82,11 @@ fn assert_placement(sim: &Simulation, expected_values: &BTreeMap<usize, String>)
         for node in sim.members() {
             let stored_values = sibling_values(&sim.stored_state(node, RAW_TABLE, &key));
             if primaries.contains(&sim.node_id(node)) {
-                assert_eq!(stored_values, std::slice::from_ref(value), "key {index} on n{node}");
+                assert_eq!(
+                    stored_values,
+                    std::slice::from_ref(value),
+                    "a primary lacks key {index}: n{node}"
+                );
             } else {
                 assert!(stored_values.is_empty(), "key {index} is misplaced on n{node}");
             }
@@ -338,7 +344,11 @@ fn misplaced_rows_scenario() {
     assert_placement(&sim, &expected);
     // A reload would hide that the handoff has left its rows in the trees.
     for node in 0..5 {
-        assert_eq!(sim.machine(node).expect("up").counters().trees_corrected, 0, "n{node}");
+        assert_eq!(
+            sim.machine(node).expect("up").counters().trees_corrected,
+            0,
+            "the trees had to be corrected: n{node}"
+        );
     }
 }
 
@@ -361,19 +371,29 @@ fn misplaced_rows_move_to_their_primaries() {
 #[test]
 #[ignore = "full tier"]
 fn detects_layout_marked_synced_without_transfer() {
-    assert_detects(PlantedBug::RebuildSkipped, || membership_churn_scenario(NO_REPAIR));
+    assert_detects(PlantedBug::RebuildSkipped, "a primary lacks key", || {
+        membership_churn_scenario(NO_REPAIR)
+    });
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_misplaced_row_dropped_before_ack() {
-    assert_detects(PlantedBug::MisplacedRowDroppedEarly, misplaced_rows_scenario);
+    assert_detects(
+        PlantedBug::MisplacedRowDroppedEarly,
+        "a primary lacks key",
+        misplaced_rows_scenario,
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
 fn detects_deleted_rows_left_in_merkle_tree() {
-    assert_detects(PlantedBug::TreesKeepRemovedRows, misplaced_rows_scenario);
+    assert_detects(
+        PlantedBug::TreesKeepRemovedRows,
+        "the trees had to be corrected",
+        misplaced_rows_scenario,
+    );
 }
 
 /// Returns the number of nodes that store a row for the item.
@@ -412,7 +432,11 @@ fn rollback_past_tombstone_gc_does_not_resurrect_item() {
 #[test]
 #[ignore = "full tier"]
 fn detects_merge_of_outdated_disk_image() {
-    assert_detects(PlantedBug::StaleDiskMerged, rollback_past_gc_scenario);
+    assert_detects(
+        ClusterBug::StaleDiskMerged,
+        "a deleted item is back",
+        rollback_past_gc_scenario,
+    );
 }
 
 #[test]

@@ -6,12 +6,13 @@ mod storage_order;
 use bytes::Bytes;
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::limits::{Limit, Limits, with_limits};
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_protocol::anti_entropy::AntiEntropyRequest;
 use kinfold_protocol::effect::{Input, StoreRequest};
 use kinfold_protocol::jobs::JobStatus;
 use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{Message, MessageId};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_protocol::rpc::PeerRequest;
 
 use super::maintenance_costs::{row_count, single_version};
@@ -122,13 +123,16 @@ fn assert_resumes(interrupt: fn(&mut Simulation)) {
         interrupt(&mut sim);
         run_until_row_count(&mut sim, 2, |count| count == ITEMS);
         let rows_served = rows_read(&sim) - sim.nodes[2].disk.bulk_rows_read;
-        assert!(rows_served < ITEMS * 12 / 10, "at {percent}%: {rows_served} rows");
+        assert!(
+            rows_served < ITEMS * 12 / 10,
+            "rows are read twice after {percent}%: {rows_served}"
+        );
     }
 }
 
 #[test]
 fn transfer_resumes_after_a_restart() {
-    assert_detects(PlantedBug::PullStartsOver, || {
+    assert_detects(PlantedBug::PullStartsOver, "rows are read twice", || {
         assert_resumes(|sim| {
             sim.crash(2);
             sim.start(2);
@@ -138,7 +142,7 @@ fn transfer_resumes_after_a_restart() {
 
 #[test]
 fn transfer_resumes_from_another_source() {
-    assert_detects(PlantedBug::PullStartsOver, || {
+    assert_detects(PlantedBug::PullStartsOver, "rows are read twice", || {
         assert_resumes(|sim| {
             let source = (0..2).max_by_key(|node| sim.nodes[*node].disk.bulk_rows_read);
             sim.crash(source.expect("two peers"));
@@ -175,7 +179,7 @@ fn handoff_reads_each_row_once_per_primary() {
 
 #[test]
 fn row_that_arrives_during_a_handoff_reaches_the_primaries() {
-    assert_detects(PlantedBug::HandoffTrustsMerkleTree, || {
+    assert_detects(PlantedBug::HandoffTrustsMerkleTree, "a primary lacks the row", || {
         let mut sim = filled_cluster(0, 4, NO_REPAIR);
         let limits = Limits::PRODUCTION.with(Limit::LeafScanRows, 50);
         with_limits(limits, || {
@@ -188,7 +192,7 @@ fn row_that_arrives_during_a_handoff_reaches_the_primaries() {
             sim.step(node, Input::Peer { from: sim.node_id(3), message });
             sim.run(10_000);
             let holders = (0..4).filter(|node| sim.has_row(*node, RAW_TABLE, &key(index)));
-            assert!(holders.eq((0..4).filter(|other| *other != node)));
+            assert!(holders.eq((0..4).filter(|other| *other != node)), "a primary lacks the row");
         });
     });
 }

@@ -1,13 +1,12 @@
 //! Decides whether a member of a [provisional cluster](crate::membership::origin) has met the
 //! original cluster.
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::{
     AdmissionCheck, AdmissionDecision, PeerReport, QueryOutcomes, StoredIdentity, reports,
 };
 use crate::membership::origin::ClusterOrigin;
 use crate::membership::{Address, MemberStatus};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 impl AdmissionCheck<'_> {
     /// Returns the decision to join the original cluster, or `None` if no report comes from it.

@@ -9,10 +9,10 @@ mod release_0_5;
 mod release_0_6;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
+use data_encoding::HEXLOWER;
 use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::Epoch;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
@@ -23,10 +23,11 @@ use kinfold_cluster::config_file::{ConfigReport, Difference, SectionName};
 use crate::anti_entropy::{AntiEntropyRequest, AntiEntropyResponse, RootComparison};
 use crate::config_reports::ConfigReportRequest;
 use crate::data_loss::DataLoss;
+use crate::effect::StoreError;
 use crate::format::frame::{self, FrameError};
 use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
 use crate::jobs::{JobProgress, JobState, JobStatus, JobsRequest};
-use crate::message::{Message, MessageId, ReadResponse};
+use crate::message::{Message, MessageId, ReadResponse, Rejection};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::storage_reports::{StorageReport, StorageReportRequest};
@@ -37,18 +38,11 @@ const REGENERATE_ENV: &str = "KINFOLD_PIN";
 const LAST_RELEASED_VERSION: u32 = 8;
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
-        text
-    })
+    HEXLOWER.encode(bytes)
 }
 
 fn from_hex(hex: &str) -> Vec<u8> {
-    let pairs = hex.as_bytes().chunks(2);
-    pairs
-        .map(|pair| std::str::from_utf8(pair).expect("ASCII"))
-        .map(|pair| u8::from_str_radix(pair, 16).expect("hex"))
-        .collect()
+    HEXLOWER.decode(hex.as_bytes()).expect("hex")
 }
 
 fn sample_key() -> ItemKey {
@@ -351,6 +345,13 @@ fn load_golden_file(version: u32) -> BTreeMap<String, String> {
 /// Returns the format versions that have a golden file. The `next-release` feature adds none.
 fn golden_format_versions() -> std::ops::RangeInclusive<u32> {
     FIRST_VERSION..=if cfg!(feature = "next-release") { NEWEST - 1 } else { NEWEST }
+}
+
+#[test]
+fn closed_store_reaches_peers_as_an_io_error() {
+    let bytes = crate::format::encode(&Rejection::from(StoreError::Closed), NEWEST).unwrap();
+    let expected = Rejection::Storage(StoreError::Io(StoreError::Closed.to_string()));
+    assert_eq!(crate::format::decode(&bytes, FIRST_VERSION), Ok(expected));
 }
 
 #[test]

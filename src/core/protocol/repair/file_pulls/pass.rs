@@ -10,7 +10,6 @@
 use std::ops::Range;
 
 use kinfold_causality::id::{ItemKey, NodeId, RingPosition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::SiblingSet;
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +21,7 @@ use crate::anti_entropy::{
 use crate::effect::{ALL_ROW_IDS, StoreError};
 use crate::io::{InternalEvent, Io};
 use crate::message::{MessageId, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::ingest::{RowSource, RowsByPartition};
 use crate::repair::pulls::{Pulls, TreeId};
 use crate::repair::storage_order::file_of;

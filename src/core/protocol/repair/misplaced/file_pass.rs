@@ -11,7 +11,6 @@ use std::ops::Range;
 
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::ring::Ring;
 
@@ -20,6 +19,7 @@ use crate::anti_entropy::estimate_row_bytes;
 use crate::cluster::ClusterView;
 use crate::effect::{ALL_ROW_IDS, FilePage, FileRow, FileScan, StoreRequest};
 use crate::io::Io;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::pulls::TreeId;
 use crate::repair::storage_order::{self, MAX_PASS_ITEMS, file_of};
 use crate::trees::MerkleTrees;

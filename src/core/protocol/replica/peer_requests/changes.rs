@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use kinfold_causality::id::NodeId;
 
-use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
+use super::{PeerRequestHandler, PendingOperation, RequestSender};
 use crate::anti_entropy::{
     AntiEntropyResponse, MerkleRoot, NO_INDEX_MIN_VERSION, PartitionLogPositions, RootComparison,
     sync_points,
@@ -75,7 +75,7 @@ pub(super) fn respond_with_changes(
 ) {
     let response = match store_reply {
         Ok(batch) => batch.ok_or(Rejection::CursorExpired),
-        Err(error) => Err(rejection_for(error)),
+        Err(error) => Err(Rejection::from(error)),
     };
     send_response(io, sender, response);
 }

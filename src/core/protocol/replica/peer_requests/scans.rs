@@ -6,7 +6,7 @@
 use kinfold_causality::id::Partition;
 use kinfold_causality::limits::Limit;
 
-use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
+use super::{PeerRequestHandler, PendingOperation, RequestSender};
 use crate::effect::{StoreRequest, StoreResult};
 use crate::io::Io;
 use crate::message::Rejection;
@@ -85,7 +85,7 @@ pub(super) fn scan_response(
 ) -> Result<scan::ScanResponse, Rejection> {
     store_reply.map_err(|error| {
         io.reload_trees_if_corrupt(partition, &error);
-        rejection_for(error)
+        Rejection::from(error)
     })
 }
 

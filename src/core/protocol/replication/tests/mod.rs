@@ -5,9 +5,10 @@ mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use data_encoding::HEXLOWER;
 use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
 use kinfold_causality::samples::peer_delta;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
@@ -20,6 +21,7 @@ use crate::changes::{
 use crate::effect::{PageItem, ScanPage};
 use crate::io::tests::test_node::TestNode;
 use crate::message::Response;
+use crate::planted_bugs::PlantedBug;
 
 const SECOND_US: u64 = 1_000_000;
 
@@ -254,7 +256,7 @@ where
     T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
 {
     let mut bytes = wire::encode(&message);
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = HEXLOWER.encode(&bytes);
     assert_eq!(hex, expected.replace(' ', ""), "a changed encoding needs a new format version");
     assert_eq!(wire::decode(&bytes), Some(message));
     bytes[0] = u8::MAX;

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 use stateright::{Checker, Model, Property};
 
 use crate::derived::outbox::{DeliveryPass, OutboxRecord, unapplied_records};
+use crate::planted_bugs::PlantedBug;
 use crate::request::Version;
 
 /// The model's bounds on writes and on faults (leader changes and timeouts).

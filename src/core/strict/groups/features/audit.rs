@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::scrub::{CheckCursor, max_batch_ms, next_cursor, scheduled_start_ms};
 use crate::entry::{Command, Entry, Index};
@@ -26,6 +25,7 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::membership::snapshot::SNAPSHOT_PAGE_BYTES;
 use crate::groups::messages::SnapshotMessage;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreRequest};
 
 /// The regular interval between audited pages, in milliseconds. Each member reads and sends the page,

@@ -101,9 +101,10 @@ impl GroupPurge {
             _ if pending_request.is_some() => (BTreeSet::new(), false),
             reply => {
                 if let (Err(error), None) = (&reply, self.retry_at_ms) {
-                    ctx.log_fault(format!(
-                        "failed to scan a dropped table; its purge will be retried: {error}"
-                    ));
+                    ctx.log_store_fault(
+                        "failed to scan a dropped table; its purge will be retried",
+                        error,
+                    );
                 }
                 // If the search for corrupt rows itself failed, return to the regular scan.
                 let is_corrupt = matches!(reply, Err(StorageError::Corrupt(_)));

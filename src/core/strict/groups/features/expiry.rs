@@ -17,10 +17,10 @@ use std::sync::Arc;
 use kinfold_attributes::json;
 use kinfold_attributes::schema::Schema;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
 use crate::groups::local_groups::LocalGroups;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, Request, RequestAttempt, RequestKind, Version};
 use crate::storage::{StorageResult, StrictStoreReply, StrictStoreRequest};
 

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Change, Command, DedupRecord, Index, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
@@ -21,6 +20,7 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::requests::proposer::{Proposer, adds_value};
 use crate::groups::requests::response_queue::PendingResponse;
 use crate::groups::requests::{evaluation_context, is_expired, reject};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{
     Item, Rejection, Request, RequestAttempt, RequestKind, Response, StallCause, StrictRequestId,
     Version, WriteOutcome,

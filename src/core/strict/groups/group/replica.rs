@@ -1,7 +1,6 @@
 //! Dispatches messages and store replies to the snapshot transfer and row repair of a group member.
 
 use kinfold_causality::id::{ItemKey, NodeId};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::Index;
 use crate::groups::Effect;
@@ -14,6 +13,7 @@ use crate::groups::membership::row_repair;
 use crate::groups::membership::snapshot::{SnapshotEnv, SnapshotReceiver};
 use crate::groups::membership::status::StoreFault;
 use crate::groups::messages::SnapshotMessage;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::storage::{SnapshotPage, StorageResult, StrictStoreReply, StrictStoreRequest};
 
 impl RaftGroup {

@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 
 use kinfold_causality::id::TableId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{DedupRecord, Index};
 use crate::evaluate::{
@@ -23,6 +22,7 @@ use crate::groups::requests::operations::{LoadedRequest, PendingValidation};
 use crate::groups::requests::read_index::{BatchedRead, TermChangeCount};
 use crate::groups::requests::response_queue::ReadRound;
 use crate::groups::requests::{dedup, evaluation_context, is_expired, reject, scan};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, Rejection, RequestKind, StallCause, Version};
 use crate::storage::{StrictStoreReply, StrictStoreRequest};
 use crate::transactions::TransactionStep;

@@ -16,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::recovery::GroupReset;
 use super::status::ReplicaReport;
 use crate::entry::{Member, Membership};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::well_formed::{MAX_MEMBERS, are_within_peer_limit};
 
 /// How long a Paxos proposer waits before starting a new round, in milliseconds; a round takes a

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::bootstrap::{self, Bootstrap, BootstrapDecision, OutgoingMessages};
 use crate::entry::Member;
 use crate::groups::Message;
 use crate::groups::context::{GroupContext, Job};
 use crate::groups::membership::recovery::Recovery;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::Rejection;
 use crate::storage::{StorageResult, StrictStoreRequest};
 

@@ -19,7 +19,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Member, Membership};
 use crate::groups::context::{GroupContext, Job};
@@ -27,6 +26,7 @@ use crate::groups::group::RaftGroup;
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::membership::bootstrap::Bootstrap;
 use crate::groups::messages::MemberReply;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::raft;
 use crate::storage::{MissingState, StoredGroup, StrictStoreRequest};
 

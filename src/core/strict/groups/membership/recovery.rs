@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::bootstrap::{Bootstrap, BootstrapDecision, BootstrapEnv};
@@ -27,6 +26,7 @@ use crate::groups::features::drop_table::PurgeScheduler;
 use crate::groups::group::RaftGroup;
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::membership::layout::PlacementState;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::Version;
 use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotUpdate, StorageResult, StoredGroup,

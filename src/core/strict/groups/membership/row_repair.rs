@@ -17,7 +17,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use crate::entry::{Change, Command, Index};
@@ -27,6 +26,7 @@ use crate::groups::group::leader_reads::LeaderRead;
 use crate::groups::group_core::GroupCore;
 use crate::groups::messages::{MemberReply, SnapshotMessage};
 use crate::groups::requests::reject;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, Rejection, RequestKind};
 use crate::storage::{
     SnapshotUpdate, StorageFailure, StorageResult, StrictStoreReply, StrictStoreRequest,

@@ -24,7 +24,6 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::{Entry, Index, Term};
 use crate::groups::Effect;
@@ -36,6 +35,7 @@ use crate::groups::messages::SnapshotMessage;
 use crate::groups::requests::dedup::DedupUsage;
 use crate::groups::requests::dedup_horizon::DedupHorizon;
 use crate::groups::requests::overlay::WriteOverlay;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::raft;
 use crate::storage::{
     GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StorageResult,

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::entry::DedupRecord;
 use crate::evaluate::MAX_TIMESTAMP_SKEW_US;
@@ -18,6 +17,7 @@ use crate::groups::ControlMessage;
 use crate::groups::context::GroupContext;
 use crate::groups::group::RaftGroup;
 use crate::groups::requests::{DEDUP_EXPIRY_AGE_US, DEDUP_EXPIRY_INTERVAL_US};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, WriteOutcome};
 use crate::storage::StoredGroup;
 use crate::transactions::{TRANSACTION_RECORD_TABLE, participant};

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::range::KeyRange;
 
 use crate::entry::{Change, DedupRecord, Entry, Index, Write};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, StrictRequestId, Version};
 
 /// The size limit for committed log entries that the store has not applied yet. The limit covers a

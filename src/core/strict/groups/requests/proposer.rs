@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::derived::rows::internal_write;
 use crate::entry::{Change, Command, Index, Write};
@@ -17,6 +16,7 @@ use crate::groups::group_core::GroupCore;
 use crate::groups::requests::DEDUP_EXPIRY_INTERVAL_US;
 use crate::groups::requests::reject;
 use crate::groups::requests::response_queue::PendingResponse;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, RequestKind, Response, StallCause, Version};
 use crate::transactions::TransactionStep;
 

@@ -21,7 +21,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::response_queue::{PendingResponse, ReadRound};
@@ -30,6 +29,7 @@ use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::group_core::GroupCore;
 use crate::groups::local_groups::LocalGroups;
 use crate::groups::messages::MemberReply;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Item, RequestKind, Response, Version};
 
 /// The timeout of a ReadIndex probe on a local network. Peers respond from memory, so a delay

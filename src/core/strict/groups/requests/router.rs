@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use crate::groups::context::{GroupContext, PendingRequest, RequestSender, size_bytes};
 use crate::groups::local_groups::LocalGroups;
@@ -21,6 +20,7 @@ use crate::groups::membership::bootstrap_driver::BootstrapDriver;
 use crate::groups::membership::layout::{candidate_nodes, primaries};
 use crate::groups::messages::MemberReply;
 use crate::groups::{ControlMessage, Effect};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Rejection, Request, RequestKind, Response, StallCause, WriteOutcome};
 use crate::transactions::coordinator::StepId;
 

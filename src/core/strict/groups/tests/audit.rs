@@ -2,13 +2,14 @@
 //! but differ. The other simulations check for false positives.
 
 use kinfold_causality::id::Partition;
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 
-use super::assert_detected;
 use super::clients::key;
 use super::outages::{call_node, is_success, three_node_cluster};
+use super::run_simulation;
 use super::store::StoredReplica;
 use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::planted_bugs::PlantedBug;
 use crate::tests::requests::put;
 
 /// Returns a three-node cluster with two extra items besides the one that clients write.
@@ -80,10 +81,8 @@ fn identical_replicas_are_not_reported() {
 #[test]
 #[ignore = "full tier"]
 fn detects_audit_that_ignores_concurrent_writes() {
-    assert_detected(
-        PlantedBug::AuditIgnoresConcurrentWrites,
-        SimulationConfig::WITH_FAULTS,
-        200,
-        12_000,
-    );
+    let bug = PlantedBug::AuditIgnoresConcurrentWrites;
+    assert_found(bug, "replicas of strict items differ", 0..200, |seed| {
+        run_simulation(SimulationConfig::WITH_FAULTS, seed, 12_000).err()
+    });
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 use kinfold_causality::random::Rng;
 
 use super::test_cluster::node_id;
@@ -14,7 +14,7 @@ use crate::groups::membership::bootstrap::{
     Bootstrap, BootstrapDecision, BootstrapEnv, BootstrapMessage, OutgoingMessages, TargetLayout,
 };
 use crate::groups::membership::status::ReplicaReport;
-use crate::tests::assert_bug_detected;
+use crate::planted_bugs::PlantedBug;
 
 /// A node's bootstrap state machine and its durable record.
 #[derive(Debug)]
@@ -290,8 +290,11 @@ fn forced_reconfiguration_decides_once() {
 #[ignore = "full tier"]
 fn detects_proposer_that_ignores_accepted_proposal() {
     for scenario in [joining_scenario(), recovery_scenario()] {
-        assert_bug_detected(PlantedBug::BootstrapIgnoresAcceptedProposal, 0..3_000, |seed| {
-            (scenario.count_decisions(seed) > 1).then(|| "two decisions".to_owned())
-        });
+        assert_found(
+            PlantedBug::BootstrapIgnoresAcceptedProposal,
+            "two decisions",
+            0..3_000,
+            |seed| (scenario.count_decisions(seed) > 1).then(|| "two decisions".to_owned()),
+        );
     }
 }

@@ -4,13 +4,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
 use super::outages::{call_node, is_leader, is_success, item_value, send, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
-use super::{assert_detected, run_simulation};
+use super::{assert_breaks_linearizability, run_simulation};
+use crate::planted_bugs::PlantedBug;
 use crate::request::{RangeScan, Rejection, RequestKind, Response};
 use crate::tests::requests::put;
 use crate::tests::seeded_tests;
@@ -202,12 +203,13 @@ fn change_layout(cluster: &mut TestCluster, nodes: &[usize]) {
 
 #[test]
 fn item_without_intact_copy_is_reported_and_can_be_written_again() {
-    assert_detects(PlantedBug::LostRowKept, || {
+    assert_detects(PlantedBug::LostRowKept, "the item stays corrupt", || {
         for nodes in [&[0, 1, 2][..], &[0, 1], &[0]] {
             let mut cluster = three_node_cluster();
             change_layout(&mut cluster, nodes);
             nodes.iter().for_each(|node| cluster.corrupt_row(*node, GROUP, &key(0)));
-            assert_eq!(call_node(&mut cluster, 0, &RequestKind::Get, 20_000), Response::Item(None));
+            let response = call_node(&mut cluster, 0, &RequestKind::Get, 20_000);
+            assert_eq!(response, Response::Item(None), "the item stays corrupt");
             assert_eq!(cluster.lost_items, [key(0)]);
             assert!(is_success(&call_node(&mut cluster, 0, &put("second"), 20_000)));
         }
@@ -216,13 +218,16 @@ fn item_without_intact_copy_is_reported_and_can_be_written_again() {
 
 #[test]
 fn item_is_not_given_up_while_a_replica_is_down() {
-    assert_detects(PlantedBug::RowGivenUpEarly, || {
+    assert_detects(PlantedBug::RowGivenUpEarly, "the item was given up", || {
         let mut cluster = three_node_cluster();
         cluster.run_until(cluster.now_ms + 1_000);
         cluster.crash(2);
         (0..2).for_each(|node| cluster.corrupt_row(node, GROUP, &key(0)));
         let response = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
-        assert!(matches!(response, Response::Rejected(Rejection::Storage(_))), "{response:?}");
+        assert!(
+            matches!(response, Response::Rejected(Rejection::Storage(_))),
+            "the item was given up: {response:?}"
+        );
         cluster.start(2);
         cluster.run_until(cluster.now_ms + 10_000);
         let response = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
@@ -241,14 +246,18 @@ fn lost_item_does_not_block_new_replicas() {
 
 #[test]
 fn group_shrinks_only_after_a_remaining_member_has_verified_its_rows() {
-    assert_detects(PlantedBug::GroupShrinksUnverified, || {
+    assert_detects(PlantedBug::GroupShrinksUnverified, "the last intact copy is lost", || {
         for remaining in 0..3 {
             let mut cluster = three_node_cluster();
             cluster.run_until(cluster.now_ms + 1_000);
             cluster.corrupt_row(remaining, GROUP, &key(0));
             change_layout(&mut cluster, &[remaining]);
             let response = call_node(&mut cluster, remaining, &RequestKind::Get, 20_000);
-            assert_eq!(item_value(response), Some("first".into()), "node {remaining}");
+            assert_eq!(
+                item_value(response),
+                Some("first".into()),
+                "the last intact copy is lost with node {remaining}"
+            );
         }
     });
 }
@@ -276,5 +285,5 @@ fn late_row_repair_response_is_ignored() {
 #[test]
 #[ignore = "full tier"]
 fn detects_repair_with_stale_row() {
-    assert_detected(PlantedBug::RepairedWithStaleRow, CORRUPTION_CONFIG, 200, 6_000);
+    assert_breaks_linearizability(PlantedBug::RepairedWithStaleRow, CORRUPTION_CONFIG, 200, 6_000);
 }

@@ -1,11 +1,12 @@
 //! Tests of deduplication, and of the size limit and expiry of the deduplication tables.
 
 use kinfold_causality::id::Partition;
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 
 use super::clients::key;
 use super::outages::{call_node, call_with_id, is_success, three_node_cluster};
 use super::test_cluster::TestCluster;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{Rejection, RequestKind, Response, StrictRequestId};
 use crate::tests::requests::put;
 use crate::transactions::{Transaction, TransactionPart};

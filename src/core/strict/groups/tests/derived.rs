@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 use kinfold_causality::range::KeyRange;
 
 use super::test_cluster::{SimulationConfig, TestCluster};
@@ -16,11 +16,12 @@ use crate::derived::index::{IndexEntry, SecondaryIndex, entry_partition};
 use crate::derived::outbox::OutboxRecord;
 use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
     Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
-use crate::tests::{assert_bug_detected, seeded_tests};
+use crate::tests::seeded_tests;
 use crate::transactions::{Transaction, TransactionPart};
 
 pub const TABLE: TableId = TableId(44);
@@ -249,9 +250,12 @@ fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
 #[test]
 #[ignore = "full tier"]
 fn detects_request_forwarded_without_index_definitions() {
-    assert_bug_detected(PlantedBug::RequestOmitsDerivation, 0..20, |seed| {
-        run_simulation(BASE_CONFIG, seed).err()
-    });
+    assert_found(
+        PlantedBug::RequestOmitsDerivation,
+        "cannot be read: Rejected(CursorExpired)",
+        0..20,
+        |seed| run_simulation(BASE_CONFIG, seed).err(),
+    );
 }
 
 #[test]

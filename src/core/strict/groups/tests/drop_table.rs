@@ -1,11 +1,12 @@
 //! Tests of dropping tables and purging their data.
 
 use kinfold_causality::id::{ItemKey, TableId};
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_causality::range::KeyRange;
 
 use super::outages::{call_with_key, is_success, item_value, send, three_node_cluster};
 use super::test_cluster::TestCluster;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
 };
@@ -71,13 +72,17 @@ fn fill_disks(cluster: &mut TestCluster, nodes: &[usize]) {
 
 #[test]
 fn table_is_purged_from_full_disks_despite_a_pending_write() {
-    assert_detects(PlantedBug::RemedyWaitsForSpace, || {
+    assert_detects(PlantedBug::RemedyWaitsForSpace, "rows remain", || {
         for full_nodes in [&[0, 1, 2][..], &[1, 2], &[2]] {
             let mut cluster = populated_cluster();
             fill_disks(&mut cluster, full_nodes);
             call_for_item(&mut cluster, 1, (1, 0), &RequestKind::DropTable);
             cluster.run_until(cluster.now_ms + 10_000);
-            assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3], "{full_nodes:?}");
+            assert_eq!(
+                remaining_rows(&cluster, 1),
+                [(0, 0); 3],
+                "rows remain with {full_nodes:?} full"
+            );
         }
     });
 }
@@ -134,7 +139,7 @@ fn table_is_purged_from_a_full_majority_despite_large_pending_writes() {
 
 #[test]
 fn removed_member_deletes_its_replica_from_a_full_disk() {
-    assert_detects(PlantedBug::RemedyWaitsForSpace, || {
+    assert_detects(PlantedBug::RemedyWaitsForSpace, "the removed member keeps its replica", || {
         let mut cluster = populated_cluster();
         fill_disks(&mut cluster, &[2]);
         // The member falls so far behind that it never receives the new membership.
@@ -145,7 +150,11 @@ fn removed_member_deletes_its_replica_from_a_full_disk() {
         (0..3).for_each(|node| cluster.send_layout(node));
         // The leader first verifies its rows, which this store lists one at a time.
         cluster.run_until(cluster.now_ms + 60_000);
-        assert_eq!((cluster.check_placement(), remaining_rows(&cluster, 1)[2].0), (Ok(()), 0));
+        assert_eq!(
+            (cluster.check_placement(), remaining_rows(&cluster, 1)[2].0),
+            (Ok(()), 0),
+            "the removed member keeps its replica"
+        );
     });
 }
 

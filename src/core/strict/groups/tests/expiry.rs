@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 use kinfold_causality::range::KeyRange;
 use serde_json::json;
 
@@ -12,6 +12,7 @@ use super::test_cluster::{START_TIME_US, TestCluster};
 use crate::derived::history::HistoryDefinition;
 use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{Condition, ExpiryPolicy, RangeScan, RequestKind, ScanProjection};
 use crate::tests::requests::put_with_expiry;
 

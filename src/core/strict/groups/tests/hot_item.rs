@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 
 use super::derived::{TABLE, call_and_wait, derivation, replay_history};
 use super::operations::{add_request, counter_value};
 use super::test_cluster::{SimulationConfig, TestCluster};
 use crate::groups::Event;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     Condition, Item, Request, RequestAttempt, RequestKind, Response, Version, WriteOutcome,
 };
 use crate::tests::requests::{put, put_if};
-use crate::tests::{assert_bug_detected, seeded_tests};
+use crate::tests::seeded_tests;
 use crate::transactions::{Transaction, TransactionPart};
 
 const CLIENTS: usize = 32;
@@ -237,8 +238,12 @@ seeded_tests!(hot_counter_is_exact_under_faults, quick: 2, full: 12);
 #[ignore = "full tier"]
 fn detects_misuse_of_uncommitted_state() {
     use PlantedBug::{AnsweredUncommitted, RejectionPrecedesCommit, UncommittedAttemptIgnored};
-    for bug in [AnsweredUncommitted, RejectionPrecedesCommit, UncommittedAttemptIgnored] {
-        assert_bug_detected(bug, 0..50, |seed| run_with_faults(seed).err());
+    for (bug, check) in [
+        (AnsweredUncommitted, "is impossible after"),
+        (RejectionPrecedesCommit, "is impossible after"),
+        (UncommittedAttemptIgnored, "but the clients added"),
+    ] {
+        assert_found(bug, check, 0..50, |seed| run_with_faults(seed).err());
     }
 }
 

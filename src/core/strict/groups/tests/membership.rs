@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use kinfold_causality::id::Partition;
-use kinfold_causality::planted_bugs::PlantedBug;
 
 use super::clients::ScenarioEvent;
 use super::outages::is_leader;
@@ -11,9 +10,10 @@ use super::status::run_status_check;
 use super::store::SimulatedStore;
 use super::test_cluster::{SimulationConfig, TestCluster, node_id};
 use super::witness::{await_writes, start_writes, write_all_partitions};
-use super::{assert_detected, run_simulation};
+use super::{assert_breaks_linearizability, run_simulation};
 use crate::entry::{Member, Membership};
 use crate::groups::RaftGroups;
+use crate::planted_bugs::PlantedBug;
 use crate::tests::seeded_tests;
 
 impl TestCluster {
@@ -149,9 +149,14 @@ seeded_tests!(membership_churn_and_disk_loss_lose_no_data, quick: 2, full: 20);
 fn planted_snapshot_bugs_are_detected() {
     use PlantedBug::{SnapshotKeepsOldItems, SnapshotOmitsDedupTable, StaleSnapshotPageApplied};
     for bug in [SnapshotKeepsOldItems, StaleSnapshotPageApplied, SnapshotOmitsDedupTable] {
-        assert_detected(bug, CHURN_CONFIG, 200, 8_000);
+        assert_breaks_linearizability(bug, CHURN_CONFIG, 200, 8_000);
     }
-    assert_detected(PlantedBug::ServesWithoutFullState, LAGGING_FOLLOWER_CONFIG, 200, 8_000);
+    assert_breaks_linearizability(
+        PlantedBug::ServesWithoutFullState,
+        LAGGING_FOLLOWER_CONFIG,
+        200,
+        8_000,
+    );
 }
 
 /// A simulation configuration in which followers lag far enough to need large snapshots, and may be

@@ -2,7 +2,8 @@
 //! linearizable.
 
 use std::ops::Range;
-use std::panic::catch_unwind;
+
+use kinfold_causality::planted_bugs::assert_found;
 
 mod admission;
 mod apply_batch;
@@ -39,12 +40,12 @@ mod transactions;
 mod validation;
 mod witness;
 
-use kinfold_causality::planted_bugs::PlantedBug;
-
-use crate::linearizability;
-use crate::tests::{assert_bug_detected, seeded_tests};
 use clients::key;
 use test_cluster::{SimulationConfig, TestCluster};
+
+use crate::linearizability;
+use crate::planted_bugs::PlantedBug;
+use crate::tests::seeded_tests;
 
 /// Runs one simulation. Fails if a history is not linearizable or the replicas diverge.
 fn run_simulation(
@@ -140,13 +141,18 @@ fn history_is_linearizable_under_faults(seeds: Range<u64>) {
 }
 seeded_tests!(history_is_linearizable_under_faults, quick: 3, full: 20);
 
-/// Asserts that one of the first `runs` seeds finds a planted bug.
-fn assert_detected(bug: PlantedBug, config: SimulationConfig, runs: u64, duration_ms: u64) {
-    assert_bug_detected(bug, 0..runs, |seed| {
-        // Count a panic as a detection: some checks, for example that every request gets a
-        // response, are assertions in the simulator.
-        let run_result = catch_unwind(|| run_simulation(config, seed, duration_ms).err());
-        run_result.unwrap_or_else(|_| Some("the simulator panicked".to_owned()))
+/// A part of the message of the linearizability check.
+const NOT_LINEARIZABLE: &str = "no order of these requests explains their responses";
+
+/// Asserts that one of the first `runs` seeds has a history that a planted bug makes non-linearizable.
+fn assert_breaks_linearizability(
+    bug: PlantedBug,
+    config: SimulationConfig,
+    runs: u64,
+    duration_ms: u64,
+) {
+    assert_found(bug, NOT_LINEARIZABLE, 0..runs, |seed| {
+        run_simulation(config, seed, duration_ms).err()
     });
 }
 
@@ -163,7 +169,7 @@ fn planted_bugs_are_detected() {
         StaleStoreReadUsed,
         ItemVersionRegresses,
     ] {
-        assert_detected(bug, SimulationConfig::WITH_FAULTS, 500, 6_000);
+        assert_breaks_linearizability(bug, SimulationConfig::WITH_FAULTS, 500, 6_000);
     }
 }
 
@@ -189,5 +195,10 @@ fn retry_after_dedup_expiry_is_not_executed_again() {
 #[test]
 #[ignore = "full tier"]
 fn detects_dedup_expiry_without_log_entry() {
-    assert_detected(PlantedBug::DedupExpiredLocally, LATE_RETRY_CONFIG, 20, 3_600_000);
+    assert_breaks_linearizability(
+        PlantedBug::DedupExpiredLocally,
+        LATE_RETRY_CONFIG,
+        20,
+        3_600_000,
+    );
 }

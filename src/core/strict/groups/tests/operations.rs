@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kinfold_causality::id::Partition;
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 
 use super::clients::key;
 use super::outages::{call_node, call_with_id, is_success, item_value, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     Condition, ExpiryPolicy, Request, RequestKind, Response, StrictRequestId, WriteOutcome,
 };
-use crate::tests::assert_bug_detected;
 use crate::tests::requests::{attempt, put};
 
 pub fn add_request(number: i64) -> RequestKind {
@@ -120,7 +120,7 @@ fn each_operation_is_applied_exactly_once() {
 #[test]
 #[ignore = "full tier"]
 fn detects_operation_that_misses_an_applied_entry() {
-    assert_bug_detected(PlantedBug::StaleStoreReadUsed, 0..500, |seed| {
+    assert_found(PlantedBug::StaleStoreReadUsed, "two clients received", 0..500, |seed| {
         run_concurrent_increments(seed).err()
     });
 }
@@ -154,7 +154,7 @@ fn operation_is_rerun_after_concurrent_write() {
 #[test]
 #[ignore = "full tier"]
 fn detects_operation_on_stale_state() {
-    assert_bug_detected(PlantedBug::OperationOnStaleState, 0..20, |seed| {
+    assert_found(PlantedBug::OperationOnStaleState, "a write was lost", 0..20, |seed| {
         (!racing_put_is_preserved(seed)).then(|| "a write was lost".to_owned())
     });
 }

@@ -5,11 +5,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 
 use super::clients::key;
 use super::test_cluster::{NodeEvent, SimulationConfig, TestCluster};
 use crate::groups::{Event, RaftGroups};
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     Condition, Item, Rejection, Request, RequestKind, Response, StallCause, StrictRequestId,
     WriteOutcome,

@@ -6,16 +6,17 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 
 use super::outages::{call_node, is_success, item_value, three_node_cluster};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, node_id};
 use super::witness::write_all_partitions;
 use crate::groups::Event;
 use crate::linearizability::RegisterResponse;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{RequestKind, Response, Version, WriteOutcome};
 use crate::tests::requests::put;
-use crate::tests::{assert_bug_detected, seeded_tests};
+use crate::tests::seeded_tests;
 
 /// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does
 /// not finish within 20 seconds.
@@ -217,7 +218,7 @@ fn run_recovery(seed: u64) -> Result<(), String> {
     let observed_values: BTreeMap<ItemKey, Bytes> = observed_values.collect();
     if observed_values != expected_values {
         println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
-        return Err(format!("read {observed_values:?}, expected {expected_values:?}"));
+        return Err(format!("the recovery kept {observed_values:?}, not {expected_values:?}"));
     }
     cluster.clients.is_stopped = false;
     cluster.start_workload();
@@ -241,8 +242,11 @@ seeded_tests!(recovery_preserves_all_data_of_survivors, quick: 2, full: 20);
 #[test]
 #[ignore = "full tier"]
 fn planted_recovery_bugs_are_detected() {
-    for bug in [PlantedBug::RecoveryFromShorterLog, PlantedBug::RecoveryReusesVersions] {
-        assert_bug_detected(bug, 0..50, |seed| run_recovery(seed).err());
+    for (bug, check) in [
+        (PlantedBug::RecoveryFromShorterLog, "the recovery kept"),
+        (PlantedBug::RecoveryReusesVersions, "comes after"),
+    ] {
+        assert_found(bug, check, 0..50, |seed| run_recovery(seed).err());
     }
 }
 

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 use kinfold_causality::range::KeyRange;
 
 use super::clients::key;
 use super::outages::{call_node, is_success, item_value, three_node_cluster};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, ItemAfterChange,
     RangeScan, RangeScanPage, Request, RequestKind, Response, StrictRequestId, Version,
     WriteOutcome,
 };
-use crate::tests::assert_bug_detected;
 use crate::tests::requests::{attempt, put, put_with_expiry};
 
 const TABLE: TableId = TableId(7);
@@ -119,7 +119,9 @@ fn check_scan(completed_writes: u64, page: &RangeScanPage) -> Result<(), String>
     {
         Ok(())
     } else {
-        Err(format!("{first_counter} and {second_counter} after {completed_writes} steps"))
+        Err(format!(
+            "the scan returned {first_counter} and {second_counter} after {completed_writes} steps"
+        ))
     }
 }
 
@@ -134,7 +136,7 @@ fn scan_returns_consistent_snapshot() {
 #[test]
 #[ignore = "full tier"]
 fn detects_scan_that_misses_an_applied_entry() {
-    assert_bug_detected(PlantedBug::StaleStoreReadUsed, 0..10, |seed| {
+    assert_found(PlantedBug::StaleStoreReadUsed, "the scan returned", 0..10, |seed| {
         run_concurrent_scans(seed).err()
     });
 }

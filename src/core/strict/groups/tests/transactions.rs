@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::assert_found;
 use kinfold_causality::range::KeyRange;
 
 use super::outages::is_success;
@@ -17,12 +17,13 @@ use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
 use crate::derived::history::{HistoryDefinition, HistoryRecord};
 use crate::derived::{Derivation, KeyPrefix};
 use crate::groups::Event;
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, Item, ItemAfterChange, RangeScan, Rejection, Request,
     RequestAttempt, RequestKind, Response, StrictRequestId, Version,
 };
 use crate::tests::requests::{put, put_if};
-use crate::tests::{assert_bug_detected, seeded_tests};
+use crate::tests::seeded_tests;
 use crate::transactions::{
     MAX_TRANSACTION_ITEMS, TRANSACTION_RECORD_TABLE, Transaction, TransactionPart,
 };
@@ -495,7 +496,9 @@ fn planted_transaction_bugs_are_detected() {
         PlantedBug::PendingIntentDropped,
         PlantedBug::ForeignIntentResolved,
     ] {
-        assert_bug_detected(bug, 0..100, |seed| run_seed(config_for_seed(seed), seed).err());
+        assert_found(bug, "the accounts add up to", 0..100, |seed| {
+            run_seed(config_for_seed(seed), seed).err()
+        });
     }
 }
 

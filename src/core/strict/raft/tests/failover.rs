@@ -1,8 +1,6 @@
 //! Measures write unavailability during leader failover, with the latencies of a busy node: a few
 //! milliseconds per message, and up to 30 ms per fsync.
 
-use kinfold_causality::planted_bugs;
-
 use super::simulation::RaftSimulation;
 use crate::raft::election::ELECTION_TIMEOUT_MS;
 use crate::raft::{Message, MessageBody, Raft};
@@ -10,7 +8,6 @@ use crate::raft::{Message, MessageBody, Raft};
 /// Injects a fault into the leader of an active or idle Raft group. Returns the longest time until
 /// a new leader can serve requests, over 200 random seeds.
 fn max_failover_ms(is_active: bool, inject_fault: impl Fn(&mut RaftSimulation, usize)) -> u64 {
-    planted_bugs::clear();
     let failover_ms = |seed| {
         let mut sim = RaftSimulation::new(seed, 3, 3);
         for node in &mut sim.nodes {
@@ -69,7 +66,6 @@ fn raft(sim: &RaftSimulation, node_index: usize) -> &Raft {
 
 /// Elects a leader and starts a leadership transfer. Returns the leader and the target.
 fn start_transfer(sim: &mut RaftSimulation) -> (usize, usize) {
-    planted_bugs::clear();
     for node in &mut sim.nodes {
         node.max_disk_latency_ms = 30;
     }

@@ -14,7 +14,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 use stateright::{Model, Property};
 
 use super::disk::{DiskWrite, SimulatedDisk};
@@ -22,6 +22,7 @@ use super::invariants::InvariantChecker;
 use super::simulation::put;
 use crate::entry::{Entry, Index, Member, Term};
 use crate::groups::requests::read_index::{LeadershipAck, TermChangeCount, TermChangeCounter};
+use crate::planted_bugs::PlantedBug;
 use crate::raft::{Action, Message, MessageBody, Raft, Role};
 
 /// The fixed clock value, since the model has no time.

@@ -1,10 +1,10 @@
 //! Deliberately injected Raft bugs that the randomized tests must detect. The model checker covers
 //! the remaining injected bugs.
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::planted_bugs::assert_found;
 
 use super::randomized::{Fault, FaultPlan, run_simulation};
-use crate::tests::assert_bug_detected;
+use crate::planted_bugs::PlantedBug;
 
 /// The maximum number of simulation runs per injected bug. Each bug is usually detected within the
 /// first 200 runs.
@@ -14,11 +14,7 @@ const MAX_SEEDS: u64 = 3000;
 /// is enabled and passes when the bug is disabled.
 fn assert_detected(bug: PlantedBug, faults: &[Fault], expected_message: &str) {
     let plan = FaultPlan { node_count: 4, voter_count: 3, faults: faults.to_vec() };
-    assert_bug_detected(bug, 0..MAX_SEEDS, |seed| {
-        // In the control run without the bug, any violation counts as a failure.
-        run_simulation(seed, &plan, false)
-            .filter(|text| text.contains(expected_message) || !is_planted(bug))
-    });
+    assert_found(bug, expected_message, 0..MAX_SEEDS, |seed| run_simulation(seed, &plan, false));
 }
 
 #[test]
@@ -42,7 +38,7 @@ fn each_planted_bug_is_detected() {
         (
             PlantedBug::RemovedMemberLosesLogPosition,
             &[MembershipChange, NetworkPartition, Crash],
-            "",
+            "was committed",
         ),
     ];
     for (bug, faults, expected_message) in cases {

@@ -3,8 +3,6 @@
 
 use std::ops::Range;
 
-use kinfold_causality::planted_bugs;
-
 use super::simulation::RaftSimulation;
 use crate::entry::{Member, Membership};
 use crate::tests::seeded_tests;
@@ -217,7 +215,6 @@ pub fn run_simulation(seed: u64, plan: &FaultPlan, is_verbose: bool) -> Option<S
 }
 
 fn invariants_hold_under_random_faults(seeds: Range<u64>) {
-    planted_bugs::clear();
     for seed in seeds {
         let plan = FaultPlan::from_seed(seed);
         if let Some(violation) = run_simulation(seed, &plan, false) {

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 
 use goldenscript::{Command as ScriptCommand, Context, Runner};
-use kinfold_causality::planted_bugs;
 
 use super::simulation::{RaftSimulation, SimulatedNode, put};
 use crate::entry::{Command, Entry, Member, Membership};
@@ -229,7 +228,6 @@ impl Runner for TranscriptRunner {
 }
 
 fn run_transcript(name: &str) {
-    planted_bugs::clear();
     let path = format!("{}/raft/tests/transcripts/{name}", env!("CARGO_MANIFEST_DIR"));
     goldenscript::run(&mut TranscriptRunner::default(), &path)
         .unwrap_or_else(|error| panic!("{name} does not match its expected output: {error}"));

@@ -1,8 +1,6 @@
 //! Tests that a witness (log-only voter) and one full replica preserve all data after the other two
 //! replicas fail in turn.
 
-use kinfold_causality::planted_bugs;
-
 use super::simulation::RaftSimulation;
 use crate::entry::Membership;
 
@@ -35,7 +33,6 @@ fn run_workload(sim: &mut RaftSimulation, target_membership: &Membership, durati
 
 #[test]
 fn witness_and_one_replica_preserve_all_writes() {
-    planted_bugs::clear();
     for seed in 0..60 {
         let mut sim = RaftSimulation::new(seed, 4, 3);
         sim.nodes[3].disk.has_full_state = false;

@@ -217,7 +217,7 @@ fn planted_bugs_are_detected() {
         Bug::EpochReused,
         Bug::WatermarkIgnored,
     ] {
-        let seed = (0..3_000).find(|seed| run(*seed, Some(bug)).is_err());
+        let seed = (0..3_000).find(|seed| run(*seed, Some(bug)) == Err("the cut is inconsistent"));
         assert_eq!(seed.map(|seed| run(seed, None)), Some(Ok(())), "{bug:?}");
     }
 }

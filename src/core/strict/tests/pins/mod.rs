@@ -20,13 +20,14 @@ mod rows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use data_encoding::HEXLOWER;
+use kinfold_causality::format;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserializer, Serialize, forward_to_deserialize_any};
 
 pub(crate) use self::log::{entries, member, page, snapshot_cursor};
 pub(crate) use self::requests::{item, key, request, responses};
 pub(crate) use self::rows::derivation;
-use kinfold_causality::format;
 
 /// The samples in one format version.
 pub(crate) struct PinnedSamples {
@@ -43,8 +44,7 @@ impl PinnedSamples {
 
     /// Adds a sample whose expected encoding is stored as hex digits.
     fn add_bytes(&mut self, name: &str, bytes: &[u8]) {
-        let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.add_text(name, hex);
+        self.add_text(name, HEXLOWER.encode(bytes));
     }
 
     /// Adds the encoding of a value, and checks that it decodes to the same value.

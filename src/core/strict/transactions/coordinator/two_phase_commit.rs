@@ -3,12 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::{
     Coordinator, CoordinatorAction, CoordinatorEnv, CoordinatorPhase, IntentStatus,
     ProposedDecision, StepKind,
 };
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::request::{Rejection, Response, StallCause, StrictRequestId, Version, WriteOutcome};
 use crate::transactions::responses::{only_rejections, trim_for_record};
 use crate::transactions::{TransactionRecord, TransactionStep};

@@ -5,10 +5,11 @@
 //! any point, blocked writers abort transactions, and deduplication records expire. In every state,
 //! the visible values must equal the result of the committed transactions and single writes.
 
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 use stateright::{Checker, Model, Property};
 
 use super::state::{DEFAULT_BOUNDS, ITEM_COUNT, ModelAction, ModelBounds, State, TransactionPlan};
+use crate::planted_bugs::PlantedBug;
 use crate::transactions::coordinator::Coordinator;
 use crate::transactions::intent::WriteIntent;
 
@@ -94,12 +95,16 @@ fn find_violation(bounds: ModelBounds, planted_bug: Option<PlantedBug>) -> Optio
     violation
 }
 
-/// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
-fn assert_invariants_and_detect_bugs(bounds: ModelBounds, bugs: &[PlantedBug]) {
+/// Asserts that the invariants hold within the bounds, and that each planted bug violates the one whose
+/// message has the given text.
+fn assert_invariants_and_detect_bugs(bounds: ModelBounds, bugs: &[(PlantedBug, &str)]) {
     assert_eq!(find_violation(bounds, None), None);
-    for bug in bugs {
+    for (bug, check) in bugs {
         let violation = find_violation(bounds, Some(*bug));
-        assert!(violation.is_some(), "{bug:?} was not found");
+        assert!(
+            violation.as_ref().is_some_and(|text| text.contains(check)),
+            "{bug:?}: {violation:?}"
+        );
     }
 }
 
@@ -109,7 +114,10 @@ fn two_transactions_and_a_reader_are_linearizable() {
     let bounds = ModelBounds { max_retries: 1, has_slow_reader: true, ..DEFAULT_BOUNDS };
     assert_invariants_and_detect_bugs(
         bounds,
-        &[PlantedBug::IntentReadAsAborted, PlantedBug::IntentReadAsCommitted],
+        &[
+            (PlantedBug::IntentReadAsAborted, "and should be"),
+            (PlantedBug::IntentReadAsCommitted, "and should be"),
+        ],
     );
 }
 
@@ -125,10 +133,10 @@ fn single_writes_and_forced_aborts_preserve_atomicity() {
         ..DEFAULT_BOUNDS
     };
     let bugs = [
-        PlantedBug::WriteIgnoresIntent,
-        PlantedBug::PendingIntentDropped,
-        PlantedBug::ConditionCheckWithoutIntent,
-        PlantedBug::IntentWrittenTwice,
+        (PlantedBug::WriteIgnoresIntent, "a checked item changed"),
+        (PlantedBug::PendingIntentDropped, "and should be"),
+        (PlantedBug::ConditionCheckWithoutIntent, "a checked item changed"),
+        (PlantedBug::IntentWrittenTwice, "and should be"),
     ];
     assert_invariants_and_detect_bugs(bounds, &bugs);
 }
@@ -137,7 +145,10 @@ fn single_writes_and_forced_aborts_preserve_atomicity() {
 #[ignore = "full tier"]
 fn intent_is_resolved_only_for_its_own_transaction() {
     let bounds = ModelBounds { max_duplicates: 1, ..DEFAULT_BOUNDS };
-    assert_invariants_and_detect_bugs(bounds, &[PlantedBug::ForeignIntentResolved]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        &[(PlantedBug::ForeignIntentResolved, "and should be")],
+    );
 }
 
 #[test]
@@ -151,7 +162,7 @@ fn two_coordinators_of_one_transaction_agree() {
         ],
         ..DEFAULT_BOUNDS
     };
-    assert_invariants_and_detect_bugs(bounds, &[PlantedBug::AbortNotRecorded]);
+    assert_invariants_and_detect_bugs(bounds, &[(PlantedBug::AbortNotRecorded, "and should be")]);
     // The first transaction has one item, so it commits without write intents.
     let bounds = ModelBounds {
         transaction_plans: &[
@@ -177,7 +188,10 @@ fn transaction_is_not_decided_again_after_its_record_expires() {
     };
     assert_invariants_and_detect_bugs(
         bounds,
-        &[PlantedBug::TransactionRecordExpiresEarly, PlantedBug::PausedCoordinatorCommits],
+        &[
+            (PlantedBug::TransactionRecordExpiresEarly, "and should be"),
+            (PlantedBug::PausedCoordinatorCommits, "and should be"),
+        ],
     );
 }
 
@@ -189,6 +203,9 @@ fn read_only_transactions_see_consistent_snapshots() {
         max_writes: 1,
         ..DEFAULT_BOUNDS
     };
-    let bugs = [PlantedBug::ReadOnlySkipsValidation, PlantedBug::ReadOnlyIgnoresIntents];
+    let bugs = [
+        (PlantedBug::ReadOnlySkipsValidation, "never existed"),
+        (PlantedBug::ReadOnlyIgnoresIntents, "never existed"),
+    ];
     assert_invariants_and_detect_bugs(bounds, &bugs);
 }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs;
 
 use crate::entry::{DedupRecord, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext};
+use crate::planted_bugs::PlantedBug;
 use crate::request::{
     Condition, Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
     Version,

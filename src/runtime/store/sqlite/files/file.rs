@@ -27,13 +27,13 @@ use std::time::Duration;
 use kinfold_base::shared_file::SharedFile;
 use kinfold_causality::expiry::EXPIRY_CHANGE_FORMAT_VERSION;
 use kinfold_causality::format::FIRST_VERSION;
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
 
 use super::corruption::is_corruption;
 use super::vfs::{checkpoint_pacing, read_errors, wal_buffer};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sqlite::{Durability, OpenError};
 
 /// Schema version of newly created files. Older files are migrated when opened.

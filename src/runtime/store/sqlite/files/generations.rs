@@ -11,10 +11,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use rusqlite::Connection;
 
 use super::file::{self, Database};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 const GENERATION_PROPERTY: &str = "generation";
 const COMMON_PROPERTY: &str = "common_generation";

@@ -23,7 +23,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use kinfold_base::shared_file::{SharedFile, sync_dir};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use rusqlite::Connection;
 
 use super::corruption::is_corruption;
@@ -32,6 +31,7 @@ use super::salvage::{Damage, Source, wrong_type_condition};
 use super::vfs::read_errors;
 use super::{definitions, page_cache, system, vacuum, wal};
 use crate::leaf_index::LeafIndex;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sqlite::strict::salvage::{Verdict, repair_copy};
 use crate::sqlite::strict::{StoreKind, unlinked_rows};
 use crate::sqlite::unindexed::{

@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use kinfold_protocol::effect::StoreError;
 
 use super::reader::{QueryExecutor, ReadQuery};
-use crate::sqlite::closed_error;
 use crate::sqlite::queue::{PushError, Queue};
 use crate::sqlite::scheduling::{Thread, end_step};
 
@@ -85,7 +84,7 @@ impl ReaderPool {
             }
             Ok(()) => {}
             Err(PushError::Full(query)) => query.fail(StoreError::Overloaded),
-            Err(PushError::Closed(query)) => query.fail(closed_error()),
+            Err(PushError::Closed(query)) => query.fail(StoreError::Closed),
         }
     }
 

@@ -41,9 +41,7 @@ use super::read_path::reader::{BulkRead, ReadQuery};
 use super::scheduling::{Monitor, Thread, block_on, end_step};
 use super::write_path::write_op::WriteOp;
 use super::write_path::writer::{OrderedRead, WriterJob, WriterRequest};
-use super::{
-    Durability, OpenError, Responder, SharedStoreState, SqliteStore, StoreOptions, closed_error,
-};
+use super::{Durability, OpenError, Responder, SharedStoreState, SqliteStore, StoreOptions};
 use crate::ReplyCallback;
 use crate::sqlite::read_path::reader::can_locate_row;
 use crate::strict::unknown_group_error;
@@ -294,7 +292,7 @@ impl LazyStrictStore {
                 let store = self.get().expect("the store is set in state Open");
                 return store.dispatch_strict(request, responder);
             }
-            StrictStoreState::Closed => closed_error(),
+            StrictStoreState::Closed => StoreError::Closed,
         };
         drop(state);
         responder.send(Err(error));

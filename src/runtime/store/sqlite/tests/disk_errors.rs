@@ -3,13 +3,14 @@
 use std::fs;
 use std::path::PathBuf;
 
-use kinfold_causality::planted_bugs::{PlantedBug, assert_detects};
+use kinfold_causality::planted_bugs::assert_detects;
 
 use super::corruption::{
     ITEMS_PER_PARTITION, corrupt_file, count_items, item_name, path, populated_store_dir,
     quarantined_files, reopen,
 };
 use super::*;
+use crate::planted_bugs::PlantedBug;
 use crate::sqlite::files::vfs::read_errors::READS_UNTIL_FAILURE;
 use crate::sqlite::strict::store_dir;
 use crate::tests::suite::strict::{assert_committed, commit, put_entry, read_item, save_bootstrap};
@@ -57,32 +58,40 @@ fn count_strict_items(store: &SqliteStore) -> (u32, u32) {
 
 #[test]
 fn failed_read_at_any_point_of_the_startup_changes_nothing() {
-    assert_detects(PlantedBug::ReadErrorTakenForCorruption, || {
-        let dir = populated_store_dir();
-        add_strict_items(&dir, &[1]);
-        for successful_reads in 0.. {
-            // Every other attempt includes the integrity check.
-            if successful_reads % 2 == 1 {
-                repair::mark_suspect(dir.path(), 1).expect("marks");
+    assert_detects(
+        PlantedBug::ReadErrorTakenForCorruption,
+        "a failed read hides the metadata",
+        || {
+            let dir = populated_store_dir();
+            add_strict_items(&dir, &[1]);
+            for successful_reads in 0.. {
+                // Every other attempt includes the integrity check.
+                if successful_reads % 2 == 1 {
+                    repair::mark_suspect(dir.path(), 1).expect("marks");
+                }
+                READS_UNTIL_FAILURE.set(Some(successful_reads));
+                let records = peek_metadata(dir.path());
+                let store = SqliteStore::open(store_options(dir.path(), 2, 8));
+                let has_failed = READS_UNTIL_FAILURE.take().is_none();
+                assert!(
+                    records.is_err() || records.is_ok_and(|records| records.contains_key("record")),
+                    "a failed read hides the metadata"
+                );
+                let store = store.unwrap_or_else(|_| reopen(&dir));
+                assert!(
+                    !store.needs_rebuild() && !store.has_strict_loss(),
+                    "read {successful_reads}"
+                );
+                assert_eq!(quarantined_files(&dir), [""; 0], "read {successful_reads}");
+                assert_eq!(count_items(&store, 1), (ITEMS_PER_PARTITION, 0));
+                assert_eq!(count_strict_items(&store), (STRICT_ITEMS, 0));
+                store.close();
+                if !has_failed && successful_reads % 2 == 1 {
+                    return assert!(successful_reads > 20, "the reads are intercepted");
+                }
             }
-            READS_UNTIL_FAILURE.set(Some(successful_reads));
-            let records = peek_metadata(dir.path());
-            let store = SqliteStore::open(store_options(dir.path(), 2, 8));
-            let has_failed = READS_UNTIL_FAILURE.take().is_none();
-            assert!(
-                records.is_err() || records.is_ok_and(|records| records.contains_key("record"))
-            );
-            let store = store.unwrap_or_else(|_| reopen(&dir));
-            assert!(!store.needs_rebuild() && !store.has_strict_loss(), "read {successful_reads}");
-            assert_eq!(quarantined_files(&dir), [""; 0], "read {successful_reads}");
-            assert_eq!(count_items(&store, 1), (ITEMS_PER_PARTITION, 0));
-            assert_eq!(count_strict_items(&store), (STRICT_ITEMS, 0));
-            store.close();
-            if !has_failed && successful_reads % 2 == 1 {
-                return assert!(successful_reads > 20, "the reads are intercepted");
-            }
-        }
-    });
+        },
+    );
 }
 
 /// Calls `check` for each page but the first, with a copy of the store in which it is zeroed and the
@@ -104,13 +113,16 @@ fn with_each_page_zeroed(
 
 #[test]
 fn bad_page_costs_only_its_rows_and_none_is_lost_silently() {
-    assert_detects(PlantedBug::CorruptFileNotSalvaged, || {
+    assert_detects(PlantedBug::CorruptFileNotSalvaged, "intact rows are lost", || {
         let files: [fn(&TempDir) -> PathBuf; 2] = [|dir| path(dir, 0), |dir| path(dir, 1)];
         for (partition, file) in (0..).zip(files) {
             with_each_page_zeroed(&populated_store_dir(), file, |dir, page, is_leaf| {
                 let store = reopen(dir);
                 let (readable, corrupt) = count_items(&store, partition);
-                assert!(!is_leaf || readable >= ITEMS_PER_PARTITION - ROWS_PER_PAGE, "page {page}");
+                assert!(
+                    !is_leaf || readable >= ITEMS_PER_PARTITION - ROWS_PER_PAGE,
+                    "intact rows are lost with page {page}"
+                );
                 assert!(
                     readable + corrupt == ITEMS_PER_PARTITION || store.needs_rebuild(),
                     "page {page}"
@@ -165,9 +177,52 @@ fn rows_on_a_bad_page_can_be_deleted_and_written_again_without_a_restart() {
     assert_eq!((store.needs_rebuild(), store.stats().corrupt_files), (false, 0));
 }
 
+/// A salvage takes an item's row with the highest id for its newest.
+#[test]
+fn salvage_prefers_a_repair_to_the_row_with_a_flipped_id() {
+    let dir = populated_store_dir();
+    corrupt_file(&path(&dir, 1), |bytes| {
+        let leaves = bytes.chunks_mut(PAGE_BYTES).filter(|page| page[0] == TABLE_LEAF);
+        let name = item_name(150);
+        let mut leaves =
+            leaves.filter(|page| page.windows(name.len()).any(|bytes| bytes == name.as_bytes()));
+        let page = leaves.next().expect("the item has a row");
+        // The page's first row starts with its size and its id, which take two bytes each here.
+        let row = usize::from(u16::from_be_bytes([page[8], page[9]]));
+        page[row + 2] ^= 0x40;
+    });
+    let store = reopen(&dir);
+    let names = (0..ITEMS_PER_PARTITION).map(item_name);
+    let lost_names: Vec<String> = names.filter(|name| read(&*store, 1, name).is_err()).collect();
+    for name in &lost_names {
+        let request =
+            StoreRequest::DeleteCorruptRows { partition: Partition(1), keys: vec![key(name)] };
+        execute(&*store, request).expect("deletes");
+        put(&*store, 1, name, "new");
+    }
+    store.close();
+
+    let victim = key(lost_names.first().expect("the flipped id hides its row"));
+    let ids: Vec<i64> = external_connection(&dir, 1)
+        .prepare("SELECT id FROM items NOT INDEXED WHERE key = ?1")
+        .and_then(|mut select| select.query_map([victim.as_bytes()], |row| row.get(0))?.collect())
+        .expect("reads");
+    assert!(
+        matches!(ids[..], [old, repair] if old > repair),
+        "the old row must look newer: {ids:?}"
+    );
+
+    let store = reopen(&dir);
+    assert!(!quarantined_files(&dir).is_empty(), "the file was not salvaged");
+    for name in &lost_names {
+        assert_eq!(values(&*store, 1, name), ["new"], "the repair of {name} was reverted");
+    }
+    assert_eq!(count_items(&store, 1), (ITEMS_PER_PARTITION, 0));
+}
+
 #[test]
 fn old_copy_of_any_file_is_detected() {
-    assert_detects(PlantedBug::OutdatedFileUndetected, || {
+    assert_detects(PlantedBug::OutdatedFileUndetected, "the old copy is not detected", || {
         for file in 0..2 {
             let dir = populated_store_dir();
             let old_bytes = fs::read(path(&dir, file)).expect("reads");
@@ -177,7 +232,10 @@ fn old_copy_of_any_file_is_detected() {
             store.close();
             fs::write(path(&dir, file), old_bytes).expect("writes");
             let store = reopen(&dir);
-            assert!(store.needs_rebuild() && store.incarnation() == 8, "file {file}");
+            assert!(
+                store.needs_rebuild() && store.incarnation() == 8,
+                "the old copy is not detected: {file}"
+            );
             assert_eq!(count_items(&store, file), (ITEMS_PER_PARTITION, 0));
         }
     });

@@ -4,9 +4,9 @@
 //! The progress is persisted periodically, which keeps startup recovery short.
 
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sqlite::unindexed::{self, UnindexedRow, UnindexedRows};
 use crate::sqlite::{SharedStoreState, file_for_partition};
 

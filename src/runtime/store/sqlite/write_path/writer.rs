@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use kinfold_base::clock::Stopwatch;
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_protocol::effect::{FileScan, StoreError, StoreReply};
 use rusqlite::Connection;
 
@@ -35,6 +34,7 @@ use super::indexing;
 use super::statements::WriterState;
 use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
 use crate::leaf_index::Task;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sqlite::files::{file, vfs};
 use crate::sqlite::queue::Queue;
 use crate::sqlite::read_path::inline::InlineReaders;
@@ -386,7 +386,7 @@ impl<'c> Writer<'c> {
             && match store_error {
                 StoreError::Io(_) => true,
                 StoreError::Corrupt(_) => is_planted(PlantedBug::CorruptPageIsFatal),
-                StoreError::Full | StoreError::Overloaded => false,
+                StoreError::Full | StoreError::Overloaded | StoreError::Closed => false,
             };
         if outcome_unknown || !rolled_back || file::is_fsync_failure(error) {
             self.enter_read_only_mode(error);

@@ -12,7 +12,7 @@ use hyper::service::service_fn;
 use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
 use kinfold_api::Api;
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
 use kinfold_client::{Client, Request};
 use kinfold_memory_cluster::{MemoryCluster, Setup, wait_until};
 use kinfold_protocol::machine::RepairSettings;
@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, parse_definition};
+use crate::planted_bugs::PlantedBug;
 use crate::run::{BackupPlan, BackupReport, run_backup};
 
 const TOMBSTONE_GRACE_MS: u64 = 1_000;

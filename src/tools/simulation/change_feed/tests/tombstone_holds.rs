@@ -1,8 +1,9 @@
 //! Tests that tombstone GC waits for the clusters that replicate a table.
 
-use kinfold_causality::planted_bugs::{PlantedBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_protocol::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use kinfold_protocol::planted_bugs::PlantedBug;
 use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 
 use super::expiry::put;

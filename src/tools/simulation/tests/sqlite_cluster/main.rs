@@ -17,8 +17,12 @@ use std::fmt::Display;
 use std::sync::LazyLock;
 
 use kinfold_base::logging::{self, LogFormat};
-use kinfold_causality::planted_bugs::PlantedBug;
-use kinfold_simulated_host::{Seeds, env_number};
+use kinfold_causality::planted_bugs::Bug;
+use kinfold_protocol::planted_bugs::PlantedBug as ProtocolBug;
+use kinfold_simulated_host::Seeds;
+use kinfold_store::planted_bugs::PlantedBug as StoreBug;
+use kinfold_strict::planted_bugs::PlantedBug as StrictBug;
+use kinfold_test_support::env_number;
 
 use self::durability::plan::{Action, Plan, Remedy};
 use self::host::Hosts;
@@ -99,40 +103,48 @@ fn seeds_with(actions: &[Action], condition: fn(&Plan) -> bool) -> impl Fn(u64) 
     }
 }
 
-/// Searches for the bug from `KINFOLD_SEED`, or else from the seed that last found it. To save time,
-/// skips the seeds that are unlikely to reach the faulty code.
-fn assert_found(bug: PlantedBug, recorded_seed: u64, is_candidate: impl Fn(u64) -> bool) {
-    let first_seed = env_number("KINFOLD_SEED").unwrap_or(recorded_seed);
-    let seeds = (first_seed..).filter(|seed| is_candidate(*seed)).take(MAX_SEARCH_SEEDS);
-    SEEDS.assert_finds(bug, seeds);
+/// Searches for the bug from the seed that last found it. To save time, skips the seeds that are
+/// unlikely to reach the faulty code.
+fn assert_found(
+    bug: impl Bug,
+    check: &str,
+    recorded_seed: u64,
+    is_candidate: impl Fn(u64) -> bool,
+) {
+    let seeds = (recorded_seed..).filter(|seed| is_candidate(*seed)).take(MAX_SEARCH_SEEDS);
+    SEEDS.assert_finds(bug, check, seeds);
 }
 
 macro_rules! planted_bug_tests {
-    ($($name:ident: $bug:ident, $recorded_seed:literal, $is_candidate:expr;)*) => {$(
+    ($($name:ident: $bug:expr, $check:literal, $recorded_seed:literal, $is_candidate:expr;)*) => {$(
         #[test]
         fn $name() {
-            assert_found(PlantedBug::$bug, $recorded_seed, $is_candidate);
+            assert_found($bug, $check, $recorded_seed, $is_candidate);
         }
     )*};
 }
 
 planted_bug_tests! {
-    finds_skipped_fsync: CommitSkipsFsync, 2, |_| true;
-    finds_acknowledgement_before_commit: StoreAcksBeforeCommit, 3, |_| true;
-    finds_lost_unindexed_row: UnindexedRowLost, 7, |seed| !runs_workload(seed);
-    finds_stale_stored_tree: LeafJournalSkipped, 0, |_| true;
-    finds_lost_row_that_is_kept: LostRowKept, 5,
+    finds_skipped_fsync: StoreBug::CommitSkipsFsync, "has lost items, although its disk", 6,
+        |_| true;
+    finds_acknowledgement_before_commit: StoreBug::StoreAcksBeforeCommit, "no fault destroyed its last copy", 13,
+        |_| true;
+    finds_lost_unindexed_row: StoreBug::UnindexedRowLost, "no fault destroyed its last copy", 7,
+        |seed| !runs_workload(seed);
+    finds_stale_stored_tree: StoreBug::LeafJournalSkipped, "recovers differ from its rows", 0,
+        |_| true;
+    finds_lost_row_that_is_kept: StrictBug::LostRowKept, "cannot read its rows", 5,
         seeds_with(&[Action::FlipBits], |_| true);
-    finds_row_given_up_early: RowGivenUpEarly, 1,
+    finds_row_given_up_early: StrictBug::RowGivenUpEarly, "was given up", 1,
         seeds_with(&[Action::FlipBits], |plan| plan.settings.node_count > 1);
-    finds_group_that_shrinks_unverified: GroupShrinksUnverified, 157,
+    finds_group_that_shrinks_unverified: StrictBug::GroupShrinksUnverified, "no fault destroyed its last copy", 157,
         seeds_with(&[Action::FlipBits, Action::Decommission], |plan| {
             plan.has_strict_table && plan.settings.node_count == 2
         });
-    finds_transfer_blocked_by_full_disk: RebuildWaitsForFullSource, 245,
+    finds_transfer_blocked_by_full_disk: ProtocolBug::RebuildWaitsForFullSource, "is Leaving", 245,
         seeds_with(&[Action::FillDisk(Remedy::Decommission)], |plan| !plan.has_strict_table);
-    finds_expiry_that_needs_leaf_index: SweepsNeedLeafIndex, 338,
+    finds_expiry_that_needs_leaf_index: ProtocolBug::SweepsNeedLeafIndex, "has not expired", 338,
         seeds_with(&[Action::FillDisk(Remedy::ExpiryWithoutIndex)], |plan| !plan.has_strict_table);
-    finds_remedy_that_waits_for_space: RemedyWaitsForSpace, 143,
+    finds_remedy_that_waits_for_space: StrictBug::RemedyWaitsForSpace, "still holds", 143,
         seeds_with(&[Action::FillDisk(Remedy::DropTable)], |plan| plan.settings.node_count > 2);
 }

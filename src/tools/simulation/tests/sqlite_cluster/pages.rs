@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use kinfold_simulated_host::Disk;
 
-const PAGE_BYTES: usize = 4096;
+/// The size of a page in every database.
+pub const PAGE_BYTES: usize = 4096;
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 const INTERIOR_PAGE: u8 = 5;

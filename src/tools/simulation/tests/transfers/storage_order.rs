@@ -17,7 +17,7 @@ fn source(sim: &Simulation) -> usize {
 /// Checks that n2 has every item at the moment when the cluster is stable again.
 fn finish_rebuild(sim: &mut Simulation) {
     assert!(sim.run_until(TIMEOUT_MS, Simulation::is_stable));
-    assert_eq!((row_count(sim, 2), &sim.violation), (ITEMS, &None));
+    assert_eq!((row_count(sim, 2), &sim.violation), (ITEMS, &None), "the rebuild is incomplete");
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn rebuild_reads_each_file_once_and_keeps_to_the_rate() {
 
 #[test]
 fn pass_resumes_after_a_restart_of_either_side() {
-    assert_detects(PlantedBug::PullStartsOver, || {
+    assert_detects(PlantedBug::PullStartsOver, "rows are read twice", || {
         with_small_pages(|| {
             let mut sim = rebuilding_cluster(1, 1, ITEMS / 3);
             for node in [source(&sim), 2] {
@@ -48,7 +48,7 @@ fn pass_resumes_after_a_restart_of_either_side() {
             finish_rebuild(&mut sim);
             assert!(
                 (ITEMS..ITEMS * 11 / 10).contains(&rows_scanned(&sim)),
-                "{}",
+                "rows are read twice: {}",
                 rows_scanned(&sim)
             );
         });
@@ -76,7 +76,7 @@ fn another_source_takes_over_from_one_that_is_down_or_wiped() {
 
 #[test]
 fn final_comparison_finds_the_row_that_a_pass_has_skipped() {
-    assert_detects(PlantedBug::RebuildTrustsFilePull, || {
+    assert_detects(PlantedBug::RebuildTrustsFilePull, "the rebuild is incomplete", || {
         with_small_pages(|| {
             let mut sim = rebuilding_cluster(2, 1, ITEMS / 2);
             sim.set_repair_settings(NO_REPAIR);
@@ -121,26 +121,32 @@ fn small_part_of_a_file_is_pulled_in_key_order() {
 
 #[test]
 fn leaving_node_deletes_in_storage_order_only_what_its_primaries_have() {
-    assert_detects(PlantedBug::FilePassDeletesUnconfirmedRows, || {
-        with_small_pages(|| {
-            let mut sim = filled_cluster(0, 16, NO_REPAIR);
-            assert!(sim.leave(2));
-            assert!(sim.run_until(TIMEOUT_MS, |sim| sim.nodes[2].disk.sequential_rows_read > 0));
-            let last_key = key(ITEMS - 1);
-            let (partition, item) = sim.locate_item(RAW_TABLE, &last_key).expect("a ring");
-            for primary in &mut sim.nodes[..2] {
-                primary.disk.memory().corrupt_row(partition, &item);
-                primary.disk.has_only_reserve = true;
-            }
-            run_until_row_count(&mut sim, 2, |count| count <= 1);
-            sim.run(3_000);
-            assert!(sim.has_row(2, RAW_TABLE, &last_key));
-            assert_eq!(rows_scanned(&sim), ITEMS);
-            assert!(sim.nodes[2].disk.bulk_rows_read < 50, "few rows are listed in key order");
+    assert_detects(
+        PlantedBug::FilePassDeletesUnconfirmedRows,
+        "the last intact copy is deleted",
+        || {
+            with_small_pages(|| {
+                let mut sim = filled_cluster(0, 16, NO_REPAIR);
+                assert!(sim.leave(2));
+                assert!(
+                    sim.run_until(TIMEOUT_MS, |sim| sim.nodes[2].disk.sequential_rows_read > 0)
+                );
+                let last_key = key(ITEMS - 1);
+                let (partition, item) = sim.locate_item(RAW_TABLE, &last_key).expect("a ring");
+                for primary in &mut sim.nodes[..2] {
+                    primary.disk.memory().corrupt_row(partition, &item);
+                    primary.disk.has_only_reserve = true;
+                }
+                run_until_row_count(&mut sim, 2, |count| count <= 1);
+                sim.run(3_000);
+                assert!(sim.has_row(2, RAW_TABLE, &last_key), "the last intact copy is deleted");
+                assert_eq!(rows_scanned(&sim), ITEMS);
+                assert!(sim.nodes[2].disk.bulk_rows_read < 50, "few rows are listed in key order");
 
-            sim.nodes.iter_mut().for_each(|node| node.disk.has_only_reserve = false);
-            run_until_row_count(&mut sim, 2, |count| count == 0);
-            assert_eq!([0, 1].map(|node| row_count(&sim, node)), [ITEMS; 2]);
-        });
-    });
+                sim.nodes.iter_mut().for_each(|node| node.disk.has_only_reserve = false);
+                run_until_row_count(&mut sim, 2, |count| count == 0);
+                assert_eq!([0, 1].map(|node| row_count(&sim, node)), [ITEMS; 2]);
+            });
+        },
+    );
 }

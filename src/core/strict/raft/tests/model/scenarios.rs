@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use kinfold_causality::planted_bugs::PlantedBug;
 use stateright::{Checker, Model};
 
 use super::{InFlightMessage, ModelAction, ModelBounds, ModelMessage, NOW_MS, RaftModel, State};
 use crate::entry::Membership;
+use crate::planted_bugs::PlantedBug;
 use crate::raft::MessageBody;
 
 /// Leaves the group in its initial state.
@@ -113,16 +113,20 @@ fn find_violation(
     trace.last_state().invariants.violation.clone()
 }
 
-/// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
+/// Asserts that the invariants hold within the bounds, and that each planted bug violates the one whose
+/// message has the given text.
 fn assert_invariants_and_detect_bugs(
     bounds: ModelBounds,
     setup: fn(&mut State),
-    bugs: &[PlantedBug],
+    bugs: &[(PlantedBug, &str)],
 ) {
     assert_eq!(find_violation(bounds, setup, None), None);
-    for bug in bugs {
+    for (bug, check) in bugs {
         let violation = find_violation(bounds, setup, Some(*bug));
-        assert!(violation.is_some(), "{bug:?} was not found");
+        assert!(
+            violation.as_ref().is_some_and(|text| text.contains(check)),
+            "{bug:?}: {violation:?}"
+        );
     }
 }
 
@@ -141,7 +145,10 @@ const NO_CLIENTS: ModelBounds = ModelBounds {
 #[ignore = "full tier"]
 fn crashes_preserve_invariants() {
     let bounds = ModelBounds { max_crashes: 1, ..NO_CLIENTS };
-    let bugs = [PlantedBug::VoteBeforeSync, PlantedBug::EntryBeforeSync];
+    let bugs = [
+        (PlantedBug::VoteBeforeSync, "lead in term"),
+        (PlantedBug::EntryBeforeSync, "was committed"),
+    ];
     assert_invariants_and_detect_bugs(bounds, no_setup, &bugs);
 }
 
@@ -149,14 +156,22 @@ fn crashes_preserve_invariants() {
 #[ignore = "full tier"]
 fn new_leader_reads_acknowledged_writes() {
     let bounds = ModelBounds { writer_node: Some(0), reader_node: Some(1), ..NO_CLIENTS };
-    assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::LeaderServesEarly]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        stable_leader,
+        &[(PlantedBug::LeaderServesEarly, "was answered")],
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
 fn deposed_leader_serves_no_stale_read() {
     let bounds = ModelBounds { writer_node: Some(1), reader_node: Some(0), ..NO_CLIENTS };
-    assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::ReadIndexSkipped]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        stable_leader,
+        &[(PlantedBug::ReadIndexSkipped, "was answered")],
+    );
 }
 
 #[test]
@@ -168,7 +183,11 @@ fn batched_read_index_serves_no_stale_read() {
         batched_reader_node: Some(0),
         ..NO_CLIENTS
     };
-    assert_invariants_and_detect_bugs(bounds, stable_leader, &[PlantedBug::TermChangeIgnored]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        stable_leader,
+        &[(PlantedBug::TermChangeIgnored, "was answered")],
+    );
 }
 
 /// Reproduces the scenario in figure 3.7 of Ongaro's thesis.
@@ -181,15 +200,21 @@ fn old_term_entries_commit_only_through_current_term() {
         writer_node: Some(0),
         ..NO_CLIENTS
     };
-    assert_invariants_and_detect_bugs(bounds, divergent_logs, &[PlantedBug::OldTermCounted]);
+    assert_invariants_and_detect_bugs(
+        bounds,
+        divergent_logs,
+        &[(PlantedBug::OldTermCounted, "was committed")],
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
 fn joint_consensus_requires_both_majorities() {
     let bounds = ModelBounds { campaign_order: &[0, 0, 2], max_crashes: 1, ..NO_CLIENTS };
-    let bugs =
-        [PlantedBug::JointQuorumIgnoresOldVoters, PlantedBug::InheritedConfigAssumedCommitted];
+    let bugs = [
+        (PlantedBug::JointQuorumIgnoresOldVoters, "lead in term"),
+        (PlantedBug::InheritedConfigAssumedCommitted, "was committed"),
+    ];
     assert_invariants_and_detect_bugs(bounds, unreplicated_membership_change, &bugs);
 }
 
@@ -206,7 +231,7 @@ fn witness_vote_is_counted_once() {
     assert_invariants_and_detect_bugs(
         bounds,
         witness_after_leader_crash,
-        &[PlantedBug::VoteCountsTwice],
+        &[(PlantedBug::VoteCountsTwice, "lead in term")],
     );
 }
 
@@ -224,7 +249,7 @@ fn witness_leader_serves_no_reads() {
     assert_invariants_and_detect_bugs(
         bounds,
         witness_after_leader_crash,
-        &[PlantedBug::ServesWithoutFullState],
+        &[(PlantedBug::ServesWithoutFullState, "serves without items")],
     );
 }
 
@@ -235,6 +260,6 @@ fn witnesses_never_form_a_majority() {
     assert_invariants_and_detect_bugs(
         bounds,
         witness_majority_requested,
-        &[PlantedBug::WitnessMajorityAllowed],
+        &[(PlantedBug::WitnessMajorityAllowed, "no majority of")],
     );
 }

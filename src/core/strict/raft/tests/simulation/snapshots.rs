@@ -1,9 +1,8 @@
 //! Simulated snapshot transfers and replica removal.
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::{Event, RaftSimulation};
 use crate::entry::{Index, Member, Term};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::raft::tests::disk::DiskWrite;
 use crate::raft::{Raft, log};
 

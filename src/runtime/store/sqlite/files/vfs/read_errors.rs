@@ -11,9 +11,8 @@ use std::ffi::{c_int, c_void};
 use std::io;
 use std::sync::{Once, OnceLock};
 
-use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
-
 use super::{PreadFn, replace_pread, set_errno};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The system call that [`pread`] has replaced.
 static SYSTEM_PREAD: OnceLock<PreadFn> = OnceLock::new();

@@ -62,4 +62,17 @@ impl Run {
             self.items[victim].may_be_lost |= copies.is_empty();
         }
     }
+
+    /// Zeroes every page of a node that still has the key of an item whose row is destroyed.
+    pub(super) fn destroy_key(&mut self, node: usize, index: usize) {
+        let (host, key) = (self.hosts.get(node), &self.items[index].key);
+        host.shut_down();
+        for path in pages::database_files(&host.disk) {
+            for (number, page) in host.disk.read(&path).chunks(pages::PAGE_BYTES).enumerate() {
+                if pages::find(page, key.as_bytes()).is_some() {
+                    host.corrupt(&path, (number * pages::PAGE_BYTES) as u64, Corruption::ZeroPage);
+                }
+            }
+        }
+    }
 }

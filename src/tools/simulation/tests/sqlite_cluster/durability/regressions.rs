@@ -3,6 +3,7 @@
 use kinfold_protocol::storage_reports::StorageReportRequest;
 use kinfold_simulation::SimSettings;
 
+use super::clients::Item;
 use super::operator::{STRICT_TABLE, strict_table};
 use super::plan::Plan;
 use super::{Outcome, Run};
@@ -50,6 +51,12 @@ fn loss_is_not_forgotten_when_its_node_leaves() -> Outcome {
     (ITEMS as usize..run.items.len()).for_each(|index| run.damage_copy(1, index, false));
     assert!(run.items.iter().any(|item| item.may_be_lost));
     run.operate(|run| run.decommission(1))?;
+    assert!(run.sim.is_removed(1), "the node has not left");
+    let losses = &run.sim.acknowledged_losses;
+    for item in run.items.iter().filter(|item| item.may_be_lost) {
+        let is_listed = losses.iter().any(|loss| loss.items.contains(&item.key));
+        assert!(is_listed, "the node left before the operator saw the loss of {item}");
+    }
     run.wait_for_repairs()
 }
 
@@ -80,14 +87,51 @@ fn node_leaves_although_a_quorum_needs_its_full_disk() -> Outcome {
     run.start(0);
     run.wait_for(|run| run.sim.instability_reason())?;
     run.decommission(1)?;
+    assert!(run.sim.is_removed(1), "the node has not left");
     run.wait_for_repairs()
 }
 
-/// In the first seed, both replicas of an item lose its key. In the second, a single node loses keys
-/// after an earlier loss.
-#[test]
-fn loss_of_unknown_keys_is_reported() {
-    for seed in [184, 1_045] {
-        crate::SEEDS.assert_passes(seed);
+/// Writes items to the eventual table, and destroys their rows and the last one's key on `nodes`.
+/// Asserts that the status then names the table, because it cannot name that key.
+fn lose_unknown_keys(run: &mut Run, nodes: &[usize]) -> Outcome {
+    let first_item = run.items.len();
+    run.write_items(&[TABLE.into()], 4 * ITEMS, None);
+    for &node in nodes {
+        (first_item..run.items.len()).for_each(|index| run.damage_copy(node, index, true));
+        run.destroy_key(node, run.items.len() - 1);
     }
+    run.operate(Run::wait_for_repairs)?;
+
+    let losses = run.reported_losses();
+    let is_listed = |item: &&Item| losses.iter().any(|loss| loss.items.contains(&item.key));
+    let mut lost_items = run.items[first_item..].iter().filter(|item| item.may_be_lost);
+    let unlisted_item = lost_items.find(|item| !is_listed(item)).expect("a key is destroyed");
+    assert!(
+        losses.iter().any(|loss| loss.tables.contains(&unlisted_item.key.table())),
+        "{losses:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn keys_that_both_replicas_have_lost_are_reported() -> Outcome {
+    let mut run = cluster(2)?;
+    run.operate(|run| run.set_n(TABLE, 2))?;
+    lose_unknown_keys(&mut run, &[0, 1])
+}
+
+#[test]
+fn keys_that_a_single_node_loses_after_an_earlier_loss_are_reported() -> Outcome {
+    let mut run = cluster(1)?;
+    run.write_items(&[TABLE.into()], 1, None);
+    run.damage_copy(0, ITEMS as usize, false);
+    run.operate(Run::wait_for_repairs)?;
+    let first_loss = run.reported_losses().remove(0);
+    assert!(
+        first_loss.items.contains(&run.items[ITEMS as usize].key) && first_loss.tables.is_empty()
+    );
+
+    lose_unknown_keys(&mut run, &[0])?;
+    assert!(run.reported_losses()[0].items.contains(&first_loss.items[0]));
+    Ok(())
 }

@@ -1,0 +1,18 @@
+//! The [planted bugs](kinfold_causality::planted_bugs) of this crate.
+
+use kinfold_causality::planted_bugs::Bug;
+pub(crate) use kinfold_causality::planted_bugs::is_planted;
+
+/// A bug of this crate that tests can enable. Each variant describes the incorrect behaviour.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PlantedBug {
+    /// A backup saves the bucket hashes from before its scan, without comparing them with the items
+    /// that it has read.
+    BackupHashesUnverified,
+}
+
+impl Bug for PlantedBug {
+    fn index(self) -> u8 {
+        self as u8
+    }
+}
