@@ -1,5 +1,6 @@
 //! Scripted versions of the failures that random seeds have found, which outlast changes to the seeds.
 
+use kinfold_cluster::catalog::{QuorumSize, TableDefinition};
 use kinfold_protocol::storage_reports::StorageReportRequest;
 use kinfold_simulation::SimSettings;
 
@@ -116,7 +117,9 @@ fn lose_unknown_keys(run: &mut Run, nodes: &[usize]) -> Outcome {
 #[test]
 fn keys_that_both_replicas_have_lost_are_reported() -> Outcome {
     let mut run = cluster(2)?;
-    run.operate(|run| run.set_n(TABLE, 2))?;
+    // With `w = 1`, one node's loss alone would be reported.
+    let table = TableDefinition { n: 2, w: QuorumSize::Count(2), ..TableDefinition::default() };
+    run.operate(|run| run.set_table(TABLE, table))?;
     lose_unknown_keys(&mut run, &[0, 1])
 }
 
