@@ -76,12 +76,13 @@ impl ItemCoordinator {
                 && !pending_request.item.operation.is_read()
                 && !pending_request.may_be_stored()
         };
-        let unstarted_write_ids: Vec<PendingRequestId> = self
+        let mut unstarted_write_ids: Vec<PendingRequestId> = self
             .requests
             .iter()
             .filter(|(_, pending_request)| is_unstarted_write(pending_request))
             .map(|(id, _)| *id)
             .collect();
+        unstarted_write_ids.sort_unstable();
         for id in unstarted_write_ids {
             self.respond_once(io, id, Response::Rejected(process_paused_rejection()));
             self.remove_request(io, id);

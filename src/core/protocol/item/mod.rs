@@ -412,6 +412,7 @@ impl ItemCoordinator {
         // Let a group time out before its member, because it knows how many replicas responded.
         if let Some(&RequestStage::InGroup { group, .. }) = self.stage(id)
             && let Some(request) = self.requests.get(&group)
+            && !request.has_responded
             && now_ms >= request.deadline_ms
         {
             self.timers.cancel((request.next_timer_at_ms, group));
