@@ -49,8 +49,8 @@ pub use crate::counters::{Counters, MetricKind};
 use crate::effect::{Effect, Input};
 pub use crate::io::RandomSource;
 use crate::io::{InternalEvent, NodeState};
-use crate::item::ItemCoordinator;
 pub use crate::item::rendering::{merged_content_type, module_siblings};
+use crate::item::{Event, ItemCoordinator};
 use crate::message::{ItemOperation, Message, MessageId};
 use crate::pages::bucket_hashes::BucketHashQueries;
 use crate::pages::change_feed::ChangeFeedCoordinator;
@@ -398,7 +398,7 @@ impl Machine {
             InternalEvent::Unsendable(id) => self.on_request_lost(id, true),
             InternalEvent::Loopback(message) => self.on_rpc_message(self.node_state.me, message),
             InternalEvent::Resume(request_id) => {
-                self.coordinator.on_lock_acquired(io!(self), request_id)
+                self.coordinator.on_event(io!(self), request_id, Event::LockAcquired)
             }
             InternalEvent::PeerTimedOut(node) => {
                 let now_ms = self.node_state.now.monotonic_ms;

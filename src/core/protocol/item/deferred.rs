@@ -9,7 +9,12 @@
 
 use std::collections::VecDeque;
 
-use super::{Io, ItemCoordinator, ItemRequest, RequestId, RequestOrigin};
+use super::ItemCoordinator;
+use super::envelope::Origin;
+use super::write::process_paused;
+use crate::effect::RequestId;
+use crate::io::Io;
+use crate::message::{ItemRequest, Response};
 
 /// Maximum time that a request is deferred: a few gossip rounds. After that, the client should try
 /// another node.
@@ -23,19 +28,6 @@ pub(super) struct DeferredRequest {
 }
 
 impl DeferredRequest {
-    pub(super) fn is_write(&self) -> bool {
-        !self.item.operation.is_read()
-    }
-
-    /// Returns the payload size that counts towards the in-flight limit.
-    pub(super) fn payload_bytes(&self) -> usize {
-        self.item.operation.size_bytes()
-    }
-
-    pub(super) fn origin(&self) -> RequestOrigin {
-        RequestOrigin::Client(self.request)
-    }
-
     fn deadline_ms(&self) -> u64 {
         self.received_ms + self.item.timeout_ms.min(MAX_DEFER_MS)
     }
@@ -49,9 +41,9 @@ impl ItemCoordinator {
             && io.cluster.membership.is_catching_up(now_ms)
             && self.has_capacity_for(item.operation.size_bytes());
         if !should_defer {
-            return self.on_request(io, RequestOrigin::Client(request), item);
+            return self.on_request(io, Origin::Client(request), item);
         }
-        self.payload_bytes += item.operation.size_bytes();
+        self.requests.payload_bytes += item.operation.size_bytes();
         self.deferred_requests.push_back(DeferredRequest { request, item, received_ms: now_ms });
     }
 
@@ -68,9 +60,20 @@ impl ItemCoordinator {
             });
         self.deferred_requests = waiting_requests;
         for DeferredRequest { request, mut item, received_ms } in ready_requests {
-            self.payload_bytes -= item.operation.size_bytes();
+            self.requests.release_payload(item.operation.size_bytes());
             item.timeout_ms = item.timeout_ms.saturating_sub(now_ms - received_ms);
-            self.on_request(io, RequestOrigin::Client(request), item);
+            self.on_request(io, Origin::Client(request), item);
         }
+    }
+
+    /// Rejects the deferred writes, after a process pause.
+    pub(super) fn reject_deferred_writes(&mut self, io: &mut Io<'_>) {
+        self.deferred_requests.retain(|DeferredRequest { request, item, .. }| {
+            if !item.operation.is_read() {
+                self.requests.release_payload(item.operation.size_bytes());
+                io.respond(*request, Response::Rejected(process_paused()));
+            }
+            item.operation.is_read()
+        });
     }
 }

@@ -9,7 +9,7 @@
 use kinfold_causality::id::NodeId;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::{ItemCoordinator, PendingRequest, PendingRequestId};
+use super::envelope::Target;
 use crate::effect::{ModuleCost, ModuleResponse};
 use crate::io::Io;
 use crate::message::{
@@ -40,107 +40,59 @@ fn outcome(reply: &ModuleResponse) -> MergeOutcome {
     }
 }
 
-impl PendingRequest {
-    /// Returns whether replicas may respond with only a hash. False for explain requests.
-    pub(super) fn allows_digest_reads(&self) -> bool {
-        self.trace.is_none()
-    }
-
+impl ReadTrace {
     /// Records that a replica was queried.
-    pub(super) fn trace_request(&mut self, node: NodeId) {
-        if let Some(trace) = &mut self.trace
-            && trace.replicas.iter().all(|(traced_node, _)| *traced_node != node)
-        {
-            trace.replicas.push((node, ReplicaObservation::NoResponse));
+    pub fn on_request(&mut self, node: NodeId) {
+        if self.replicas.iter().all(|(traced_node, _)| *traced_node != node) {
+            self.replicas.push((node, ReplicaObservation::NoResponse));
         }
     }
 
-    fn trace_replica(&mut self, node: NodeId, observation: impl FnOnce() -> ReplicaObservation) {
-        if let Some(trace) = &mut self.trace
-            && let Some((_, entry)) = trace.replicas.iter_mut().find(|(entry, _)| *entry == node)
-        {
-            *entry = observation();
-        }
-    }
-
-    fn trace_response(&mut self, node: NodeId, response: &ReadResponse) {
-        self.trace_replica(node, || match response {
-            ReadResponse::State(set) if set.is_empty() => ReplicaObservation::Empty,
-            ReadResponse::State(set) => ReplicaObservation::State {
+    /// Records a replica's response, or its failure if that is `None`.
+    pub fn on_response(&mut self, node: NodeId, response: Option<&ReadResponse>) {
+        let (_, observation) =
+            (self.replicas.iter_mut().find(|(traced_node, _)| *traced_node == node))
+                .expect("only a queried replica responds");
+        *observation = match response {
+            None => ReplicaObservation::Failed,
+            Some(ReadResponse::State(set)) if set.is_empty() => ReplicaObservation::Empty,
+            Some(ReadResponse::State(set)) => ReplicaObservation::State {
                 hash: set.hash(),
                 siblings: set.siblings().map(|(dot, _)| dot).collect(),
             },
-            ReadResponse::Hash { is_empty: true, .. } => ReplicaObservation::Empty,
-            ReadResponse::Hash { hash, .. } => {
+            Some(ReadResponse::Hash { is_empty: true, .. }) => ReplicaObservation::Empty,
+            Some(ReadResponse::Hash { hash, .. }) => {
                 ReplicaObservation::State { hash: *hash, siblings: Vec::new() }
             }
-        });
+        };
     }
 
     /// Records the joined state of the read quorum.
-    pub(super) fn trace_joined_state(&mut self, set: &SiblingSet) {
-        if let Some(trace) = &mut self.trace {
-            trace.set = set.clone();
-        }
+    pub fn on_quorum(&mut self, set: &SiblingSet) {
+        self.set = set.clone();
     }
 
     /// Records the outcome and cost of the module call.
-    pub(super) fn trace_merge(&mut self, reply: &ModuleResponse, cost: ModuleCost) {
-        if let Some(trace) = &mut self.trace {
-            let outcome = outcome(reply);
-            trace.merge = Some(MergeReport { outcome, cost });
-        }
-    }
-}
-
-impl ItemCoordinator {
-    pub(super) fn trace_response(
-        &mut self,
-        id: PendingRequestId,
-        node: NodeId,
-        response: &ReadResponse,
-    ) {
-        if let Some(pending_request) = self.requests.get_mut(&id) {
-            pending_request.trace_response(node, response);
-        }
+    pub fn on_merge(&mut self, reply: &ModuleResponse, cost: ModuleCost) {
+        self.merge = Some(MergeReport { outcome: outcome(reply), cost });
     }
 
-    pub(super) fn trace_failure(&mut self, id: PendingRequestId, node: NodeId) {
-        if let Some(pending_request) = self.requests.get_mut(&id) {
-            pending_request.trace_replica(node, || ReplicaObservation::Failed);
-        }
-    }
-
-    /// Wraps the response in an explanation if the client requested one.
-    pub(super) fn attach_explanation(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        response: Response,
-    ) -> Response {
-        let ring = io.cluster.read_ring();
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return response;
+    /// Wraps the response in its explanation.
+    pub fn explain(self, io: &Io<'_>, target: &Target, response: Response) -> Response {
+        let (table, ring) = (&target.table, io.cluster.read_ring());
+        let n = table.replicas.read() as usize;
+        let to_report = |(node, observation)| {
+            let is_primary =
+                ring.is_some_and(|ring| ring.primaries(target.partition, n).contains(&node));
+            ReplicaReport { node, is_primary, observation }
         };
-        let Some(trace) = pending_request.trace.take() else {
-            return response;
-        };
-        let n = pending_request.table.replicas.read() as usize;
-        let partition = pending_request.item.partition;
-        let is_primary = |node: NodeId| {
-            let ring = ring.as_ref();
-            ring.is_some_and(|ring| ring.primaries(partition, n).contains(&node))
-        };
-        let to_report =
-            |(node, observation)| ReplicaReport { node, is_primary: is_primary(node), observation };
-        let name = pending_request.table.definition.reconciler.clone();
-        let digest = pending_request.table.module.as_ref().map(|module| module.digest);
+        let digest = table.module.as_ref().map(|module| module.digest);
         Response::Explained(Box::new(Explanation {
             response,
-            set: trace.set,
-            replicas: trace.replicas.into_iter().map(to_report).collect(),
-            module: name.zip(digest),
-            merge: trace.merge,
+            set: self.set,
+            replicas: self.replicas.into_iter().map(to_report).collect(),
+            module: table.definition.reconciler.clone().zip(digest),
+            merge: self.merge,
         }))
     }
 }

@@ -1,373 +1,545 @@
-//! Group commit: the requests that wait for an item's lock share one quorum read, one local commit
-//! and one quorum write.
+//! Group commit: the writes that wait for an item's lock share one quorum read, one local commit and
+//! one quorum write.
 //!
-//! A group consists of either [operations](super::operations) or writes that need a
-//! [merge](super::merge); an uncontended request is a group of one. The group runs as an internal
-//! request that holds the lock and has the latest deadline of its *members*. A group never retries:
-//! after a conflict, its members return to the front of the queue and form a new one.
+//! A group consists of either operations, which it [applies](apply), or writes that need a [`merge`];
+//! an uncontended write is a group of one. The group holds the lock, and has the latest deadline of
+//! its *members*. It never retries: after a conflict, its members return to the front of the queue
+//! and form a new one. Each transition consumes the current [`Stage`] and returns the next.
 //!
 //! Guarantees: the members are fixed before the read begins, so each sees what its own read would
 //! have seen. Each keeps its own result, validation and idempotency key, and none is submitted to
 //! the store after its own deadline. No response reveals a state that is not yet stored.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+mod apply;
+pub(super) mod merge;
 
-use kinfold_causality::context::ContextLimits;
-use kinfold_causality::idempotency::IdempotencyRecord;
+use std::collections::{BTreeSet, VecDeque};
+use std::mem;
+
+use kinfold_causality::dot::Dot;
+use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::replica::LastMintedDot;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestOrigin, RequestStage};
-use crate::effect::{StoreError, StoreRequest};
-use crate::io::{Io, Job};
-use crate::message::{ItemRequest, MAX_GROUP_SIZE, Rejection, Response};
+use super::envelope::{Envelope, PendingRequestId, Timeout, quorum_unmet};
+use super::locks::Acquisition;
+use super::operations::{PlannedOperation, RunningOperation};
+use super::replica_read::{
+    Lookup, ReadInput, ReadResult, ReplicaRead, read_local_row, report_if_corrupt,
+};
+use super::replication::{Plan, Replication, WriteResult, on_replica, unknown_ring};
+use super::requests::Requests;
+use super::retries::RetryState;
+use super::write::{Next, SharedState, Write, process_paused};
+use super::{Event, WRITE_HEDGE_MS};
+use crate::io::Io;
+use crate::message::Rejection;
 use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::replica::{Mutation, Row};
+use crate::put::{PutAction, QuorumWrite};
+use crate::replica::{Mutation, MutationOutcome, Row};
+use crate::write_validation::WriteChecks;
 
-/// Maximum total payload of a group with several members. Larger writes gain little from sharing a
-/// commit, and merging them at once could exceed the limits of one module call.
-const MAX_GROUP_BYTES: usize = 64 << 10;
-/// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
-/// coordinators. After that, the write or the operation's result is stored as a sibling.
-const MAX_SWAP_ATTEMPTS: u32 = 8;
-/// Maximum number of attempts before a CRDT operation is rejected. Rarely reached, because the
-/// request usually times out first.
-const MAX_OPERATION_ATTEMPTS: u32 = 256;
-/// The first format version whose reads can look up several idempotency keys.
-pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
+/// Everything besides itself that a group may change.
+pub(super) struct GroupContext<'a, 'io> {
+    pub io: &'a mut Io<'io>,
+    /// Its members, and the lock and the queue of its item.
+    pub requests: &'a mut Requests,
+    pub retries: &'a mut RetryState,
+}
 
-/// The state of a group commit.
-#[derive(Default)]
-pub(super) struct Group {
-    /// The members that `row` does not include yet, oldest first.
-    pub waiting: VecDeque<PendingRequestId>,
-    /// The members whose response is valid once `row` is stored, oldest first.
-    pub planned: Vec<PendingRequestId>,
-    /// The idempotency keys of all members.
-    pub keys: Vec<IdempotencyRecord>,
+impl GroupContext<'_, '_> {
+    /// Takes a member out of its group, and runs its next step, unless it has timed out.
+    fn dismiss(
+        &mut self,
+        member: PendingRequestId,
+        step: impl FnOnce(&mut Write, &mut Io<'_>, &SharedState) -> Next,
+    ) -> Next {
+        self.requests.step_member(self.io, member, |write, io, shared| {
+            write.leave_group();
+            step(write, io, shared)
+        })
+    }
+}
+
+/// What a group's members have in common.
+enum Work {
+    Merge {
+        /// The wall clock before the read began.
+        started_at_us: u64,
+        /// Whether other replicas were asked for the idempotency keys.
+        has_looked_up_keys: bool,
+    },
+    Operations {
+        is_deduplicated_by_module: bool,
+        /// Hashes of the keys that another coordinator has [claimed](super::retries).
+        contested_keys: BTreeSet<u64>,
+    },
+}
+
+/// The row that a group is building.
+struct Draft {
+    /// The local row as it was read.
+    base_row: Row,
+    /// When it was read, on the monotonic clock.
+    loaded_at_ms: u64,
+    /// The local row, joined with the quorum read and updated by the planned members.
+    row: Row,
     /// The keys and timestamps of the writes in `row`, whose context may be too small for all.
-    pub applied_keys: Vec<(IdempotencyRecord, u64)>,
-    /// Hashes of the keys that another coordinator has [claimed](super::retries).
-    pub contested_keys: BTreeSet<u64>,
+    applied_keys: Vec<(IdempotencyRecord, u64)>,
     /// The last dot of the item's [retry actor](super::retries) in `row`.
-    pub retry_dot: Option<LastMintedDot>,
+    retry_dot: Option<LastMintedDot>,
+}
+
+enum Stage {
+    /// An optional read ends when it fails, or would otherwise be hedged.
+    Reading {
+        read: Box<ReplicaRead>,
+        is_optional: bool,
+    },
+    /// The group has read this state, and passed on its lock meanwhile.
+    Queued(SiblingSet),
+    /// The store is reading the row with which this state will be joined.
+    LoadingRow(SiblingSet),
+    /// The module is merging the siblings of the draft, except `unmerged`.
+    Merging {
+        draft: Box<Draft>,
+        unmerged: Vec<Dot>,
+    },
+    /// The module is applying the operation of the first waiting member.
+    Applying(Box<Draft>, Box<RunningOperation>),
+    /// A check of that operation's result is running.
+    Validating(Box<Draft>, Box<PlannedOperation>, Box<WriteChecks>),
+    Storing(Box<Draft>, Box<Plan>),
+    Replicating(Box<Replication>),
+    Ended,
+}
+
+/// The writes that share one commit.
+pub(super) struct Group {
+    envelope: Envelope,
+    work: Work,
+    stage: Stage,
+    /// The members that the row does not include yet, oldest first. Any member may have timed out.
+    waiting: VecDeque<PendingRequestId>,
+    /// The members whose response is valid once the row is stored, oldest first.
+    planned: Vec<PendingRequestId>,
+    /// The idempotency keys of all members.
+    keys: Vec<IdempotencyRecord>,
     /// Whether the group started with several members.
-    pub is_contended: bool,
-    /// Whether the members are operations that the module deduplicates.
-    pub module_deduplicates: bool,
-    /// Whether other replicas were asked for `keys` before a merge.
-    pub has_looked_up_keys: bool,
+    is_contended: bool,
+    /// Whether its first member is an operation that has conflicted too often.
+    is_starving: bool,
     /// Whether the group continues without its quorum read, so that a member may be an unnoticed
     /// retry.
-    pub has_abandoned_read: bool,
-    /// The result of the quorum read, until it is joined with the local row.
-    pub quorum_state: SiblingSet,
-    /// The wall clock before the read began.
-    pub started_at_us: u64,
-    /// When the local row was read, on the monotonic clock.
-    pub loaded_at_ms: u64,
-    /// The local row as it was read.
-    pub base_row: Row,
-    /// The local row, joined with the quorum read and updated by the planned members.
-    pub row: Row,
+    has_abandoned_read: bool,
+    /// Whether the members have been completed or rejected.
+    has_responded: bool,
+    /// What the submitted members added to the in-flight bytes.
+    payload_bytes: usize,
 }
 
-impl PendingRequest {
-    /// Returns the state of a request that runs a group.
-    pub(super) fn group_mut(&mut self) -> &mut Group {
-        self.group.as_mut().expect("only a group reaches this stage")
-    }
-
-    /// Returns whether retries of this request are still detected if it shares a commit.
-    fn is_groupable(&self, io: &Io<'_>) -> bool {
-        // Without the module's help, replicas can drop a duplicate operation only if it is the sole
-        // new write in its version.
-        self.item.idempotency.is_none()
-            || io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
-                && (!self.item.operation.is_operation() || self.is_deduplicated_by_module(io))
-    }
-
-    /// Returns whether one read and one write can serve both requests.
-    fn can_share_with(&self, other: &PendingRequest) -> bool {
-        let needs = |item: &ItemRequest| {
-            (item.r, item.w, item.strict_quorum, item.operation.is_operation())
-        };
-        Arc::ptr_eq(&self.table, &other.table) && needs(&self.item) == needs(&other.item)
-    }
-}
-
-impl ItemCoordinator {
-    /// Starts a group with request `first` and those queued behind it, or queues that request if
-    /// the item is locked.
-    pub(super) fn start_group(&mut self, io: &mut Io<'_>, first: PendingRequestId) {
-        if !self.check_deadline(io, first) || !self.lock_item(io, first) {
-            return;
+impl Group {
+    /// Starts a group, which takes the lock from its first member.
+    pub fn start(
+        cx: &mut GroupContext<'_, '_>,
+        envelope: Envelope,
+        members: Vec<PendingRequestId>,
+    ) -> Box<Self> {
+        cx.requests.shared.locks.transfer(members[0], &envelope);
+        let (mut keys, mut is_deduplicated_by_module) = (Vec::new(), false);
+        for &id in &members {
+            let member = cx.requests.expect_write_mut(id);
+            member.on_joined(envelope.id);
+            keys.extend(member.change().idempotency);
+            is_deduplicated_by_module |= member.is_deduplicated_by_module(cx.io);
         }
-        let mut group = Box::new(Group { started_at_us: io.now.wall_us, ..Group::default() });
-        let id = PendingRequestId(io.next_id());
-        let (mut started_ms, mut deadline_ms) = (io.now.monotonic_ms, 0);
-        for member_id in [first].into_iter().chain(self.take_compatible_waiters(io, first)) {
-            let Some(member) = self.requests.get_mut(&member_id) else { continue };
-            member.stage = RequestStage::InGroup { group: id, is_submitted: false };
-            started_ms = started_ms.min(member.started_ms);
-            deadline_ms = deadline_ms.max(member.deadline_ms);
-            group.module_deduplicates |= member.is_deduplicated_by_module(io);
-            group.keys.extend(member.item.idempotency);
-            group.waiting.push_back(member_id);
-        }
-        group.is_contended = group.waiting.len() > 1;
-        if group.module_deduplicates {
-            group.contested_keys.extend(self.key_claims.claim(io.me, &group.keys));
-        }
-
-        // Pass the lock to the request that runs the group.
-        let Some(first) = self.requests.get(&first) else { return };
-        let timeout_ms = deadline_ms - io.now.monotonic_ms;
-        let item = ItemRequest { timeout_ms, idempotency: None, ..first.item.clone() };
-        let mut request = PendingRequest::new(io, RequestOrigin::Group, item, first.table.clone());
-        request.started_ms = started_ms;
-        request.cas_attempts = first.cas_attempts;
-        self.item_locks.get_mut(&request.item.key).expect("the item is locked").holder = id;
-        request.group = Some(group);
-        let is_operation = request.item.operation.is_operation();
-        self.insert_request(io, id, request);
-        if is_operation {
-            self.read_for_operations(io, id);
+        let first = cx.requests.expect_write(members[0]);
+        let work = if first.change().operation.is_operation() {
+            let claimed_keys = if is_deduplicated_by_module { &keys[..] } else { &[] };
+            let contested_keys =
+                cx.retries.key_claims.claim(cx.io.me, claimed_keys).into_iter().collect();
+            Work::Operations { is_deduplicated_by_module, contested_keys }
         } else {
-            self.read_for_merge(io, id);
-        }
-    }
-
-    /// Removes and returns the requests at the front of the item's queue that can join `first`.
-    fn take_compatible_waiters(
-        &mut self,
-        io: &Io<'_>,
-        first: PendingRequestId,
-    ) -> Vec<PendingRequestId> {
-        let Some(first) = self.requests.get(&first) else { return Vec::new() };
-        let lock = self.item_locks.get_mut(&first.item.key).expect("the item is locked");
-        let waiters = &mut lock.waiters;
-        if waiters.is_empty() || !first.is_groupable(io) {
-            return Vec::new();
-        }
-        let max_size = if first.item.operation.is_operation() {
-            MAX_GROUP_SIZE
-        } else {
-            // Each write is one more sibling in the module's input.
-            MAX_GROUP_SIZE.min(first.table.definition.max_siblings as usize / 2)
+            Work::Merge { started_at_us: cx.io.now.wall_us, has_looked_up_keys: false }
         };
-        let key_hash =
-            |request: &PendingRequest| request.item.idempotency.map(IdempotencyRecord::key_hash);
-        let mut key_hashes: BTreeSet<u64> = key_hash(first).into_iter().collect();
-        let mut bytes = first.item.operation.size_bytes();
-        let candidates = waiters.iter().take(max_size.saturating_sub(1));
-        let joining = candidates.map_while(|id| self.requests.get(id)).take_while(|waiter| {
-            bytes += waiter.item.operation.size_bytes();
-            bytes <= MAX_GROUP_BYTES
-                && waiter.group.is_none()
-                && waiter.can_share_with(first)
-                && waiter.is_groupable(io)
-                // A second attempt waits for the next group, which finds the first one's key.
-                && key_hash(waiter).is_none_or(|hash| key_hashes.insert(hash))
+        let mut group = Box::new(Group {
+            envelope,
+            work,
+            stage: Stage::Ended,
+            is_contended: members.len() > 1,
+            is_starving: first.is_starving(),
+            waiting: members.into(),
+            planned: Vec::new(),
+            keys,
+            has_abandoned_read: false,
+            has_responded: false,
+            payload_bytes: 0,
         });
-        let count = joining.count();
-        waiters.drain(..count).collect()
+        group.stage = match group.work {
+            Work::Merge { .. } => group.read_for_merge(cx),
+            Work::Operations { .. } => group.read_for_operations(cx),
+        };
+        group
     }
 
-    /// Reads the local row for a group, once it has the lock. `quorum_state` is the result of its
-    /// quorum read, if any.
-    pub(super) fn load_row(
+    pub fn envelope(&self) -> &Envelope {
+        &self.envelope
+    }
+
+    pub fn has_ended(&self) -> bool {
+        matches!(self.stage, Stage::Ended)
+    }
+
+    /// Frees what a group that has ended has used, and passes on its lock.
+    pub fn close(&self, cx: &mut GroupContext<'_, '_>) {
+        assert!(
+            self.waiting.is_empty() && self.planned.is_empty(),
+            "a group has stranded a member"
+        );
+        cx.requests.shared.locks.release_if_held(
+            cx.io,
+            &self.envelope.target.key,
+            self.envelope.id,
+        );
+        cx.requests.close(cx.io, &self.envelope, self.payload_bytes);
+    }
+
+    pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
+        if let Event::LocalRead(reply) = &event {
+            report_if_corrupt(cx.io, &self.envelope.target, reply);
+        }
+        self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
+            (stage, Event::ReplicaRead { from, response, contested_keys: hashes }) => {
+                if let Work::Operations { contested_keys, .. } = &mut self.work {
+                    contested_keys.extend(hashes);
+                }
+                self.step_read(cx, stage, ReadInput::Peer(from, response))
+            }
+            (Stage::Queued(quorum_state), Event::LockAcquired) => self.load_row(cx, quorum_state),
+            (Stage::LoadingRow(quorum_state), Event::LocalRead(Ok(row))) => {
+                self.on_row_loaded(cx, row.map(|(row, _)| row).unwrap_or_default(), &quorum_state)
+            }
+            (Stage::LoadingRow(_), Event::LocalRead(Err(error)))
+            | (Stage::Storing(..), Event::LocalWrite(Err(error))) => {
+                self.dismiss_all(cx, |write, io, shared| write.fail(io, shared, error.clone()))
+            }
+            (stage, Event::LocalRead(reply)) => self.step_read(cx, stage, ReadInput::Local(reply)),
+            (Stage::Merging { draft, unmerged }, Event::Module(reply, _)) => {
+                self.on_merged(cx, draft, &unmerged, reply)
+            }
+            (Stage::Applying(draft, operation), Event::Module(reply, _)) => {
+                self.on_applied(cx, draft, *operation, reply)
+            }
+            (Stage::Validating(draft, operation, checks), Event::Module(reply, _)) => {
+                self.validate(cx, draft, operation, checks.on_response(reply))
+            }
+            (Stage::Storing(draft, plan), Event::LocalWrite(Ok(MutationOutcome::Replaced))) => {
+                self.replicate(cx, *draft, *plan)
+            }
+            (Stage::Storing(..), Event::LocalWrite(Ok(MutationOutcome::Conflict(_)))) => {
+                cx.io.counters.cas_conflicts += 1;
+                self.dismiss_all(cx, |write, io, _| write.on_conflict(io))
+            }
+            (Stage::Replicating(replication), Event::ReplicaWrite { from, is_stored }) => {
+                self.step_replication(cx, replication, on_replica(from, is_stored))
+            }
+            (stage, Event::Timer) => self.on_timer(cx, stage),
+            (stage @ (Stage::Storing(..) | Stage::Replicating(_)), Event::ProcessPause) => stage,
+            (stage, Event::ProcessPause) if self.has_responded => stage,
+            (stage, Event::ProcessPause) => {
+                self.reject_all(cx, process_paused());
+                self.abort(cx, &stage)
+            }
+            (_, event) => unreachable!("the group's stage has no {event:?}"),
+        };
+    }
+
+    fn lookup<'a>(work: &Work, keys: &'a [IdempotencyRecord], is_contended: bool) -> Lookup<'a> {
+        let claims_keys = matches!(work, Work::Operations { is_deduplicated_by_module: true, .. })
+            && !keys.is_empty();
+        // The replicas of a contended item differ, so a hash would only add a round trip.
+        Lookup { keys, claims_keys, needs_full_states: is_contended, prefers_local: false }
+    }
+
+    fn start_read(&mut self, cx: &mut GroupContext<'_, '_>, is_optional: bool) -> Stage {
+        cx.requests.shared.locks.start_read(cx.io, &self.envelope);
+        let lookup = Group::lookup(&self.work, &self.keys, self.is_contended);
+        // The group's own write repairs the replicas.
+        let (read, (result, _)) = ReplicaRead::start(cx.io, &mut self.envelope, lookup, None);
+        self.on_read_result(cx, Box::new(read), is_optional, result)
+    }
+
+    fn step_read(
         &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        quorum_state: SiblingSet,
-    ) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        request.quorum_read = None;
-        request.group_mut().quorum_state = quorum_state;
-        if self.lock_item(io, id) {
-            self.read_local_row(io, id);
+        cx: &mut GroupContext<'_, '_>,
+        stage: Stage,
+        input: ReadInput,
+    ) -> Stage {
+        // Slow replicas respond after the read has its quorum, or was abandoned.
+        let Stage::Reading { mut read, is_optional } = stage else { return stage };
+        let lookup = Group::lookup(&self.work, &self.keys, self.is_contended);
+        let (result, _) = read.step(cx.io, &mut self.envelope, lookup, input);
+        self.on_read_result(cx, read, is_optional, result)
+    }
+
+    fn on_read_result(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        read: Box<ReplicaRead>,
+        is_optional: bool,
+        result: Option<ReadResult>,
+    ) -> Stage {
+        match result {
+            None => Stage::Reading { read, is_optional },
+            Some(Ok((set, _))) => self.lock_and_load_row(cx, set),
+            Some(Err(_)) if is_optional && !self.envelope.is_past_deadline(cx.io) => {
+                self.abandon_read(cx)
+            }
+            Some(Err(responses)) => {
+                let rejection = quorum_unmet(cx.io, self.envelope.target.r, responses, false);
+                self.reject_all(cx, rejection);
+                Stage::Ended
+            }
         }
     }
 
-    /// Reads the local row for a group that holds the lock.
-    pub(super) fn read_local_row(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if is_planted(PlantedBug::LateRequestSharesRead) {
-            self.add_late_members(io, id);
+    /// Continues with the local row alone.
+    fn abandon_read(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
+        self.has_abandoned_read = true;
+        self.lock_and_load_row(cx, SiblingSet::new())
+    }
+
+    fn lock_and_load_row(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        quorum_state: SiblingSet,
+    ) -> Stage {
+        match cx.requests.shared.locks.acquire(cx.io, &self.envelope) {
+            Acquisition::Held => self.load_row(cx, quorum_state),
+            Acquisition::Queued => Stage::Queued(quorum_state),
+            Acquisition::QueueFull => unreachable!("the queue always has room for a group"),
         }
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        request.start_job(RequestStage::LoadingRow);
-        let (partition, key) = (request.item.partition, request.item.key.clone());
-        let read = StoreRequest::read(partition, key, request.keys_to_look_up(), false);
-        io.store(Job::CoordinatorRead(id), read);
+    }
+
+    fn load_row(&mut self, cx: &mut GroupContext<'_, '_>, quorum_state: SiblingSet) -> Stage {
+        if is_planted(PlantedBug::LateRequestSharesRead) {
+            self.add_late_members(cx);
+        }
+        read_local_row(cx.io, &self.envelope, &self.keys);
+        Stage::LoadingRow(quorum_state)
     }
 
     /// Implements [`PlantedBug::LateRequestSharesRead`].
-    fn add_late_members(&mut self, io: &Io<'_>, id: PendingRequestId) {
-        let late_members = self.take_compatible_waiters(io, id);
-        if let Some(request) = self.requests.get_mut(&id) {
-            request.group_mut().waiting.extend(late_members);
+    fn add_late_members(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let first = self.waiting.front().copied().filter(|id| cx.requests.writes.get(id).is_some());
+        for id in
+            first.map(|first| cx.requests.take_compatible_waiters(cx.io, first)).unwrap_or_default()
+        {
+            cx.requests.expect_write_mut(id).on_joined(self.envelope.id);
+            self.waiting.push_back(id);
         }
     }
 
-    /// Applies the members of a group, once its local row has been read.
-    pub(super) fn on_row_loaded(&mut self, io: &mut Io<'_>, id: PendingRequestId, base_row: Row) {
-        if !self.check_deadline(io, id) {
-            return;
+    fn on_row_loaded(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        base_row: Row,
+        quorum_state: &SiblingSet,
+    ) -> Stage {
+        if self.has_responded || self.envelope.is_past_deadline(cx.io) {
+            self.time_out(cx, false);
+            return Stage::Ended;
         }
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        request.has_pending_job = false;
-        request.stage = RequestStage::AwaitingReplicas;
-        let group = request.group_mut();
-        group.loaded_at_ms = io.now.monotonic_ms;
-        group.row = base_row.clone();
-        group.row.set.sync(&std::mem::take(&mut group.quorum_state));
-        group.base_row = base_row;
-        if request.item.operation.is_operation() {
-            self.apply_operations(io, id);
-        } else if !self.look_up_missed_keys(io, id) {
-            self.merge_writes(io, id);
+        let mut row = base_row.clone();
+        row.set.sync(quorum_state);
+        let loaded_at_ms = cx.io.now.monotonic_ms;
+        let draft = Box::new(Draft {
+            base_row,
+            loaded_at_ms,
+            row,
+            applied_keys: Vec::new(),
+            retry_dot: None,
+        });
+        match self.work {
+            Work::Merge { started_at_us, has_looked_up_keys } => {
+                self.merge_writes(cx, draft, started_at_us, has_looked_up_keys)
+            }
+            Work::Operations { .. } => self.apply_operations(cx, draft),
         }
     }
 
-    /// Submits a group's row to the store. The members that it does not include return to the queue.
-    pub(super) fn commit_group(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let group = request.group_mut();
-        let (planned, waiting) = (group.planned.clone(), std::mem::take(&mut group.waiting));
-        self.requeue(waiting.into());
-        let is_in_time = planned.iter().all(|member| self.check_deadline(io, *member))
+    /// Removes the waiting members whose key the item has seen, and returns each with the key's status.
+    fn take_repeated_keys(
+        &mut self,
+        requests: &Requests,
+        set: &SiblingSet,
+    ) -> Vec<(PendingRequestId, IdempotencyStatus)> {
+        let mut repeated = Vec::new();
+        self.waiting.retain(|id| {
+            let key = requests.writes.get(id).and_then(|member| member.change().idempotency);
+            let status = key
+                .map(|key| key.status_in(set.context()))
+                .filter(|status| *status != IdempotencyStatus::New);
+            let is_new = status.is_none();
+            repeated.extend(status.map(|status| (*id, status)));
+            is_new
+        });
+        repeated
+    }
+
+    /// Submits the row to the store. The members that it does not include return to the queue.
+    fn commit(&mut self, cx: &mut GroupContext<'_, '_>, mut draft: Box<Draft>) -> Stage {
+        cx.requests.shared.locks.assert_held(&self.envelope);
+        cx.requests.requeue(self.envelope.id, self.waiting.drain(..));
+        let is_in_time = self.planned.iter().all(|member| cx.requests.is_in_time(cx.io, *member))
             || is_planted(PlantedBug::GroupIgnoresDeadlines);
-        if planned.is_empty() || !is_in_time {
-            return self.restart_group(io, id);
+        if self.planned.is_empty() || !is_in_time {
+            return self.dismiss_all(cx, |_, _, _| Next::JoinGroup);
         }
         // Select the replicas only now, since nodes may have gone up or down while the module ran.
-        if !self.plan_replication_or_fail(io, id) {
-            return;
-        }
-
-        // The payload stays in memory until the slowest replica has responded.
-        let mut payload_bytes = 0;
-        for member in planned {
-            let Some(member) = self.requests.get_mut(&member) else { continue };
-            member.stage = RequestStage::InGroup { group: id, is_submitted: true };
-            payload_bytes += std::mem::take(&mut member.payload_bytes);
-        }
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        request.payload_bytes = payload_bytes;
-        request.start_job(RequestStage::StoringGroup);
-        let limits = io.cluster.context_limits(&request.item.key);
-        let update = StoreRequest::Update {
-            partition: request.item.partition,
-            key: request.item.key.clone(),
-            mutation: group_mutation(request, limits),
-            hints: request.hint_targets.clone(),
+        let Some(plan) = Plan::new(cx.io, &self.envelope.target) else {
+            return self
+                .dismiss_all(cx, |write, io, shared| write.fail(io, shared, unknown_ring()));
         };
-        io.store(Job::CoordinatorWrite(id), update);
-    }
-
-    /// Replicates a group's row after the local commit.
-    pub(super) fn on_group_stored(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let group = request.group_mut();
-        let set = std::mem::take(&mut group.row).set;
-        if let Some(retry_dot) = group.retry_dot {
-            self.retry_actors.record(&request.item.key, retry_dot);
+        for id in &self.planned {
+            self.payload_bytes +=
+                cx.requests.writes.get_mut(id).map_or(0, |member| member.on_submitted());
         }
-        self.key_claims.release(set.context());
-        self.replicate(io, id, set);
+        let mutation = self.mutation(cx.io, &mut draft);
+        plan.submit(cx.io, &self.envelope, mutation);
+        Stage::Storing(draft, Box::new(plan))
     }
 
-    /// Retries the members of a group whose row was changed concurrently.
-    pub(super) fn on_conflict(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let mut retrying = Vec::new();
-        for member_id in self.take_members(id) {
-            let Some(member) = self.requests.get_mut(&member_id) else { continue };
-            member.cas_attempts += 1;
-            if !member.item.operation.is_operation() && member.cas_attempts >= MAX_SWAP_ATTEMPTS {
-                self.store_unmerged(io, member_id);
-            } else if member.cas_attempts >= MAX_OPERATION_ATTEMPTS {
-                self.reject(io, member_id, Rejection::Overloaded);
-            } else {
-                retrying.push(member_id);
+    /// Builds the mutation that stores the row.
+    ///
+    /// A compare-and-swap leaves a single version, but rarely succeeds while peers write the item too.
+    /// The row is then joined with the current one, and their writes remain as siblings.
+    fn mutation(&self, io: &Io<'_>, draft: &mut Draft) -> Mutation {
+        let base_row = mem::take(&mut draft.base_row);
+        if !self.is_contended && !self.is_starving && !self.has_abandoned_read {
+            return Mutation::Replace { expected: base_row.set.hash(), row: draft.row.clone() };
+        }
+        // Exceed the context's limit, so that each replica's store evicts the oldest keys and retains them.
+        if !is_planted(PlantedBug::GroupKeysDropped) {
+            for &(key, written_at_us) in &draft.applied_keys {
+                draft.row.set.record_idempotency_key(key, written_at_us);
             }
         }
-        self.requeue(retrying);
-        self.remove_request(io, id);
+        let limits = io.cluster.context_limits(&self.envelope.target.key);
+        Mutation::Join { last_minted: base_row.last_minted, planned: draft.row.clone(), limits }
     }
 
-    /// Ends a group that has stored nothing, and returns its members to the queue.
-    fn restart_group(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let members = self.take_members(id);
-        self.requeue(members);
-        self.remove_request(io, id);
-    }
-
-    /// Ends a group after a local store failure. Each member may try another coordinator.
-    pub(super) fn fail_group(&mut self, io: &mut Io<'_>, id: PendingRequestId, error: &StoreError) {
-        for member in self.take_members(id) {
-            self.fail_write(io, member, error.clone());
+    /// Passes on the lock, and replicates the row that the store has committed.
+    fn replicate(&mut self, cx: &mut GroupContext<'_, '_>, draft: Draft, plan: Plan) -> Stage {
+        let key = &self.envelope.target.key;
+        if let Some(retry_dot) = draft.retry_dot {
+            cx.retries.actors.record(key, retry_dot);
         }
-        self.remove_request(io, id);
+        cx.retries.key_claims.release(draft.row.set.context());
+        cx.requests.shared.locks.release_if_held(cx.io, key, self.envelope.id);
+        let (replication, result) = plan.replicate(cx.io, &mut self.envelope, draft.row.set);
+        self.on_write_result(cx, Box::new(replication), result)
     }
 
-    /// Sends a group's failure to all its members.
-    pub(super) fn respond_to_members(
+    fn step_replication(
         &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        response: &Response,
-    ) {
-        for member in self.take_members(id) {
-            self.respond_once(io, member, response.clone());
-            self.remove_if_finished(io, member);
-        }
+        cx: &mut GroupContext<'_, '_>,
+        mut replication: Box<Replication>,
+        transition: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
+    ) -> Stage {
+        let result = replication.step(cx.io, &mut self.envelope, transition);
+        self.on_write_result(cx, replication, result)
     }
 
-    /// Completes the members of a group that has reached its write quorum.
-    pub(super) fn complete_members(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        request.has_responded = true;
-        for member in std::mem::take(&mut request.group_mut().planned) {
-            self.on_write_quorum(io, member);
-            self.remove_if_finished(io, member);
-        }
-    }
-
-    /// Removes all members from a group and discards their planned responses. Returns them oldest
-    /// first.
-    pub(super) fn take_members(&mut self, id: PendingRequestId) -> Vec<PendingRequestId> {
-        let Some(request) = self.requests.get_mut(&id) else { return Vec::new() };
-        let group = request.group_mut();
-        let members: Vec<_> = group.planned.drain(..).chain(group.waiting.drain(..)).collect();
-        for member in &members {
-            if let Some(member) = self.requests.get_mut(member) {
-                member.stage = RequestStage::AwaitingReplicas;
-                member.success_response = None;
+    fn on_write_result(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        replication: Box<Replication>,
+        result: Option<WriteResult>,
+    ) -> Stage {
+        match result {
+            Some(Ok(())) => {
+                self.has_responded = true;
+                for member in self.planned.drain(..) {
+                    cx.io.counters.quorum_met += 1;
+                    cx.requests
+                        .step_member(cx.io, member, |write, io, _| write.on_group_quorum(io));
+                }
             }
+            Some(Err(acks)) => {
+                let rejection = quorum_unmet(cx.io, self.envelope.target.w, acks, true);
+                self.reject_all(cx, rejection);
+            }
+            None => {}
         }
-        members
+        if replication.is_finished() { Stage::Ended } else { Stage::Replicating(replication) }
     }
-}
 
-/// Builds the mutation that stores a group's row.
-///
-/// A compare-and-swap leaves a single version, but rarely succeeds while peers write the item too.
-/// The row is then joined with the current one, and their writes remain as siblings.
-fn group_mutation(request: &mut PendingRequest, limits: ContextLimits) -> Mutation {
-    let is_starving =
-        request.item.operation.is_operation() && request.cas_attempts + 1 >= MAX_SWAP_ATTEMPTS;
-    let group = request.group_mut();
-    let base_row = std::mem::take(&mut group.base_row);
-    if !group.is_contended && !is_starving && !group.has_abandoned_read {
-        return Mutation::Replace { expected: base_row.set.hash(), row: group.row.clone() };
-    }
-    // Exceed the context's limit, so that each replica's store evicts the oldest keys and retains them.
-    if !is_planted(PlantedBug::GroupKeysDropped) {
-        for &(key, written_at_us) in &group.applied_keys {
-            group.row.set.record_idempotency_key(key, written_at_us);
+    fn on_timer(&mut self, cx: &mut GroupContext<'_, '_>, stage: Stage) -> Stage {
+        match self.envelope.on_timer(cx.io, WRITE_HEDGE_MS, 1) {
+            Timeout::NotYet => stage,
+            Timeout::Hedge => {
+                cx.io.counters.hedged += 1;
+                match stage {
+                    Stage::Reading { is_optional: true, .. } => self.abandon_read(cx),
+                    Stage::Replicating(replication) => {
+                        self.step_replication(cx, replication, QuorumWrite::on_hedge)
+                    }
+                    stage => self.step_read(cx, stage, ReadInput::Hedge),
+                }
+            }
+            Timeout::Deadline => match stage {
+                Stage::Replicating(replication) => {
+                    self.step_replication(cx, replication, QuorumWrite::on_timeout);
+                    Stage::Ended
+                }
+                Stage::Reading { .. } | Stage::Queued(_) => {
+                    let stage = self.step_read(cx, stage, ReadInput::Deadline);
+                    self.time_out(cx, false);
+                    self.abort(cx, &stage)
+                }
+                // The store or the module has yet to respond.
+                stage => {
+                    self.time_out(cx, true);
+                    self.envelope.extend_deadline(cx.io);
+                    stage
+                }
+            },
         }
     }
-    Mutation::Join { last_minted: base_row.last_minted, planned: group.row.clone(), limits }
+
+    /// Ends the group in any stage before its commit.
+    fn abort(&self, cx: &mut GroupContext<'_, '_>, stage: &Stage) -> Stage {
+        if matches!(stage, Stage::Queued(_)) {
+            cx.requests.shared.locks.leave(cx.io, &self.envelope.target.key, self.envelope.id);
+        }
+        Stage::Ended
+    }
+
+    /// Rejects the members at the deadline, unless they have their responses.
+    fn time_out(&mut self, cx: &mut GroupContext<'_, '_>, may_be_stored: bool) {
+        if !self.has_responded {
+            let rejection = quorum_unmet(cx.io, self.envelope.target.w, 0, may_be_stored);
+            self.reject_all(cx, rejection);
+        }
+    }
+
+    fn reject_all(&mut self, cx: &mut GroupContext<'_, '_>, rejection: Rejection) {
+        self.has_responded = true;
+        self.dismiss_all(cx, |write, io, _| write.reject(io, rejection.clone()));
+    }
+
+    /// Ends a group that has stored nothing, and runs the next step of each member, oldest first. Those
+    /// that need another group return to the queue.
+    fn dismiss_all(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        step: impl Fn(&mut Write, &mut Io<'_>, &SharedState) -> Next,
+    ) -> Stage {
+        let members = self.planned.drain(..).chain(self.waiting.drain(..));
+        let retrying =
+            Vec::from_iter(members.filter(|member| cx.dismiss(*member, &step) == Next::JoinGroup));
+        cx.requests.requeue(self.envelope.id, retrying.into_iter());
+        Stage::Ended
+    }
 }

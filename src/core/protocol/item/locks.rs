@@ -5,114 +5,149 @@
 //! also holds it during its quorum read, so that the next group can gather, unless that would make
 //! a request wait for more replicas than its own quorum.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use kinfold_causality::id::ItemKey;
+
+use super::envelope::{Envelope, Kind, PendingRequestId};
 use crate::io::{InternalEvent, Io};
-use crate::message::Rejection;
 
 /// Maximum number of requests queued for one item's lock.
-pub const MAX_LOCK_WAITERS: usize = 1_024;
+const MAX_LOCK_WAITERS: usize = 1_024;
 
-/// The lock of one item.
-pub(super) struct ItemLock {
-    pub holder: PendingRequestId,
-    pub waiters: VecDeque<PendingRequestId>,
+/// A write or a group that holds or awaits a lock, and its read quorum.
+#[derive(Clone, Copy)]
+struct Claimant {
+    id: PendingRequestId,
+    r: u32,
+    strict_quorum: bool,
 }
 
-impl PendingRequest {
-    /// Returns whether this is a group whose quorum read may wait for a replica that `other` does
-    /// not need.
-    fn delays(&self, other: &PendingRequest) -> bool {
-        self.group.is_some()
-            && self.quorum_read.is_some()
-            && (self.item.r > other.item.r || self.item.strict_quorum && !other.item.strict_quorum)
+impl Claimant {
+    fn of(envelope: &Envelope) -> Self {
+        Claimant {
+            id: envelope.id,
+            r: envelope.target.r,
+            strict_quorum: envelope.target.strict_quorum,
+        }
+    }
+
+    /// Returns whether this claimant's quorum read may wait for a replica that `other` does not need.
+    fn delays(&self, other: &Claimant) -> bool {
+        self.r > other.r || self.strict_quorum && !other.strict_quorum
     }
 }
 
-impl ItemCoordinator {
-    /// Acquires the item's lock. Returns false if the request was queued, or rejected because the
-    /// queue is full.
-    pub(super) fn lock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(request) = self.requests.get_mut(&id) else {
-            return false;
+/// The lock of one item, and its queue.
+struct ItemQueue {
+    holder: Claimant,
+    /// Whether the holder is a group that waits for its quorum read.
+    is_holder_reading: bool,
+    waiters: VecDeque<Claimant>,
+}
+
+/// The result of [`ItemLocks::acquire`].
+pub(super) enum Acquisition {
+    Held,
+    /// The claimant gets [`Event::LockAcquired`](super::Event::LockAcquired) later.
+    Queued,
+    QueueFull,
+}
+
+/// The items that a merge or an operation has locked.
+#[derive(Default)]
+pub(super) struct ItemLocks(BTreeMap<ItemKey, ItemQueue>);
+
+impl ItemLocks {
+    pub fn is_locked(&self, key: &ItemKey) -> bool {
+        self.0.contains_key(key)
+    }
+
+    /// Acquires the lock, or queues the claimant.
+    pub fn acquire(&mut self, io: &mut Io<'_>, envelope: &Envelope) -> Acquisition {
+        let (key, claimant) = (&envelope.target.key, Claimant::of(envelope));
+        let Some(queue) = self.0.get_mut(key) else {
+            let queue =
+                ItemQueue { holder: claimant, is_holder_reading: false, waiters: VecDeque::new() };
+            self.0.insert(key.clone(), queue);
+            return Acquisition::Held;
         };
-        let Some(lock) = self.item_locks.get_mut(&request.item.key) else {
-            let lock = ItemLock { holder: id, waiters: VecDeque::new() };
-            self.item_locks.insert(request.item.key.clone(), lock);
-            return true;
-        };
-        let holder = lock.holder;
-        if holder == id {
-            return true;
+        let holder = queue.holder;
+        if holder.id == claimant.id {
+            queue.is_holder_reading = false;
+            return Acquisition::Held;
         }
-        if request.group.is_some() {
+        if claimant.id.kind == Kind::Group {
             // Its members have had their turn in the queue.
-            lock.waiters.push_front(id);
-        } else if lock.waiters.len() < MAX_LOCK_WAITERS {
-            lock.waiters.push_back(id);
+            queue.waiters.push_front(claimant);
+        } else if queue.waiters.len() < MAX_LOCK_WAITERS {
+            queue.waiters.push_back(claimant);
         } else {
-            self.reject(io, id, Rejection::Overloaded);
-            return false;
+            return Acquisition::QueueFull;
         }
-        request.stage = RequestStage::AwaitingItemLock;
-        if self.is_delaying(holder, id) {
-            self.unlock_item(io, holder);
+        if queue.is_holder_reading && holder.delays(&claimant) {
+            self.release_if_held(io, key, holder.id);
         }
-        false
+        Acquisition::Queued
     }
 
-    fn is_delaying(&self, holder: PendingRequestId, waiter: PendingRequestId) -> bool {
-        let requests = self.requests.get(&holder).zip(self.requests.get(&waiter));
-        requests.is_some_and(|(holder, waiter)| holder.delays(waiter))
+    #[track_caller]
+    fn held_by(&mut self, key: &ItemKey, holder: PendingRequestId) -> &mut ItemQueue {
+        let queue = self.0.get_mut(key).expect("the item is locked");
+        assert_eq!(queue.holder.id, holder, "another request holds the lock");
+        queue
     }
 
-    /// Passes on the lock of a group that has started its quorum read, if that delays a waiter.
-    pub(super) fn unlock_if_delaying(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let lock = self.requests.get(&id).and_then(|group| self.item_locks.get(&group.item.key));
-        if lock.is_some_and(|lock| lock.waiters.iter().any(|waiter| self.is_delaying(id, *waiter)))
-        {
-            self.unlock_item(io, id);
+    /// Asserts that a group holds its item's lock.
+    pub fn assert_held(&mut self, group: &Envelope) {
+        self.held_by(&group.target.key, group.id);
+    }
+
+    /// Passes the lock from the write `first` to its new group.
+    pub fn transfer(&mut self, first: PendingRequestId, group: &Envelope) {
+        self.held_by(&group.target.key, first).holder = Claimant::of(group);
+    }
+
+    /// Records that the holder starts a quorum read. Passes on the lock if that delays a waiter.
+    pub fn start_read(&mut self, io: &mut Io<'_>, group: &Envelope) {
+        let queue = self.held_by(&group.target.key, group.id);
+        queue.is_holder_reading = true;
+        if queue.waiters.iter().any(|waiter| queue.holder.delays(waiter)) {
+            self.release_if_held(io, &group.target.key, group.id);
         }
     }
 
-    /// Passes the item's lock to the next waiting request. If request `id` is only waiting for the
-    /// lock, removes that request from the queue instead.
-    pub(super) fn unlock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get(&id) else { return };
-        let Some(lock) = self.item_locks.get_mut(&request.item.key) else { return };
-        if lock.holder != id {
-            if matches!(request.stage, RequestStage::AwaitingItemLock) {
-                lock.waiters.retain(|waiter| *waiter != id);
-            }
-        } else if let Some(waiter) = lock.waiters.pop_front() {
-            debug_assert!(
-                self.requests.get(&waiter).is_some(),
-                "a removed request leaves the queue"
-            );
-            lock.holder = waiter;
-            io.queue_event(InternalEvent::Resume(waiter));
+    /// Removes up to `max_count` waiters from the front of the queue, while they are accepted.
+    pub fn take_waiters(
+        &mut self,
+        key: &ItemKey,
+        max_count: usize,
+        mut accept: impl FnMut(PendingRequestId) -> bool,
+    ) -> Vec<PendingRequestId> {
+        let waiters = &mut self.0.get_mut(key).expect("the item is locked").waiters;
+        let count = waiters.iter().take(max_count).take_while(|waiter| accept(waiter.id)).count();
+        waiters.drain(..count).map(|waiter| waiter.id).collect()
+    }
+
+    /// Returns a member of `group`, which holds the lock, to the front of the queue.
+    pub fn requeue(&mut self, group: PendingRequestId, member: &Envelope) {
+        self.held_by(&member.target.key, group).waiters.push_front(Claimant::of(member));
+    }
+
+    /// Passes the lock to the next waiter, if `id` holds it.
+    pub fn release_if_held(&mut self, io: &mut Io<'_>, key: &ItemKey, id: PendingRequestId) {
+        let Some(queue) = self.0.get_mut(key).filter(|queue| queue.holder.id == id) else { return };
+        if let Some(waiter) = queue.waiters.pop_front() {
+            (queue.holder, queue.is_holder_reading) = (waiter, false);
+            io.queue_event(InternalEvent::Resume(waiter.id));
         } else {
-            self.item_locks.remove(&request.item.key);
+            self.0.remove(key);
         }
     }
 
-    /// Continues a request or a group that has waited for the lock.
-    pub fn on_lock_acquired(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if self.requests.get(&id).is_some_and(|request| request.group.is_some()) {
-            self.read_local_row(io, id);
-        } else {
-            self.start_group(io, id);
-        }
-    }
-
-    /// Returns members of the group that holds the lock to the front of the queue, in this order.
-    pub(super) fn requeue(&mut self, members: Vec<PendingRequestId>) {
-        for id in members.into_iter().rev() {
-            let Some(member) = self.requests.get_mut(&id) else { continue };
-            member.stage = RequestStage::AwaitingItemLock;
-            let lock = self.item_locks.get_mut(&member.item.key).expect("the item is locked");
-            lock.waiters.push_front(id);
-        }
+    /// Removes a claimant that was queued. The lock may have been passed to it already.
+    pub fn leave(&mut self, io: &mut Io<'_>, key: &ItemKey, id: PendingRequestId) {
+        self.0.get_mut(key).expect("the item is locked").waiters.retain(|waiter| waiter.id != id);
+        self.release_if_held(io, key, id);
     }
 }

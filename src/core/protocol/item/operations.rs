@@ -1,322 +1,259 @@
-//! Applies the CRDT operations of a [group](super::group_commit), with one module call each, to the
-//! local row joined with a quorum read.
+//! Plans one CRDT operation: its module call, and the row and the response that result.
 //!
-//! A retry of an applied operation returns the item's current state. See
-//! [`idempotency`](kinfold_causality::idempotency) for how retries are detected.
+//! See [`idempotency`](kinfold_causality::idempotency) for how retries are detected.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, Expiry, ExpiryChange};
-use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::{INCARNATION_FORMAT_VERSION, ItemIncarnation};
 use kinfold_causality::siblings::SiblingSet;
 
-use super::group_commit::Group;
-use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, read_request};
-use super::write::sync_local_row;
-use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use super::change::Change;
+use super::envelope::Target;
+use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
+use super::validation;
 use crate::editing::{self, DocumentEdit};
-use crate::effect::{ModuleRequest, ModuleResponse, Operation};
-use crate::io::{Io, Job};
-use crate::message::{ItemOperation, Rejection, Response};
+use crate::effect::{self, ModuleRequest, ModuleResponse};
+use crate::io::Io;
+use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{
     LastMintedDot, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
 };
-use crate::write_validation::has_rules;
+use crate::write_validation::{CheckStep, has_rules};
 
-/// How long a group keeps starting module calls. It then commits what it has, so that slow
-/// operations do not make the earlier ones miss their deadlines.
-const MAX_APPLY_MS: u64 = 50;
 /// The built-in data type whose items have connected clients.
 const YJS: &str = "yjs";
 
-/// The operation of a group's first waiting member, while the module applies it.
-#[derive(Debug)]
+/// An operation that the module is applying.
 pub(super) struct RunningOperation {
     row: Row,
     retry_dot: Option<LastMintedDot>,
     dot_and_timestamp: (Dot, u64),
     /// The item's expiry after the operation.
     expires: Option<Expiry>,
+    is_deduplicated_by_module: bool,
 }
 
 /// The result of an operation, which its group stores if the view is valid.
-#[derive(Debug)]
 pub(super) struct PlannedOperation {
-    row: Row,
-    retry_dot: Option<LastMintedDot>,
-    applied_key: Option<(IdempotencyRecord, u64)>,
-    response: Response,
+    pub row: Row,
+    pub retry_dot: Option<LastMintedDot>,
+    pub applied_key: Option<(IdempotencyRecord, u64)>,
+    pub response: Response,
 }
 
-impl ItemCoordinator {
-    /// Starts the quorum read for a group of operations. With R = 1, reads only the local row,
-    /// unless the local replica is incomplete or there are keys to [claim](super::retries).
-    pub(super) fn read_for_operations(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let is_complete = !request.table.replicas.is_copying()
-            && io.cluster.has_complete_replica(request.item.table, request.item.partition);
-        if request.item.r > 1 || request.claims_keys() || !is_complete {
-            if is_complete && request.is_read_optional() {
-                request.stage = RequestStage::ReadingIfAvailable;
-            }
-            self.start_quorum_read(io, id);
-        } else {
-            self.load_row(io, id, SiblingSet::new());
-        }
-    }
-
-    /// Removes the retries of applied operations from a group, and starts to apply the others.
-    pub(super) fn apply_operations(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        for (member, status, set) in self.take_repeated_keys(id) {
-            if status == IdempotencyStatus::KeyReused {
-                self.reject(io, member, Rejection::KeyReused);
-            } else {
-                self.handle_duplicate_operation(io, member, set);
-            }
-        }
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let key = request.item.key.clone();
-        let group = request.group_mut();
-        group.retry_dot = self.retry_actors.resume(&key, io.me, group.row.set.context());
-        self.apply_next_operation(io, id);
-    }
-
-    /// Calls the module for a group's first waiting member, or commits the group.
-    fn apply_next_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let group = request.group_mut();
-        let has_time = io.now.monotonic_ms < group.loaded_at_ms + MAX_APPLY_MS;
-        let Some(member) = group.waiting.front().copied().filter(|_| has_time) else {
-            return self.commit_group(io, id);
-        };
-        let is_in_time = self.check_deadline(io, member);
-        let (Some(request), Some(member), true) =
-            (self.requests.get(&id), self.requests.get(&member), is_in_time)
-        else {
-            return self.skip_operation(io, id);
-        };
-        let group = request.group.as_deref().expect("only a group applies operations");
-        match member.operation_call(io, group) {
-            Ok((call, operation)) => {
-                let Some(request) = self.requests.get_mut(&id) else { return };
-                request.start_job(RequestStage::ApplyingOperation(Box::new(operation)));
-                io.run_module(Job::CoordinatorModuleCall(id), call);
-            }
-            Err(rejection) => self.finish_operation(io, id, Err(rejection)),
-        }
-    }
-
-    /// Continues a group without its first waiting member, which has timed out.
-    fn skip_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if let Some(request) = self.requests.get_mut(&id) {
-            request.group_mut().waiting.pop_front();
-            self.apply_next_operation(io, id);
-        }
-    }
-
-    /// Handles a retry of an applied operation: replicates the state to W nodes, and then responds
-    /// with the current state.
-    fn handle_duplicate_operation(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        set: SiblingSet,
-    ) {
-        if !self.plan_replication_or_fail(io, id) {
-            return;
-        }
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        match pending_request.client_copy().zip(pending_request.item.idempotency) {
-            Some((copy, idempotency)) => {
-                let context = editing::context_after_retry(copy, idempotency, set.context());
-                pending_request.success_response = Some(Response::Written { context });
-            }
-            None => pending_request.is_duplicate = true,
-        }
-        sync_local_row(io, id, pending_request, set);
-    }
-
-    /// Validates the module's result for a group's first waiting member.
-    pub(super) fn on_operation_applied(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        operation: RunningOperation,
-        reply: ModuleResponse,
-    ) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let group = request.group_mut();
-        let module_deduplicates = group.module_deduplicates;
-        let member = group.waiting.front().copied();
-        let Some(member) = member.and_then(|member| self.requests.get(&member)) else {
-            return self.skip_operation(io, id);
-        };
-        let (state, view) = match reply {
-            ModuleResponse::Done { value: Some(state), view }
-                if view.is_some() || !member.needs_view() =>
-            {
-                ((state, Arc::from(STATE_CONTENT_TYPE)), view)
-            }
-            reply => return self.finish_operation(io, id, Err(to_rejection(reply))),
-        };
-
-        let RunningOperation { row, retry_dot, dot_and_timestamp, expires } = operation;
-        let previous_view = (member.table.module.as_ref())
-            .filter(|_| member.table.definition.json_schema.is_some() && !row.set.is_absent())
-            .map(|module| {
-                Box::new(read_request(&member.table, &member.item.key, module, &row.set))
-            });
-        // A client that creates an item has missed none of its contents.
-        let creates_item = |copy: &Context| copy.is_empty() && row.set.is_absent();
-        let client_copy = (member.client_copy())
-            .map(|copy| if creates_item(&copy) { row.set.context().clone() } else { copy });
-        let limits = io.cluster.context_limits(&member.item.key);
-        let row = match member.item.idempotency {
-            Some(key) if module_deduplicates => {
-                plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, limits)
-            }
-            key => plan_operation(row, dot_and_timestamp, state, expires, key, limits),
-        };
-        let view_to_validate = view.clone().filter(|_| has_rules(&member.table));
-        let response = match (view.filter(|_| member.returns_view()), client_copy) {
-            (Some(view), _) => member.view_response(&row.set, view),
-            (None, Some(copy)) => Response::Written {
-                context: editing::context_after(copy, dot_and_timestamp, row.set.context()),
-            },
-            (None, None) => Response::Written { context: row.set.context().clone() },
-        };
-        let applied_key = member.item.idempotency.map(|key| (key, dot_and_timestamp.1));
-        let operation = PlannedOperation { row, retry_dot, applied_key, response };
-
-        match view_to_validate {
-            Some(view) => {
-                let new = Some((view.body, view.content_type));
-                let expires_at_us = expires.map(|expiry| expiry.at_us);
-                let operation = Some(Box::new(operation));
-                self.start_validation(io, id, (new, expires_at_us), previous_view, operation);
-            }
-            None => self.finish_operation(io, id, Ok(operation)),
-        }
-    }
-
-    /// Records the outcome for a group's first waiting member, and continues with the next.
-    pub(super) fn finish_operation(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        outcome: Result<PlannedOperation, Rejection>,
-    ) {
-        let Some(request) = self.requests.get_mut(&id) else { return };
-        let group = request.group_mut();
-        let Some(member) = group.waiting.pop_front() else {
-            // The whole group has timed out.
-            return self.commit_group(io, id);
-        };
-        let response = match outcome {
-            Ok(operation) => {
-                group.row = operation.row;
-                group.retry_dot = operation.retry_dot;
-                group.applied_keys.extend(operation.applied_key);
-                operation.response
-            }
-            Err(rejection) if group.planned.is_empty() => {
-                self.reject(io, member, rejection);
-                return self.apply_next_operation(io, id);
-            }
-            // The rejection may depend on earlier operations, so it waits for their commit.
-            Err(rejection) => Response::Rejected(rejection),
-        };
-        group.planned.push(member);
-        if let Some(member) = self.requests.get_mut(&member) {
-            member.success_response = Some(response);
-        }
-        self.apply_next_operation(io, id);
-    }
+/// How an operation's retries are detected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Deduplication {
+    /// Only by its key in the item's context.
+    Context,
+    /// Also by its id in the module's state.
+    Module,
+    /// Like `Module`, under the item's [retry actor](super::retries).
+    Contested,
 }
 
-impl PendingRequest {
-    /// Returns whether this is an operation whose retries the table's module detects; see
+#[derive(Clone, Copy)]
+enum OperationKind<'a> {
+    /// Applies to the current state, unless the item has a later incarnation.
+    Apply { body: &'a Bytes, incarnation: Option<ItemIncarnation> },
+    /// Changes a `text` or `list`, relative to the version that the client read.
+    Edit(&'a DocumentEdit),
+    /// Removes the elements that the client read. It travels as an edit of a type that has none.
+    Clear(&'a DocumentEdit),
+}
+
+/// A write that a data type's module applies to the item's state.
+pub(super) struct Operation<'a> {
+    kind: OperationKind<'a>,
+    /// Whether the client wants the item's value in the response.
+    returns_view: bool,
+    change: &'a Change,
+    target: &'a Target,
+}
+
+impl<'a> Operation<'a> {
+    /// Returns `None` for a put, a delete or a restore.
+    pub fn new(change: &'a Change, target: &'a Target) -> Option<Self> {
+        let (kind, minimal_response) = match &change.operation {
+            ItemOperation::ApplyOperation { operation: body, minimal_response, incarnation } => {
+                (OperationKind::Apply { body, incarnation: *incarnation }, *minimal_response)
+            }
+            ItemOperation::Edit(edit) if target.table.is_editable() => {
+                (OperationKind::Edit(edit), edit.minimal_response)
+            }
+            ItemOperation::Edit(clear) => (OperationKind::Clear(clear), clear.minimal_response),
+            _ => return None,
+        };
+        Some(Operation { kind, returns_view: !minimal_response, change, target })
+    }
+
+    /// Returns whether the table's module detects this operation's retries; see
     /// [`ClusterView::deduplicates_operations`](crate::cluster::ClusterView::deduplicates_operations).
-    pub(super) fn is_deduplicated_by_module(&self, io: &Io<'_>) -> bool {
-        self.item.operation.is_operation()
-            && self.document_edit().is_none()
-            && io.cluster.deduplicates_operations(&self.table)
+    pub fn is_deduplicated_by_module(&self, io: &Io<'_>) -> bool {
+        !matches!(self.kind, OperationKind::Edit(_))
+            && io.cluster.deduplicates_operations(&self.target.table)
     }
 
-    /// Builds the module call that applies this request's operation to the row of its group.
-    fn operation_call(
+    /// Builds the module call that applies the operation to `row`. `retry_dot` is the last dot of the
+    /// item's retry actor.
+    pub fn start(
         &self,
         io: &mut Io<'_>,
-        group: &Group,
+        row: &Row,
+        mut retry_dot: Option<LastMintedDot>,
+        deduplication: Deduplication,
     ) -> Result<(ModuleRequest, RunningOperation), Rejection> {
-        let (ItemOperation::ApplyOperation { operation: body, .. }
-        | ItemOperation::Edit(DocumentEdit { body, .. })) = &self.item.operation
-        else {
-            unreachable!("operations are not grouped with other writes");
-        };
-        let Some(module) = &self.table.module else {
-            let name = self.table.definition.reconciler.as_deref().unwrap_or("none");
+        let Target { table, key, .. } = self.target;
+        let Some(module) = &table.module else {
+            let name = table.definition.reconciler.as_deref().unwrap_or("none");
             return Err(Rejection::NotReady(format!("reconciler {name} is not loaded yet")));
         };
-        let max_actors = self.table.definition.max_actors as usize;
+        let max_actors = table.definition.max_actors as usize;
         let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
         let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
-        let expires = self.operation_expiry(io, &group.row.set);
-        let created_at_us = expires.map_or(0, |expiry| expiry.created_at_us);
-        let edit_base = self.document_edit().map(|edit| {
-            edit.resolve_base(group.row.set.context(), created_at_us, max_actors, purge_horizon_us)
-        });
-        let edit_base = edit_base.transpose()?;
-        let body = match &self.item.operation {
-            ItemOperation::Edit(clear) if !self.table.is_editable() => {
-                clear.resolve_clear(group.row.set.context(), max_actors, purge_horizon_us)?.encode()
+        let expires = self.operation_expiry(io, &row.set);
+        let (context, created_at_us) =
+            (row.set.context(), expires.map_or(0, |expiry| expiry.created_at_us));
+        let (body, edit_base) = match self.kind {
+            OperationKind::Apply { body, .. } => (body.clone(), None),
+            OperationKind::Edit(edit) => {
+                let base =
+                    edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)?;
+                (edit.body.clone(), Some(base))
             }
-            _ => body.clone(),
+            OperationKind::Clear(clear) => {
+                (clear.resolve_clear(context, max_actors, purge_horizon_us)?.encode(), None)
+            }
         };
 
         // Mint the dot, for a contested key under the retry actor.
-        let key = self.item.idempotency.filter(|_| group.module_deduplicates);
-        let is_contested = key.is_some_and(|key| group.contested_keys.contains(&key.key_hash()))
+        let is_contested = deduplication == Deduplication::Contested
             && !is_planted(PlantedBug::ContestedRetryUsesMainActor);
-        let (mut row, mut other_dot) = (group.row.clone(), group.retry_dot);
+        let mut row = row.clone();
         self.enter_incarnation(io, &mut row.set)?;
         if is_contested {
-            std::mem::swap(&mut row.last_minted, &mut other_dot);
+            std::mem::swap(&mut row.last_minted, &mut retry_dot);
         }
         let (mut row, dot, written_at_us) =
             prepare_operation(row, expires, io.mint_params(), io.cluster_time_us());
         if is_contested {
-            std::mem::swap(&mut row.last_minted, &mut other_dot);
+            std::mem::swap(&mut row.last_minted, &mut retry_dot);
         }
 
         let change = self.expiry_change(io, &row.set, written_at_us);
         let expires = expires.map(|expiry| Expiry { change, ..expiry });
-        let operation_id = key
-            .filter(|_| !is_planted(PlantedBug::OperationIdsOmitted))
+        let is_deduplicated_by_module = deduplication != Deduplication::Context;
+        let operation_id = (self.change.idempotency)
+            .filter(|_| is_deduplicated_by_module && !is_planted(PlantedBug::OperationIdsOmitted))
             .map(IdempotencyRecord::operation_id);
         let call = ModuleRequest {
-            operation: Some(Operation { body, edit_base, dot, written_at_us, operation_id }),
+            operation: Some(effect::Operation {
+                body,
+                edit_base,
+                dot,
+                written_at_us,
+                operation_id,
+            }),
             render: self.needs_view(),
-            ..self.module_request(module, &row.set)
+            ..module_request(table, key, module, &row.set)
         };
         let dot_and_timestamp = (dot, written_at_us);
-        Ok((call, RunningOperation { row, retry_dot: other_dot, dot_and_timestamp, expires }))
+        Ok((
+            call,
+            RunningOperation {
+                row,
+                retry_dot,
+                dot_and_timestamp,
+                expires,
+                is_deduplicated_by_module,
+            },
+        ))
+    }
+
+    /// Builds the row and the response from the module's reply. Also returns the first step of their
+    /// validation, if the table has rules.
+    pub fn finish(
+        &self,
+        io: &Io<'_>,
+        running: RunningOperation,
+        reply: ModuleResponse,
+    ) -> Result<(PlannedOperation, Option<CheckStep>), Rejection> {
+        let (state, view) = match reply {
+            ModuleResponse::Done { value: Some(state), view }
+                if view.is_some() || !self.needs_view() =>
+            {
+                ((state, Arc::from(STATE_CONTENT_TYPE)), view)
+            }
+            reply => return Err(to_rejection(reply)),
+        };
+        let Target { table, key, .. } = self.target;
+        let RunningOperation {
+            row,
+            retry_dot,
+            dot_and_timestamp,
+            expires,
+            is_deduplicated_by_module,
+        } = running;
+        let first_check = view.as_ref().filter(|_| has_rules(table)).map(|view| {
+            let previous_view = (table.module.as_ref())
+                .filter(|_| table.definition.json_schema.is_some() && !row.set.is_absent())
+                .map(|module| Box::new(read_request(table, key, module, &row.set)));
+            let new = Some((view.body.clone(), view.content_type.clone()));
+            validation::first_step(
+                io,
+                self.target,
+                new,
+                expires.map(|expiry| expiry.at_us),
+                previous_view,
+            )
+        });
+        // A client that creates an item has missed none of its contents.
+        let creates_item = |copy: &Context| copy.is_empty() && row.set.is_absent();
+        let client_copy = self
+            .client_copy()
+            .map(|copy| if creates_item(&copy) { row.set.context().clone() } else { copy });
+        let limits = io.cluster.context_limits(key);
+        let row = match self.change.idempotency {
+            Some(key) if is_deduplicated_by_module => {
+                plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, limits)
+            }
+            key => plan_operation(row, dot_and_timestamp, state, expires, key, limits),
+        };
+        let set = &row.set;
+        let response = match (view.filter(|_| self.returns_view), client_copy) {
+            (Some(view), _) => Response::Value(ValueResponse {
+                value: view.body,
+                content_type: view.content_type,
+                context: set.context().clone(),
+                siblings: 1,
+                hash: set.hash(),
+                merged_by: None,
+                expires_at_us: set.expires_at_us(),
+                written_at_us: Some(set.newest_us()),
+            }),
+            (None, Some(copy)) => Response::Written {
+                context: editing::context_after(copy, dot_and_timestamp, set.context()),
+            },
+            (None, None) => Response::Written { context: set.context().clone() },
+        };
+        let applied_key = self.change.idempotency.map(|key| (key, dot_and_timestamp.1));
+        Ok((PlannedOperation { row, retry_dot, applied_key, response }, first_check))
     }
 
     /// Records the incarnation of a Yjs document. Fails if the operation is for an earlier one.
     fn enter_incarnation(&self, io: &Io<'_>, set: &mut SiblingSet) -> Result<(), Rejection> {
-        let expected = match self.item.operation {
-            ItemOperation::ApplyOperation { incarnation, .. } => incarnation,
+        let expected = match self.kind {
+            OperationKind::Apply { incarnation, .. } => incarnation,
             _ => None,
         };
-        let is_built_in = self.table.module.as_ref().is_some_and(|module| module.built_in);
-        let is_yjs = is_built_in && self.table.definition.reconciler.as_deref() == Some(YJS);
+        let is_built_in = self.target.table.module.as_ref().is_some_and(|module| module.built_in);
+        let is_yjs = is_built_in && self.target.table.definition.reconciler.as_deref() == Some(YJS);
         if expected.is_none() && !is_yjs {
             return Ok(());
         }
@@ -331,33 +268,17 @@ impl PendingRequest {
         Ok(())
     }
 
-    /// Returns whether the client wants the item's value in the response to its operation.
-    fn returns_view(&self) -> bool {
-        !matches!(
-            self.item.operation,
-            ItemOperation::ApplyOperation { minimal_response: true, .. }
-                | ItemOperation::Edit(DocumentEdit { minimal_response: true, .. })
-        )
-    }
-
     /// Returns whether the operation's result must be rendered.
     fn needs_view(&self) -> bool {
-        self.returns_view() || has_rules(&self.table)
-    }
-
-    /// Returns the edit of an editable type, or `None` for any other request, including a `clear`.
-    fn document_edit(&self) -> Option<&DocumentEdit> {
-        match &self.item.operation {
-            ItemOperation::Edit(edit) if self.table.is_editable() => Some(edit),
-            _ => None,
-        }
+        self.returns_view || has_rules(&self.target.table)
     }
 
     /// Returns the context of the copy that the client of an editable item keeps, or `None` if the
     /// response has a view or the item is not editable.
-    fn client_copy(&self) -> Option<Context> {
-        (self.table.is_editable() && !self.returns_view()).then(|| {
-            self.document_edit().map(|edit| edit.client_context.clone()).unwrap_or_default()
+    pub fn client_copy(&self) -> Option<Context> {
+        (self.target.table.is_editable() && !self.returns_view).then(|| match self.kind {
+            OperationKind::Edit(edit) => edit.client_context.clone(),
+            _ => Context::default(),
         })
     }
 
@@ -369,9 +290,9 @@ impl PendingRequest {
         set: &SiblingSet,
         written_at_us: u64,
     ) -> Option<ExpiryChange> {
-        let has_default_ttl = self.table.definition.expire_after.is_some();
-        if self.item.expires_at_us.is_none() && !has_default_ttl {
-            return merged_expiry(&self.table, set)?.change;
+        let has_default_ttl = self.target.table.definition.expire_after.is_some();
+        if self.change.expires_at_us.is_none() && !has_default_ttl {
+            return merged_expiry(&self.target.table, set)?.change;
         }
         let needs_record = set.has_expiry_changes()
             || !has_default_ttl
@@ -385,8 +306,11 @@ impl PendingRequest {
     fn operation_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<Expiry> {
         let now_us = io.cluster_time_us();
         let creates_item = set.is_absent() || set.is_expired(now_us);
-        let current_expiry = merged_expiry(&self.table, set).filter(|_| !creates_item);
-        let at_us = self.expires_at_us(io).or(current_expiry.map(|expiry| expiry.at_us));
+        let current_expiry = merged_expiry(&self.target.table, set).filter(|_| !creates_item);
+        let at_us = self
+            .change
+            .expiry_us(io, &self.target.table)
+            .or(current_expiry.map(|expiry| expiry.at_us));
         let had_ttl =
             set.is_expired(now_us) || set.expires_at_us().is_some() || set.created_at_us() > 0;
         if at_us.is_none() && !had_ttl {

@@ -19,12 +19,24 @@ use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::replica::LastMintedDot;
 
+use super::idempotency_lookup::OutageTracker;
+
+/// The first format version whose reads can look up several idempotency keys, and claim them.
+pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
 /// Maximum number of claims, which take about 6 MB. Only those of failed and rejected operations
 /// accumulate, and the oldest is dropped first.
 const MAX_CLAIMS: usize = 65_536;
 /// Maximum number of items whose retry actor is remembered: all that one crash can have in flight.
 /// Forgetting one only adds an actor to the item at its next contested operation.
 const MAX_RETRY_ACTORS: usize = super::MAX_IN_FLIGHT_REQUESTS;
+
+/// What groups need to detect retries, besides the items.
+#[derive(Default)]
+pub(super) struct RetryState {
+    pub key_claims: KeyClaims,
+    pub actors: RetryActors,
+    pub outages: OutageTracker,
+}
 
 struct Claim {
     /// The coordinator that claimed the key, or `None` if several did.

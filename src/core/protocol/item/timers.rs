@@ -84,21 +84,26 @@ impl RequestTimers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::item::envelope::Kind;
+
+    fn id(number: u64) -> PendingRequestId {
+        PendingRequestId { number, kind: Kind::Read }
+    }
 
     fn take_all_due(timers: &mut RequestTimers, now_ms: u64) -> Vec<u64> {
-        std::iter::from_fn(|| timers.take_due(now_ms)).map(|request_id| request_id.0).collect()
+        std::iter::from_fn(|| timers.take_due(now_ms)).map(|request_id| request_id.number).collect()
     }
 
     #[test]
     fn timers_fire_in_time_order_across_queues() {
         let mut timers = RequestTimers::default();
         let never_finished = |_| false;
-        timers.set_hedge(HedgeQueue::WriteHedge, (200, PendingRequestId(1)), never_finished);
-        timers.set_hedge(HedgeQueue::ReadHedge, (51, PendingRequestId(2)), never_finished);
-        timers.set((51, PendingRequestId(9)));
-        timers.set((199, PendingRequestId(8)));
-        timers.set_hedge(HedgeQueue::ReadHedge, (51, PendingRequestId(3)), never_finished);
-        timers.set_hedge(HedgeQueue::ReadHedge, (200, PendingRequestId(4)), never_finished);
+        timers.set_hedge(HedgeQueue::WriteHedge, (200, id(1)), never_finished);
+        timers.set_hedge(HedgeQueue::ReadHedge, (51, id(2)), never_finished);
+        timers.set((51, id(9)));
+        timers.set((199, id(8)));
+        timers.set_hedge(HedgeQueue::ReadHedge, (51, id(3)), never_finished);
+        timers.set_hedge(HedgeQueue::ReadHedge, (200, id(4)), never_finished);
         assert!(take_all_due(&mut timers, 50).is_empty());
         assert_eq!(take_all_due(&mut timers, 51), [2, 3, 9]);
         assert_eq!(take_all_due(&mut timers, 300), [8, 1, 4]);
@@ -110,23 +115,15 @@ mod tests {
         let mut timers = RequestTimers::default();
         let never_finished = |_| false;
         for request_id in 1..=3 {
-            timers.set_hedge(
-                HedgeQueue::ReadHedge,
-                (50, PendingRequestId(request_id)),
-                never_finished,
-            );
+            timers.set_hedge(HedgeQueue::ReadHedge, (50, id(request_id)), never_finished);
         }
         // The first request is still running, so the finished ones behind it stay queued.
-        timers.set_hedge(HedgeQueue::ReadHedge, (51, PendingRequestId(4)), |request_id| {
-            request_id != PendingRequestId(1)
-        });
+        timers.set_hedge(HedgeQueue::ReadHedge, (51, id(4)), |request_id| request_id != id(1));
         assert_eq!(timers.hedge_queues[0].len(), 4);
-        timers.set_hedge(HedgeQueue::ReadHedge, (52, PendingRequestId(5)), |request_id| {
-            request_id < PendingRequestId(4)
-        });
+        timers.set_hedge(HedgeQueue::ReadHedge, (52, id(5)), |request_id| request_id < id(4));
         assert_eq!(timers.hedge_queues[0].len(), 2);
-        timers.set((53, PendingRequestId(6)));
-        timers.cancel((53, PendingRequestId(6)));
+        timers.set((53, id(6)));
+        timers.cancel((53, id(6)));
         assert_eq!(take_all_due(&mut timers, 60), [4, 5]);
     }
 }

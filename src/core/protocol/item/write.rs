@@ -1,423 +1,486 @@
-//! Drives quorum writes: the coordinator mints a dot, stores the write locally, and then replicates
-//! it.
+//! The state machine of a put, a delete, a restore or an operation.
 //!
-//! Guarantees: a write is replicated only after it is durable on the coordinator. A failed store
-//! request writes nothing, and a node does not coordinate an item that it cannot read. The returned
-//! context token covers only the client's context and its own write.
+//! One of the first N reachable nodes in the preference list coordinates the write, so that only
+//! replicas mint dots; other nodes [`forward`] it. The coordinator stores it locally, and then
+//! replicates it. A write that needs the module becomes a [`member`] of a group instead.
+//!
+//! A write gets its timestamp when it is submitted to the store. If that happened after the client
+//! had seen a failure, it could overwrite writes made since. Requests therefore carry their
+//! remaining timeout. Each node subtracts queueing and transit time ([`Message::deduct_elapsed`]),
+//! and starts nothing once it reaches zero. After a process pause, a node rejects all writes that
+//! it has not yet submitted, since their clients may have timed out.
+//!
+//! Guarantees: no write is submitted to a store after its deadline, by the coordinator's clock. A
+//! write submitted in time may commit later, but keeps its timestamp. A failed store request writes
+//! nothing, and a node does not coordinate an item that it cannot read. The returned context token
+//! covers only the client's context and its own write.
+//!
+//! [`Message::deduct_elapsed`]: crate::message::Message::deduct_elapsed
 
-use std::sync::Arc;
+pub(super) mod forward;
+mod member;
+mod reads;
 
-use kinfold_causality::context::Context;
-use kinfold_causality::id::NodeId;
-use kinfold_causality::idempotency::IdempotencyRecord;
+use std::mem;
+
 use kinfold_causality::siblings::SiblingSet;
 
-use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
-use crate::effect::{StoreError, StoreRequest, StoreResult};
-use crate::io::{InternalEvent, Io, Job, PendingRpc};
-use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
-use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::put::{PutAction, QuorumWrite, ReplicaSet};
-use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome, SiblingLimits};
+use self::forward::{FORWARD_HEDGE_MS, ForwardBackoff, Routing};
+use super::change::Change;
+use super::envelope::{Envelope, Origin, PendingRequestId, Timeout, quorum_unmet};
+use super::locks::ItemLocks;
+use super::read::finish_merge;
+use super::replica_read::{ReadInput, ReplicaRead, report_if_corrupt};
+use super::replication::{Plan, Replication, WriteResult, on_replica};
+use super::validation::{self, Validation};
+use super::{Event, WRITE_HEDGE_MS};
+use crate::effect::{ModuleResponse, StoreError};
+use crate::io::Io;
+use crate::message::{ItemOperation, Rejection, Response};
+use crate::put::{PutAction, QuorumWrite};
+use crate::replica::{AppliedWrite, Mutation, MutationOutcome, SiblingLimits};
+use crate::write_validation::{CheckStep, WriteChecks, has_rules};
 
-impl ItemCoordinator {
-    /// Selects the primaries of every active layout and `n` as the write's targets, so that every
-    /// read quorum intersects the write quorum. Returns false if no layout is known.
-    pub(super) fn plan_replication(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        let Some(pending_request) = self.requests.get(&id) else {
-            return false;
-        };
-        if io.cluster.write_rings().is_empty() {
-            return false;
-        }
-        let (partition, w) = (pending_request.item.partition, pending_request.item.w);
-        let table = io.cluster.table(pending_request.item.table).unwrap_or(&pending_request.table);
-        let (mut replica_sets, mut fallbacks) = (Vec::new(), Vec::new());
-        for ring in io.cluster.write_rings() {
-            for count in table.replicas.written() {
-                // `w` exceeds `n` if the forwarding node has another version of the table.
-                let (count, quorum) = if count == table.definition.n {
-                    (count.max(w), w)
-                } else {
-                    (count, table.replicas.quorum_among(count, w))
-                };
-                // Skip removed nodes. The next node in the preference list becomes a regular
-                // replica and stores no hint.
-                let nodes = ring.preference_list(partition).iter().copied();
-                let mut nodes = nodes.filter(|node| !io.cluster.membership.is_removed(*node));
-                let primaries = nodes.by_ref().take(count as usize).collect();
-                replica_sets.push(ReplicaSet { primaries, quorum: quorum as usize });
-                fallbacks.extend(nodes);
-            }
-        }
-        let (quorum_write, local_hints) = QuorumWrite::new(
-            &replica_sets,
-            fallbacks,
-            pending_request.item.strict_quorum,
-            io.me,
-            |node| io.cluster.is_up(node),
-        );
-        if let Some(pending_request) = self.requests.get_mut(&id) {
-            pending_request.quorum_write = Some(Box::new(quorum_write));
-            pending_request.hint_targets = local_hints;
-        }
-        true
-    }
-
-    /// Plans the replication of a module's result. Fails the write and returns false if no layout is
-    /// known.
-    pub(super) fn plan_replication_or_fail(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-    ) -> bool {
-        if self.plan_replication(io, id) {
-            return true;
-        }
-        self.fail_write(io, id, StoreError::Io("the ring is not known any more".to_owned()));
-        false
-    }
-
-    /// Submits the write to the local store. The store either applies the write or reports that the
-    /// item's siblings must be merged first.
-    pub(super) fn start_write(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if !self.check_deadline(io, id) || !self.plan_replication(io, id) {
-            return;
-        }
-        let mint_params = io.mint_params();
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        let Some(client_write) = pending_request.client_write(io) else { return };
-        let context = io.cluster.context_limits(&pending_request.item.key);
-        let mut limits = SiblingLimits { context, ..pending_request.table.limits() };
-        if pending_request.skips_merge {
-            limits.merge_threshold = None;
-        }
-        // A write without a context adds a sibling to an item that is being merged already.
-        if limits.merge_threshold.is_some()
-            && client_write.client_context.is_empty()
-            && self.item_locks.contains_key(&pending_request.item.key)
-        {
-            return self.start_group(io, id);
-        }
-        pending_request.start_job(RequestStage::WritingLocally);
-        let request = StoreRequest::Update {
-            partition: pending_request.item.partition,
-            key: pending_request.item.key.clone(),
-            mutation: Mutation::Write { write: client_write, mint_params, limits },
-            hints: pending_request.hint_targets.clone(),
-        };
-        io.store(Job::CoordinatorWrite(id), request);
-    }
-
-    /// Merges an item restored from a backup into the local row. The item's siblings already have
-    /// dots (write ids), so no new dot is minted.
-    pub(super) fn start_restore(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        if !self.plan_replication(io, id) {
-            return;
-        }
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        let ItemOperation::Restore { set: restored_siblings } = &pending_request.item.operation
-        else {
-            return;
-        };
-        let restored_siblings = restored_siblings.clone();
-        pending_request.success_response =
-            Some(Response::Written { context: restored_siblings.context().clone() });
-        sync_local_row(io, id, pending_request, restored_siblings);
-    }
-
-    /// Continues a pending client request after the local store has finished updating the item's
-    /// row.
-    pub fn on_local_write(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        reply: StoreResult<MutationOutcome>,
-    ) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.has_pending_job = false;
-        let outcome = match reply {
-            Ok(outcome) => outcome,
-            Err(error) => return self.fail_write(io, id, error),
-        };
-        match (
-            outcome,
-            std::mem::replace(&mut pending_request.stage, RequestStage::AwaitingReplicas),
-        ) {
-            (MutationOutcome::Written(applied_write), RequestStage::WritingLocally) => {
-                let context = pending_request.response_context(&applied_write);
-                pending_request.success_response = Some(Response::Written { context });
-                self.replicate(io, id, applied_write.delta);
-            }
-            (MutationOutcome::NeedsMerge(_), RequestStage::WritingLocally) => {
-                self.start_group(io, id)
-            }
-            (MutationOutcome::Synced { .. }, RequestStage::SyncingLocalRow { set }) => {
-                self.replicate(io, id, set)
-            }
-            (MutationOutcome::KeyReused, RequestStage::WritingLocally) => {
-                self.reject(io, id, Rejection::KeyReused);
-            }
-            (MutationOutcome::TooManySiblings(siblings), RequestStage::WritingLocally) => {
-                let rejection = Rejection::TooManySiblings { siblings: siblings as u32 };
-                self.reject(io, id, rejection);
-            }
-            (MutationOutcome::Replaced, RequestStage::StoringGroup) => self.on_group_stored(io, id),
-            (MutationOutcome::Conflict(_), RequestStage::StoringGroup) => {
-                io.counters.cas_conflicts += 1;
-                self.on_conflict(io, id);
-            }
-            (outcome, stage) => unreachable!("unexpected outcome {outcome:?} in stage {stage:?}"),
-        }
-    }
-
-    /// Sends a locally durable write to the other replicas.
-    pub(super) fn replicate(&mut self, io: &mut Io<'_>, id: PendingRequestId, delta: SiblingSet) {
-        self.unlock_item(io, id);
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        pending_request.delta = Some(delta);
-        let local_hints = std::mem::take(&mut pending_request.hint_targets);
-        let actions = pending_request
-            .quorum_write
-            .as_deref_mut()
-            .map(QuorumWrite::on_stored)
-            .unwrap_or_default();
-        if !local_hints.is_empty() {
-            io.queue_event(InternalEvent::HintsStored(local_hints));
-        }
-        self.execute_write_actions(io, id, actions);
-    }
-
-    fn execute_write_actions(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        actions: Vec<PutAction>,
-    ) {
-        for action in actions {
-            let Some(pending_request) = self.requests.get_mut(&id) else {
-                return;
-            };
-            let partition = pending_request.item.partition;
-            let key = pending_request.item.key.clone();
-            match action {
-                PutAction::Store { node, hint_for } => {
-                    let Some(set) = pending_request.delta.clone() else {
-                        continue;
-                    };
-                    let build_message = |id| Message::Write { id, partition, key, set, hint_for };
-                    self.send_rpc(io, node, PendingRpc::Write(id), id, build_message);
-                }
-                PutAction::StoreLocalHint { primary } => {
-                    let Some(set) = pending_request.delta.clone() else {
-                        continue;
-                    };
-                    // Store the write again with the hint. If this node is a fallback, it may have
-                    // handed off and deleted the row already, and a hint without a row delivers
-                    // nothing.
-                    let limits = io.cluster.context_limits(&key);
-                    let hints = vec![primary];
-                    let request = StoreRequest::sync(partition, key, set, limits, hints);
-                    io.store(Job::CoordinatorHint(primary), request);
-                }
-                PutAction::RespondSuccess if pending_request.group.is_some() => {
-                    self.complete_members(io, id)
-                }
-                PutAction::RespondSuccess => self.on_write_quorum(io, id),
-                PutAction::QuorumUnmet { acks } => {
-                    io.counters.quorum_unmet += 1;
-                    let rejection = Rejection::quorum_unmet(pending_request.item.w, acks, true);
-                    self.respond_once(io, id, Response::Rejected(rejection));
-                }
-            }
-        }
-        self.remove_if_finished(io, id);
-    }
-
-    /// Responds to a write that has reached its quorum, or starts the read for its response.
-    pub(super) fn on_write_quorum(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
-        io.counters.quorum_met += 1;
-        let Some(request) = self.requests.get(&id).filter(|request| !request.has_responded) else {
-            return;
-        };
-        let returns_item =
-            matches!(request.item.operation, ItemOperation::Put { return_item: true, .. });
-        if returns_item || request.is_duplicate {
-            self.start_quorum_read(io, id);
-        } else if let Some(success_response) = request.success_response.clone() {
-            self.respond_once(io, id, success_response);
-        }
-    }
-
-    /// Handles a replica's acknowledgement or rejection of a write.
-    pub fn on_write_response(
-        &mut self,
-        io: &mut Io<'_>,
-        request_id: PendingRequestId,
-        message_id: MessageId,
-        from: NodeId,
-        response: Result<(), Rejection>,
-    ) {
-        match response {
-            Ok(()) => {
-                self.clear_pending_rpc(request_id, message_id);
-                self.step_quorum_write(io, request_id, |quorum_write| quorum_write.on_ack(from));
-            }
-            Err(_) => self.on_write_lost(io, request_id, message_id, from),
-        }
-    }
-
-    /// Handles a failed or lost replica write.
-    pub fn on_write_lost(
-        &mut self,
-        io: &mut Io<'_>,
-        request_id: PendingRequestId,
-        message_id: MessageId,
-        node: NodeId,
-    ) {
-        self.clear_pending_rpc(request_id, message_id);
-        self.step_quorum_write(io, request_id, |quorum_write| quorum_write.on_failure(node));
-    }
-
-    pub(super) fn step_quorum_write(
-        &mut self,
-        io: &mut Io<'_>,
-        id: PendingRequestId,
-        transition: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
-    ) {
-        if let Some(quorum_write) = self
-            .requests
-            .get_mut(&id)
-            .and_then(|pending_request| pending_request.quorum_write.as_mut())
-        {
-            let actions = transition(quorum_write);
-            self.execute_write_actions(io, id, actions);
-        }
-    }
-
-    /// Handles a local store failure in which nothing was written. Forwards the request to another
-    /// replica if possible, and otherwise rejects the request.
-    pub(super) fn fail_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, error: StoreError) {
-        let Some(pending_request) = self.requests.get_mut(&id) else {
-            return;
-        };
-        if pending_request.group.is_some() {
-            return self.fail_group(io, id, &error);
-        }
-        pending_request.quorum_write = None;
-        pending_request.quorum_read = None;
-        pending_request.hint_targets.clear();
-        pending_request.stage = RequestStage::AwaitingReplicas;
-        pending_request.has_pending_job = false;
-        let rejection = match error {
-            // Another primary may have an intact row and free space, so forward the request.
-            StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Full | StoreError::Closed
-                if pending_request.local_store_error.is_none()
-                    && !pending_request.has_responded
-                    && pending_request.origin.is_client() =>
-            {
-                pending_request.local_store_error = Some(error);
-                return self.start_request(io, id);
-            }
-            error => error.into(),
-        };
-        self.reject(io, id, rejection);
-    }
+/// Returns the rejection for a write that was waiting when the process was paused.
+pub(super) fn process_paused() -> Rejection {
+    Rejection::NotReady("the node was paused and discarded its queued requests; retry".into())
 }
 
-impl PendingRequest {
-    /// Returns the causal context that the client sent, or an empty one.
-    pub(super) fn client_context(&self) -> Context {
-        match &self.item.operation {
-            ItemOperation::Put { client_context, .. }
-            | ItemOperation::Delete { client_context: Some(client_context) } => {
-                client_context.clone()
-            }
-            _ => Context::new(),
-        }
-    }
+/// The state of other writes that a write may read.
+#[derive(Default)]
+pub(super) struct SharedState {
+    pub locks: ItemLocks,
+    pub backoff: ForwardBackoff,
+}
 
-    /// Returns the write's expiry time from the request or else the table's TTL, in microseconds
-    /// since the Unix epoch. Returns `None` if neither sets one.
-    pub(super) fn expires_at_us(&self, io: &Io<'_>) -> Option<u64> {
-        self.item.expires_at_us.or_else(|| {
-            let ttl_ms = self.table.definition.expire_after?;
-            Some(io.ttl_start_us().saturating_add(ttl_ms.saturating_mul(1_000)))
+/// What the owner of a write must do after a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Next {
+    Wait,
+    /// Start a group with the write, or queue it for the item's lock.
+    JoinGroup,
+    /// Remove the write, and cancel what it waits for.
+    End,
+}
+
+/// How an applied write is acknowledged once it has its quorum.
+pub(super) enum Ack {
+    /// With this response.
+    Ready(Response),
+    /// With a read of the item, for which a put has asked.
+    Item,
+    /// With a read of the item, because the request repeats an applied operation.
+    Duplicate,
+    /// That read has found these siblings, and the module is merging them.
+    Merging(SiblingSet),
+    Sent,
+}
+
+enum Stage {
+    /// Nothing is stored or running, except for a delete's read of the item.
+    Idle,
+    /// A delete reads `r` replicas, and continues with `w` if that is slow or fails.
+    ReadingIfAvailable,
+    /// Another node coordinates the write.
+    Forwarded,
+    Validating(Box<WriteChecks>),
+    /// The local store is assigning the write a dot and storing it.
+    Storing(Plan),
+    /// The local store is joining `set` with its row: a restored item, or the state that has a
+    /// repeated operation.
+    Syncing {
+        plan: Plan,
+        set: SiblingSet,
+        ack: Ack,
+    },
+    /// The write waits for the item's lock.
+    Queued,
+    /// The write has an `ack` once the group's row includes it. The store may have that row once it
+    /// `is_submitted`.
+    InGroup {
+        group: PendingRequestId,
+        ack: Option<Ack>,
+        is_submitted: bool,
+    },
+    /// The write is durable here. There is no `replication` if its group has reached the quorum.
+    Stored {
+        replication: Option<Replication>,
+        ack: Ack,
+    },
+}
+
+/// A write of a client or of a forwarding peer.
+pub(super) struct Write {
+    envelope: Envelope,
+    /// `None` once the response is sent.
+    origin: Option<Origin>,
+    change: Change,
+    stage: Stage,
+    /// The read before a delete, or for the response. Its read repair may outlast any stage.
+    read: Option<Box<ReplicaRead>>,
+    routing: Routing,
+    /// Number of this write's groups that conflicted with another coordinator.
+    conflict_count: u32,
+    /// What this write adds to the in-flight bytes. Its group takes them over with the commit.
+    payload_bytes: usize,
+}
+
+impl Write {
+    pub fn new(envelope: Envelope, origin: Origin, change: Change) -> Box<Self> {
+        Box::new(Write {
+            envelope,
+            origin: Some(origin),
+            payload_bytes: change.operation.size_bytes(),
+            change,
+            stage: Stage::Idle,
+            read: None,
+            routing: Routing::default(),
+            conflict_count: 0,
         })
     }
 
-    /// Builds the write to store. Returns `None` unless the request is a put, or a delete with a
-    /// context.
-    pub(super) fn client_write(&self, io: &Io<'_>) -> Option<ClientWrite> {
-        let now_us = io.cluster_time_us();
-        match &self.item.operation {
-            ItemOperation::Put { client_context, value, content_type, .. } => Some(ClientWrite {
-                client_context: client_context.clone(),
-                value: Some(value.clone()),
-                content_type: content_type.clone(),
-                idempotency: self.item.idempotency,
-                expires_at_us: self.expires_at_us(io),
-                now_us,
-                #[cfg(feature = "next-release")]
-                next_release: self.table.definition.next_release.clone(),
-            }),
-            ItemOperation::Delete { client_context: Some(client_context) } => Some(ClientWrite {
-                client_context: client_context.clone(),
-                value: None,
-                content_type: Arc::from(""),
-                idempotency: self.item.idempotency,
-                expires_at_us: None,
-                now_us,
-                #[cfg(feature = "next-release")]
-                next_release: None,
-            }),
-            _ => None,
+    pub fn envelope(&self) -> &Envelope {
+        &self.envelope
+    }
+
+    pub fn change(&self) -> &Change {
+        &self.change
+    }
+
+    pub fn payload_bytes(&self) -> usize {
+        self.payload_bytes
+    }
+
+    pub fn has_responded(&self) -> bool {
+        self.origin.is_none()
+    }
+
+    fn has_waiting_client(&self) -> bool {
+        self.origin.is_some_and(Origin::is_client)
+    }
+
+    /// Returns whether the store or a module has yet to respond.
+    fn has_pending_job(&self) -> bool {
+        matches!(
+            self.stage,
+            Stage::Validating(_)
+                | Stage::Storing(_)
+                | Stage::Syncing { .. }
+                | Stage::Stored { ack: Ack::Merging(_), .. }
+        )
+    }
+
+    /// Returns whether a local or remote store may already have the write.
+    fn may_be_stored(&self) -> bool {
+        match self.stage {
+            Stage::Idle | Stage::ReadingIfAvailable | Stage::Validating(_) | Stage::Queued => false,
+            Stage::Forwarded | Stage::Storing(_) | Stage::Syncing { .. } | Stage::Stored { .. } => {
+                true
+            }
+            Stage::InGroup { is_submitted, .. } => is_submitted,
         }
     }
 
-    /// Returns the causal context for a write's response: the client's context plus this write. The
-    /// result must never cover a concurrent sibling.
-    pub(super) fn response_context(&self, applied_write: &AppliedWrite) -> Context {
-        let mut context = self.client_context();
-        let AppliedWrite { dot, delta } = applied_write;
-        for covered_dot in
-            [Some(*dot), self.item.idempotency.map(IdempotencyRecord::dot)].into_iter().flatten()
-        {
-            context.add(covered_dot, delta.context().last_write_us(covered_dot.actor));
+    /// Returns `End` if the write has responded and has nothing in flight, and otherwise `next`.
+    pub fn or_end(&self, next: Next) -> Next {
+        let has_ended = self.has_responded()
+            && !self.has_pending_job()
+            && self.read.as_ref().is_none_or(|read| read.is_finished())
+            && !matches!(&self.stage, Stage::Stored { replication: Some(replication), .. } if !replication.is_finished());
+        if has_ended { Next::End } else { next }
+    }
+
+    /// Starts the write. Called again after a delete's read, and to try another coordinator.
+    pub fn start(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
+        if self.check_deadline(io) == Next::End {
+            return Next::End;
         }
-        if is_planted(PlantedBug::TokenCoversUnseen) {
-            for counter in 1..applied_write.dot.counter {
-                let actor = applied_write.dot.actor;
-                context.add(kinfold_causality::dot::Dot { actor, counter }, 0);
+        if let Some(next) =
+            self.read_before_delete(io, shared).or_else(|| self.route(io, &shared.backoff))
+        {
+            return next;
+        }
+        let target = &self.envelope.target;
+        match &self.change.operation {
+            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => Next::JoinGroup,
+            ItemOperation::Restore { set } => {
+                if let Some(plan) = Plan::new(io, target) {
+                    let ack = Ack::Ready(Response::Written { context: set.context().clone() });
+                    self.sync(io, plan, set.clone(), ack);
+                }
+                Next::Wait
+            }
+            _ if !has_rules(&target.table) => self.store(io, Some(&shared.locks)),
+            operation => {
+                let new = match operation {
+                    ItemOperation::Put { value, content_type, .. } => {
+                        Some((value.clone(), content_type.clone()))
+                    }
+                    _ => None,
+                };
+                let expires_at_us = new.as_ref().and(self.change.expiry_us(io, &target.table));
+                let step = validation::first_step(io, target, new, expires_at_us, None);
+                self.validate(io, shared, step)
             }
         }
-        context
     }
-}
 
-/// Submits a store request that merges `sibling_set` into the local row. `sibling_set` is
-/// replicated once that request completes.
-pub(super) fn sync_local_row(
-    io: &mut Io<'_>,
-    id: PendingRequestId,
-    pending_request: &mut PendingRequest,
-    sibling_set: SiblingSet,
-) {
-    let request = StoreRequest::sync(
-        pending_request.item.partition,
-        pending_request.item.key.clone(),
-        sibling_set.clone(),
-        io.cluster.context_limits(&pending_request.item.key),
-        pending_request.hint_targets.clone(),
-    );
-    pending_request.start_job(RequestStage::SyncingLocalRow { set: sibling_set });
-    io.store(Job::CoordinatorWrite(id), request);
+    pub fn on_event(&mut self, io: &mut Io<'_>, shared: &SharedState, event: Event) -> Next {
+        match event {
+            Event::LocalRead(reply) => {
+                report_if_corrupt(io, &self.envelope.target, &reply);
+                self.step_read(io, shared, ReadInput::Local(reply))
+            }
+            Event::ReplicaRead { from, response, .. } => {
+                self.step_read(io, shared, ReadInput::Peer(from, response))
+            }
+            Event::LocalWrite(Ok(outcome)) => self.on_local_write(io, outcome),
+            Event::LocalWrite(Err(error)) => self.fail(io, shared, error),
+            Event::ReplicaWrite { from, is_stored } => {
+                let is_replicating = self.step_replication(io, on_replica(from, is_stored));
+                assert!(is_replicating, "only a stored write is sent to replicas");
+                Next::Wait
+            }
+            Event::Module(reply, _) => self.on_module_response(io, shared, reply),
+            Event::ForwardResponse { response, .. } => {
+                self.on_forward_response(io, shared, *response)
+            }
+            Event::ForwardLost { was_never_sent } => {
+                self.on_forward_lost(io, shared, was_never_sent)
+            }
+            Event::LockAcquired => {
+                assert!(self.is_queued(), "only a queued write is given the lock");
+                Next::JoinGroup
+            }
+            Event::Timer => self.on_timer(io, shared),
+            Event::ProcessPause if self.has_responded() || self.may_be_stored() => Next::Wait,
+            Event::ProcessPause => {
+                self.reject(io, process_paused());
+                Next::End
+            }
+        }
+    }
+
+    /// Returns `End`, after a rejection, unless the client is still waiting.
+    pub fn check_deadline(&mut self, io: &mut Io<'_>) -> Next {
+        if self.has_responded() {
+            return Next::End;
+        }
+        if !self.envelope.is_past_deadline(io) {
+            return Next::Wait;
+        }
+        let rejection = quorum_unmet(io, self.envelope.target.w, 0, false);
+        self.reject(io, rejection);
+        Next::End
+    }
+
+    fn validate(&mut self, io: &mut Io<'_>, shared: &SharedState, step: CheckStep) -> Next {
+        match validation::execute(io, &self.envelope, step) {
+            Validation::Running(checks) => {
+                self.stage = Stage::Validating(checks);
+                Next::Wait
+            }
+            Validation::Finished(Ok(())) => self.store(io, Some(&shared.locks)),
+            Validation::Finished(Err(rejection)) => self.reject(io, rejection),
+        }
+    }
+
+    fn on_module_response(
+        &mut self,
+        io: &mut Io<'_>,
+        shared: &SharedState,
+        reply: ModuleResponse,
+    ) -> Next {
+        match mem::replace(&mut self.stage, Stage::Idle) {
+            Stage::Validating(checks) => self.validate(io, shared, checks.on_response(reply)),
+            Stage::Stored { replication, ack: Ack::Merging(set) } => {
+                self.stage = Stage::Stored { replication, ack: Ack::Sent };
+                let response = finish_merge(io, &self.envelope.target, set, reply);
+                self.respond_once(io, response);
+                Next::Wait
+            }
+            _ => unreachable!("the write has called no module"),
+        }
+    }
+
+    /// Submits a put or a delete to the local store. With `locks`, the write is merged if the item has
+    /// too many siblings. Without, it becomes one more.
+    fn store(&mut self, io: &mut Io<'_>, locks: Option<&ItemLocks>) -> Next {
+        if self.check_deadline(io) == Next::End {
+            return Next::End;
+        }
+        let target = &self.envelope.target;
+        let Some(plan) = Plan::new(io, target) else { return Next::Wait };
+        let mint_params = io.mint_params();
+        let write = self.change.client_write(io, &target.table);
+        let mut limits = SiblingLimits {
+            context: io.cluster.context_limits(&target.key),
+            ..target.table.limits()
+        };
+        match locks {
+            None => limits.merge_threshold = None,
+            // A write without a context adds a sibling to an item that is being merged already.
+            Some(locks)
+                if limits.merge_threshold.is_some()
+                    && write.client_context.is_empty()
+                    && locks.is_locked(&target.key) =>
+            {
+                return Next::JoinGroup;
+            }
+            Some(_) => {}
+        }
+        plan.submit(io, &self.envelope, Mutation::Write { write, mint_params, limits });
+        self.stage = Stage::Storing(plan);
+        Next::Wait
+    }
+
+    fn sync(&mut self, io: &mut Io<'_>, plan: Plan, set: SiblingSet, ack: Ack) {
+        plan.submit_sync(io, &self.envelope, set.clone());
+        self.stage = Stage::Syncing { plan, set, ack };
+    }
+
+    fn on_local_write(&mut self, io: &mut Io<'_>, outcome: MutationOutcome) -> Next {
+        let (plan, delta, ack) = match (mem::replace(&mut self.stage, Stage::Idle), outcome) {
+            (Stage::Storing(plan), MutationOutcome::Written(applied_write)) => {
+                let ack = self.ack_for(&applied_write);
+                (plan, applied_write.delta, ack)
+            }
+            (Stage::Syncing { plan, set, ack }, MutationOutcome::Synced { .. }) => (plan, set, ack),
+            (Stage::Storing(_), MutationOutcome::NeedsMerge(_)) => return Next::JoinGroup,
+            (Stage::Storing(_), MutationOutcome::KeyReused) => {
+                return self.reject(io, Rejection::KeyReused);
+            }
+            (Stage::Storing(_), MutationOutcome::TooManySiblings(count)) => {
+                return self.reject(io, Rejection::TooManySiblings { siblings: count as u32 });
+            }
+            (_, outcome) => unreachable!("the write has requested no {outcome:?}"),
+        };
+        let (replication, result) = plan.replicate(io, &mut self.envelope, delta);
+        self.stage = Stage::Stored { replication: Some(replication), ack };
+        self.on_write_result(io, result);
+        Next::Wait
+    }
+
+    /// Returns how to acknowledge a put or a delete that a row includes.
+    pub fn ack_for(&self, applied_write: &AppliedWrite) -> Ack {
+        match self.change.operation {
+            ItemOperation::Put { return_item: true, .. } => Ack::Item,
+            _ => Ack::Ready(Response::Written {
+                context: self.change.response_context(applied_write),
+            }),
+        }
+    }
+
+    /// Runs a transition of the quorum write. Returns false if there is none.
+    fn step_replication(
+        &mut self,
+        io: &mut Io<'_>,
+        transition: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
+    ) -> bool {
+        let Stage::Stored { replication: Some(replication), .. } = &mut self.stage else {
+            return false;
+        };
+        let result = replication.step(io, &mut self.envelope, transition);
+        self.on_write_result(io, result);
+        true
+    }
+
+    fn on_write_result(&mut self, io: &mut Io<'_>, result: Option<WriteResult>) {
+        match result {
+            Some(Ok(())) => {
+                io.counters.quorum_met += 1;
+                self.acknowledge(io);
+            }
+            Some(Err(acks)) => {
+                let rejection = quorum_unmet(io, self.envelope.target.w, acks, true);
+                self.reject(io, rejection);
+            }
+            None => {}
+        }
+    }
+
+    /// Responds to a write that has reached its quorum, or starts the read for its response.
+    fn acknowledge(&mut self, io: &mut Io<'_>) {
+        let Stage::Stored { ack, .. } = &mut self.stage else {
+            unreachable!("only a stored write has a quorum")
+        };
+        match mem::replace(ack, Ack::Sent) {
+            _ if self.origin.is_none() => {}
+            Ack::Ready(response) => self.respond_once(io, response),
+            needs_read @ (Ack::Item | Ack::Duplicate) => {
+                *ack = needs_read;
+                self.read_for_response(io);
+            }
+            Ack::Merging(_) | Ack::Sent => unreachable!("a write reaches its quorum once"),
+        }
+    }
+
+    /// Handles a local store failure in which nothing was written. Forwards the write if possible,
+    /// because another primary may have an intact row and free space.
+    pub fn fail(&mut self, io: &mut Io<'_>, shared: &SharedState, error: StoreError) -> Next {
+        (self.stage, self.read) = (Stage::Idle, None);
+        if error == StoreError::Overloaded
+            || self.routing.local_error.is_some()
+            || !self.has_waiting_client()
+        {
+            return self.reject(io, error.into());
+        }
+        self.routing.local_error = Some(error);
+        self.start(io, shared)
+    }
+
+    fn on_timer(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
+        let timeout = match self.stage {
+            // Allow for the coordinator's own requests to the replicas too.
+            Stage::Forwarded => self.envelope.on_timer(io, FORWARD_HEDGE_MS, 2),
+            _ => self.envelope.on_timer(io, WRITE_HEDGE_MS, 1),
+        };
+        match timeout {
+            Timeout::NotYet => Next::Wait,
+            Timeout::Hedge => {
+                io.counters.hedged += u64::from(self.group().is_none());
+                match self.stage {
+                    Stage::Forwarded => self.hedge_forward(io),
+                    Stage::ReadingIfAvailable => return self.read_from_write_quorum(io, shared),
+                    _ => {}
+                }
+                let next = self.step_read(io, shared, ReadInput::Hedge);
+                self.step_replication(io, QuorumWrite::on_hedge);
+                next
+            }
+            Timeout::Deadline => self.on_deadline(io, shared),
+        }
+    }
+
+    fn on_deadline(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
+        self.step_read(io, shared, ReadInput::Deadline);
+        self.step_replication(io, QuorumWrite::on_timeout);
+        if matches!(self.stage, Stage::Stored { ack: Ack::Merging(_), .. })
+            && self.has_waiting_client()
+        {
+            self.reject(io, Rejection::MergeTimedOut);
+        } else if !self.has_responded() {
+            let may_be_stored = self.has_pending_job() || self.may_be_stored();
+            let rejection = quorum_unmet(io, self.envelope.target.w, 0, may_be_stored);
+            self.reject(io, rejection);
+        }
+        if !self.has_pending_job() {
+            return Next::End;
+        }
+        self.envelope.extend_deadline(io);
+        Next::Wait
+    }
+
+    /// Sends the response, unless the write has timed out or another attempt has responded.
+    fn respond_once(&mut self, io: &mut Io<'_>, response: Response) {
+        if let Some(origin) = self.origin.take() {
+            let response = self.mark_if_indeterminate(io, response);
+            origin.respond(io, response);
+        }
+    }
+
+    pub fn reject(&mut self, io: &mut Io<'_>, rejection: Rejection) -> Next {
+        self.respond_once(io, Response::Rejected(rejection));
+        self.or_end(Next::Wait)
+    }
 }

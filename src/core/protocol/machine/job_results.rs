@@ -10,6 +10,7 @@ use crate::effect::{
     StoreResult,
 };
 use crate::io::Job;
+use crate::item::Event;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::peers;
 
@@ -36,16 +37,14 @@ impl Machine {
             Err(error) => self.on_store_error(error),
         }
         match job {
-            Job::CoordinatorRead(request_id) => self.coordinator.on_local_read(
-                io!(self),
-                request_id,
-                reply.map(StoreReply::into_payload),
-            ),
-            Job::CoordinatorWrite(request_id) => self.coordinator.on_local_write(
-                io!(self),
-                request_id,
-                reply.map(StoreReply::into_payload),
-            ),
+            Job::CoordinatorRead(request_id) => {
+                let event = Event::LocalRead(reply.map(StoreReply::into_payload));
+                self.coordinator.on_event(io!(self), request_id, event);
+            }
+            Job::CoordinatorWrite(request_id) => {
+                let event = Event::LocalWrite(reply.map(StoreReply::into_payload));
+                self.coordinator.on_event(io!(self), request_id, event);
+            }
             Job::CoordinatorModuleCall(_)
             | Job::ScanMerge(..)
             | Job::ChangeFeedMerge(..)
@@ -186,7 +185,7 @@ impl Machine {
     ) {
         match self.node_state.take_job(job) {
             Some(Job::CoordinatorModuleCall(request_id)) => {
-                self.coordinator.on_module_response(io!(self), request_id, reply, cost)
+                self.coordinator.on_event(io!(self), request_id, Event::Module(reply, cost))
             }
             Some(Job::ScanMerge(id, index)) => {
                 self.scans.on_module_response(io!(self), id, index, reply);

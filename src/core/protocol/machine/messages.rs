@@ -6,6 +6,7 @@ use kinfold_cluster::membership::GossipMessage;
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
+use crate::item::Event;
 use crate::message::{Message, MessageId};
 use crate::repair::misplaced;
 use crate::replica::peers;
@@ -38,25 +39,33 @@ impl Machine {
             Message::GroupRead { id, partition, key, hash_only, keys, claims_keys } => {
                 self.node_state.budget.on_client_request();
                 let claimed_keys = if claims_keys { &keys[..] } else { &[] };
-                let contested_keys = self.coordinator.key_claims.claim(from, claimed_keys);
+                let contested_keys = self.coordinator.key_claims().claim(from, claimed_keys);
                 let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
                 io!(self).store(job, StoreRequest::read(partition, key, &keys, hash_only));
             }
             Message::ContestedReadResponse { id, response, key_hashes } => {
                 if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
-                    self.coordinator.on_contested_keys(request_id, key_hashes);
-                    let response = Ok(*response);
-                    self.coordinator.on_read_response(io!(self), request_id, id, from, response);
+                    let event = Event::ReplicaRead {
+                        from,
+                        response: Some(*response),
+                        contested_keys: key_hashes,
+                    };
+                    self.coordinator.on_event(io!(self), request_id, event);
                 }
             }
             Message::Write { id, partition, key, set, hint_for } => {
-                self.coordinator.key_claims.release(set.context());
+                self.coordinator.key_claims().release(set.context());
                 self.node_state.budget.on_request();
                 peers::on_write(io!(self), (from, id), partition, key, set, hint_for);
             }
             Message::ReadResponse { id, response } => match self.take_pending_rpc(from, id) {
                 Some(PendingRpc::Read(request_id)) => {
-                    self.coordinator.on_read_response(io!(self), request_id, id, from, response);
+                    let event = Event::ReplicaRead {
+                        from,
+                        response: response.ok(),
+                        contested_keys: Vec::new(),
+                    };
+                    self.coordinator.on_event(io!(self), request_id, event);
                 }
                 Some(PendingRpc::OversizedRow(partition, key)) => {
                     misplaced::on_primary_state(io!(self), partition, key, response);
@@ -68,7 +77,8 @@ impl Machine {
             },
             Message::WriteResponse { id, response } => match self.take_pending_rpc(from, id) {
                 Some(PendingRpc::Write(request_id)) => {
-                    self.coordinator.on_write_response(io!(self), request_id, id, from, response);
+                    let event = Event::ReplicaWrite { from, is_stored: response.is_ok() };
+                    self.coordinator.on_event(io!(self), request_id, event);
                 }
                 Some(PendingRpc::Hint(delivered_hint)) => {
                     self.hints.on_response(io!(self), from, delivered_hint, response);
@@ -80,12 +90,10 @@ impl Machine {
             }
             Message::ForwardResponse { id, response } => {
                 if let Some(PendingRpc::Forward(request_id)) = self.take_pending_rpc(from, id) {
-                    self.coordinator.on_forward_response(
+                    self.coordinator.on_event(
                         io!(self),
                         request_id,
-                        id,
-                        from,
-                        *response,
+                        Event::ForwardResponse { from, response },
                     );
                 }
             }
@@ -187,13 +195,23 @@ impl Machine {
         };
         match pending_rpc {
             PendingRpc::Read(request_id) => {
-                self.coordinator.on_read_lost(io!(self), request_id, id, node)
+                let event =
+                    Event::ReplicaRead { from: node, response: None, contested_keys: Vec::new() };
+                self.coordinator.on_event(io!(self), request_id, event);
             }
             PendingRpc::Write(request_id) => {
-                self.coordinator.on_write_lost(io!(self), request_id, id, node)
+                self.coordinator.on_event(
+                    io!(self),
+                    request_id,
+                    Event::ReplicaWrite { from: node, is_stored: false },
+                );
             }
             PendingRpc::Forward(request_id) => {
-                self.coordinator.on_forward_lost(io!(self), request_id, id, was_never_sent);
+                self.coordinator.on_event(
+                    io!(self),
+                    request_id,
+                    Event::ForwardLost { was_never_sent },
+                );
             }
             PendingRpc::Hint(delivered_hint) => self.hints.on_lost(node, &delivered_hint),
             PendingRpc::ReadRepair | PendingRpc::OversizedRow(..) => {}

@@ -7,31 +7,33 @@
 
 mod changes;
 mod scans;
+mod start;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::Limit;
-use kinfold_causality::merkle::{FANOUT, MerkleHash};
+use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
+use self::start::{
+    Action, compare_buckets, find_missing, legacy_scan, pull_file, pull_rows, respond_from_trees,
+    start_gc_vote, trees_missing,
+};
 use crate::anti_entropy::{
     self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, LeafPage, MAX_BATCH_BYTES,
-    MAX_BATCH_ROWS, MAX_BRANCHES_PER_MESSAGE, MAX_LEVEL, PageDiff,
+    PageDiff,
 };
 use crate::cluster::primaries;
 use crate::effect::{
-    ALL_ROW_IDS, FilePage, LeafBatch, LeafChange, MerkleLeaf, RowBatch, StoreError, StoreReply,
-    StoreRequest, StoreResult,
+    FilePage, LeafBatch, LeafChange, MerkleLeaf, RowBatch, StoreError, StoreReply, StoreRequest,
+    StoreResult,
 };
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
-use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::budget::{BackgroundTask, StepTiming};
 use crate::repair::ingest::RowSource;
 use crate::repair::pulls::TreeId;
-use crate::repair::storage_order;
-use crate::scan::StoreScan;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Maximum number of peer requests that may be queued or waiting for the store. Each request holds
@@ -200,143 +202,56 @@ impl PeerRequestHandler {
         has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
         pulled_trees: impl FnOnce() -> BTreeSet<TreeId>,
     ) {
-        let not_ready_error = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
-        let trees_missing_error = || not_ready_error("the replica is rebuilding its Merkle trees");
+        if let Some(response) = respond_from_trees(io, trees, sender, &peer_request, pulled_trees) {
+            return send_response(io, sender, response);
+        }
         // Pulls retry, and leave half of the capacity to the requests that do not.
         let is_pull = matches!(
             peer_request,
             AntiEntropyRequest::PullRows { .. } | AntiEntropyRequest::PullFile { .. }
         );
         let max_requests = MAX_PENDING_REQUESTS / if is_pull { 2 } else { 1 };
-        let is_overloaded =
-            sender.0 != io.me && Limit::PendingPeerRequests.is_reached(self.len(), max_requests);
-        match peer_request {
-            AntiEntropyRequest::CompareRoots { width, roots, log_positions } => {
-                let response = changes::compare_roots(
-                    io,
-                    trees,
-                    (sender.0, width),
-                    &roots,
-                    log_positions,
-                    &pulled_trees(),
-                );
-                send_response(io, sender, Ok(response));
-            }
-            AntiEntropyRequest::CompareBranches {
-                partition,
-                class: replication_factor,
-                level,
-                nodes,
-            } if !(trees.depth()..MAX_LEVEL).contains(&level) => {
-                let differing_branches = anti_entropy::differing_children(
-                    trees,
-                    partition,
-                    replication_factor,
-                    level,
-                    &nodes,
-                );
-                let response = match differing_branches {
-                    Some(differing_branches) => {
-                        Ok(AntiEntropyResponse::DifferingBranches(differing_branches))
-                    }
-                    None => trees_missing_error(),
-                };
-                send_response(io, sender, response);
-            }
-            AntiEntropyRequest::CompareLeaves { width, .. }
-                if !width.is_power_of_two() || width < trees.width() =>
-            {
-                send_response(
-                    io,
-                    sender,
-                    not_ready_error("the replica's Merkle trees have a different width"),
-                );
-            }
-            _ if is_overloaded => send_response(io, sender, Err(Rejection::Overloaded)),
-            AntiEntropyRequest::CompareBranches {
-                partition,
-                class,
-                level,
-                nodes: mut peer_nodes,
-            } => {
-                peer_nodes.truncate(MAX_BRANCHES_PER_MESSAGE);
-                let buckets = peer_nodes.iter().map(|(bucket, _)| *bucket).collect();
-                let Some(buckets) =
-                    trees.bucket_set((partition, class), FANOUT.pow(level), buckets)
-                else {
-                    return send_response(io, sender, trees_missing_error());
-                };
-                let operation =
-                    PendingOperation::CompareBucketChildren { partition, level, peer_nodes };
-                self.defer_request(io, sender, operation, StoreRequest::ReadChildHashes(buckets));
+        if sender.0 != io.me && Limit::PendingPeerRequests.is_reached(self.len(), max_requests) {
+            return send_response(io, sender, Err(Rejection::Overloaded));
+        }
+        let action = match peer_request {
+            AntiEntropyRequest::CompareRoots { .. } => unreachable!("the trees have the roots"),
+            AntiEntropyRequest::CompareBranches { partition, class, level, nodes } => {
+                compare_buckets(trees, (partition, class), level, nodes)
             }
             AntiEntropyRequest::CompareLeaves {
                 partition,
-                class: replication_factor,
+                class,
                 width,
                 buckets,
                 leaves,
                 after,
                 last_key,
             } => {
-                let Some(buckets) =
-                    trees.bucket_set((partition, replication_factor), width, buckets)
-                else {
-                    return send_response(io, sender, trees_missing_error());
+                let operation = PendingOperation::CompareLeaves {
+                    partition,
+                    peer_page: LeafPage { leaves, last_key },
                 };
-                let request = LeafPage::request(buckets, after);
-                let peer_page = LeafPage { leaves, last_key };
-                let operation = PendingOperation::CompareLeaves { partition, peer_page };
-                self.defer_request(io, sender, operation, request);
+                match trees.bucket_set((partition, class), width, buckets) {
+                    Some(buckets) => Action::Defer(operation, LeafPage::request(buckets, after)),
+                    None => Action::Respond(trees_missing()),
+                }
             }
-            AntiEntropyRequest::PullRows { partition, class: replication_factor, after } => {
-                let max_bytes = io.budget.batch_bytes();
-                let max_rows = Limit::TransferRows.or(MAX_BATCH_ROWS);
-                let scan = StoreScan::after(after.as_ref(), max_rows, max_bytes);
-                let request = StoreRequest::Scan { partition, scan };
-                self.defer_request(
-                    io,
-                    sender,
-                    PendingOperation::PullRows { replication_factor },
-                    request,
-                );
+            AntiEntropyRequest::PullRows { partition, class, after } => {
+                pull_rows(io, (partition, class), after)
             }
             AntiEntropyRequest::PullFile { trees: wanted_trees, row_ids } => {
-                let file_count = io.budget.file_count;
-                if row_ids == ALL_ROW_IDS
-                    && !storage_order::is_dense(trees, &wanted_trees, file_count)
-                {
-                    let response = AntiEntropyResponse::SparseFile { file_count };
-                    return send_response(io, sender, Ok(response));
-                }
-                let scan = storage_order::page_request(&io.budget, &wanted_trees, row_ids);
-                let operation = PendingOperation::PullFile { wanted_trees };
-                self.defer_request(io, sender, operation, StoreRequest::ScanFile(scan));
+                pull_file(io, trees, wanted_trees, row_ids)
             }
             AntiEntropyRequest::PushRows { partition, rows } => {
-                self.ingest_rows(io, sender, partition, rows)
-            }
-            AntiEntropyRequest::FindMissing { partition, items }
-                if is_planted(PlantedBug::HandoffTrustsMerkleTree)
-                    && trees.stored_tables().any(|(other, .., item_count)| {
-                        other == partition && item_count >= items.len() as u64
-                    }) =>
-            {
-                send_response(io, sender, Ok(AntiEntropyResponse::MissingItems(Vec::new())));
+                return self.ingest_rows(io, sender, partition, rows);
             }
             AntiEntropyRequest::FindMissing { partition, items } => {
-                let keys = items.iter().map(|(key, _)| key.clone()).collect();
-                let request = StoreRequest::ReadLeaves { partition, keys };
-                self.submit_to_store(
-                    io,
-                    sender,
-                    PendingOperation::FindMissingItems { items },
-                    request,
-                );
+                find_missing(trees, partition, items)
             }
             AntiEntropyRequest::RequestGcVote {
                 partition,
-                class: replication_factor,
+                class,
                 layout_version,
                 since_first_vote_ms,
                 items,
@@ -345,64 +260,37 @@ impl PeerRequestHandler {
                     io,
                     trees,
                     partition,
-                    replication_factor,
+                    class,
                     layout_version,
                     since_first_vote_ms,
                 );
-                // Check for old in-flight work only from the second tombstone GC vote on. The first
-                // vote just establishes that all primaries hold the same tombstones.
-                let cutoff_ms =
-                    io.now.monotonic_ms.saturating_sub(io.repair_settings.tombstone_grace_ms);
-                let cutoff_ms = (since_first_vote_ms > 0).then_some(cutoff_ms);
-                // The rows of a table that this node does not know yet are in another Merkle tree.
-                let knows_tables = items.iter().all(|(key, _)| {
-                    io.cluster.replication_factor_of(key.table()) == replication_factor
-                });
-                match may_vote.filter(|_| knows_tables && !has_pending_work(partition, cutoff_ms)) {
-                    Some(is_primary) => {
-                        let operation =
-                            PendingOperation::GcVoteCountHints { partition, items, is_primary };
-                        let request = StoreRequest::CountPartitionHints { partition };
-                        self.submit_to_store(io, sender, operation, request);
-                    }
-                    None => send_response(io, sender, Ok(vote_response(false, Vec::new()))),
-                }
+                start_gc_vote(
+                    io,
+                    (partition, class),
+                    items,
+                    since_first_vote_ms,
+                    may_vote,
+                    has_pending_work,
+                )
             }
             AntiEntropyRequest::PurgeTombstones { partition, items } => {
                 let request = StoreRequest::DeleteRows { partition, items, hints: false };
-                self.submit_to_store(io, sender, PendingOperation::PurgeTombstones, request);
+                Action::Submit(PendingOperation::PurgeTombstones, request)
             }
             AntiEntropyRequest::ConfirmExpired { partition, items } => {
                 let request = read_rows_request(partition, &items);
-                self.submit_to_store(io, sender, PendingOperation::ExpiryVote { items }, request);
+                Action::Submit(PendingOperation::ExpiryVote { items }, request)
             }
-            // Reject scans of a partition that is being rebuilt: a row not copied yet would be
-            // reported as absent.
-            AntiEntropyRequest::LegacyScan { table, partition, .. }
-                if !io.cluster.has_complete_replica(table, partition) =>
-            {
-                send_response(
-                    io,
-                    sender,
-                    not_ready_error("the replica does not hold its data yet"),
-                );
+            AntiEntropyRequest::LegacyScan { table, partition, after, include_single_version } => {
+                legacy_scan(io, table, partition, after, include_single_version)
             }
-            AntiEntropyRequest::LegacyScan {
-                table,
-                partition,
-                after,
-                include_single_version: include_single_versions,
-            } => {
-                let after = after.or_else(|| ItemKey::before_table(table));
-                let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, MAX_BATCH_BYTES);
-                let request = StoreRequest::Scan { partition, scan };
-                self.submit_to_store(
-                    io,
-                    sender,
-                    PendingOperation::LegacyScan { table, include_single_versions },
-                    request,
-                );
+        };
+        match action {
+            Action::Respond(response) => send_response(io, sender, response),
+            Action::Submit(operation, request) => {
+                self.submit_to_store(io, sender, operation, request)
             }
+            Action::Defer(operation, request) => self.defer_request(io, sender, operation, request),
         }
     }
 

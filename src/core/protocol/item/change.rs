@@ -1,0 +1,73 @@
+//! What a client asks to write, and the version and the context that result from it.
+
+use std::sync::Arc;
+
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_cluster::catalog::Table;
+
+use crate::io::Io;
+use crate::message::ItemOperation;
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::replica::{AppliedWrite, ClientWrite};
+
+/// A put, a delete, a restore or an operation.
+pub(super) struct Change {
+    pub operation: ItemOperation,
+    pub idempotency: Option<IdempotencyRecord>,
+    pub expires_at_us: Option<u64>,
+}
+
+impl Change {
+    /// Returns the expiry time from the request or else the table's TTL, in microseconds since the
+    /// Unix epoch. Returns `None` if neither sets one.
+    pub fn expiry_us(&self, io: &Io<'_>, table: &Table) -> Option<u64> {
+        self.expires_at_us.or_else(|| {
+            let ttl_ms = table.definition.expire_after?;
+            Some(io.ttl_start_us().saturating_add(ttl_ms.saturating_mul(1_000)))
+        })
+    }
+
+    /// Returns the context of a put, or of a delete that has one.
+    fn client_context(&self) -> &Context {
+        match &self.operation {
+            ItemOperation::Put { client_context, .. }
+            | ItemOperation::Delete { client_context: Some(client_context) } => client_context,
+            operation => unreachable!("{operation:?} is not stored as a sibling"),
+        }
+    }
+
+    /// Builds the write to store for a put, or a delete with a context.
+    pub fn client_write(&self, io: &Io<'_>, table: &Table) -> ClientWrite {
+        let (value, content_type) = match &self.operation {
+            ItemOperation::Put { value, content_type, .. } => {
+                (Some(value.clone()), content_type.clone())
+            }
+            _ => (None, Arc::from("")),
+        };
+        ClientWrite {
+            client_context: self.client_context().clone(),
+            content_type,
+            idempotency: self.idempotency,
+            expires_at_us: value.as_ref().and_then(|_| self.expiry_us(io, table)),
+            now_us: io.cluster_time_us(),
+            #[cfg(feature = "next-release")]
+            next_release: value.as_ref().and_then(|_| table.definition.next_release.clone()),
+            value,
+        }
+    }
+
+    /// Returns the causal context for a write's response: the client's context plus this write. The
+    /// result must never cover a concurrent sibling.
+    pub fn response_context(&self, AppliedWrite { dot, delta }: &AppliedWrite) -> Context {
+        let mut context = self.client_context().clone();
+        for covered_dot in [*dot].into_iter().chain(self.idempotency.map(IdempotencyRecord::dot)) {
+            context.add(covered_dot, delta.context().last_write_us(covered_dot.actor));
+        }
+        if is_planted(PlantedBug::TokenCoversUnseen) {
+            (1..dot.counter).for_each(|counter| context.add(Dot { counter, ..*dot }, 0));
+        }
+        context
+    }
+}

@@ -1,0 +1,184 @@
+//! Merges the writes of a group with the item's siblings, in one module call, if together they exceed
+//! the sibling threshold.
+//!
+//! Modules run outside the store's writer, with optimistic concurrency control: read the row, call
+//! the module, then store the result unless it conflicts.
+//!
+//! A write whose [key lookup](crate::item::idempotency_lookup) has failed may be a stale retry, which
+//! replication removes only while it is a sibling of its own. Its group therefore merges only the
+//! oldest siblings, as many as it takes to stay within the item's limits.
+//!
+//! Guarantees: only a write stores a merge result, and a module failure affects only its own
+//! request.
+
+use std::cmp::Reverse;
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::siblings::SiblingSet;
+
+use super::{Draft, Group, GroupContext, Stage, Work};
+use crate::effect::ModuleResponse;
+use crate::io::{Io, Job};
+use crate::item::envelope::Target;
+use crate::item::rendering::{merged_content_type, merged_expiry, module_request, module_siblings};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::replica::{MintParams, Row, SiblingLimits, plan_merge, plan_write};
+
+/// Maximum total size of the values that a group leaves unmerged, unless the newest is larger. Every
+/// write stores and replicates them again.
+const MAX_UNMERGED_BYTES: usize = 4 << 20;
+
+/// Returns the newest siblings with an idempotency key that fit beside the merge of the others.
+fn possible_retries(set: &SiblingSet, max_siblings: usize) -> Vec<Dot> {
+    let keyed = set.siblings().filter(|(_, version)| version.idempotency_dot().is_some());
+    let mut keyed = Vec::from_iter(keyed);
+    keyed.sort_by_key(|(dot, version)| Reverse((version.written_at_us, *dot)));
+    let (mut dots, mut bytes) = (Vec::new(), 0);
+    for (dot, version) in keyed {
+        bytes += version.value.as_ref().map_or(0, Bytes::len);
+        if !dots.is_empty() && (dots.len() + 1 >= max_siblings || bytes > MAX_UNMERGED_BYTES) {
+            break;
+        }
+        dots.push(dot);
+    }
+    dots
+}
+
+/// Returns the siblings that a merge consumes.
+fn merge_inputs(set: &SiblingSet, unmerged: &[Dot]) -> SiblingSet {
+    let mut inputs = set.clone();
+    inputs.remove(unmerged);
+    inputs
+}
+
+/// Joins what a group has read from other replicas with the local row.
+fn store_quorum_state(io: &mut Io<'_>, target: &Target, draft: &Draft) {
+    if draft.row != draft.base_row {
+        let request = target.sync_request(io, draft.row.set.clone(), Vec::new());
+        io.store(Job::LocalReadRepair, request);
+    }
+}
+
+impl Group {
+    /// Looks up the idempotency keys on other replicas, or else reads the local row. Writes with W = 1
+    /// wait for no other replica, unless that row shows that this node may have missed a key.
+    pub(super) fn read_for_merge(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
+        let Target { r, w, .. } = self.envelope.target;
+        if w > 1 && r > 1 && !self.keys.is_empty() && !is_planted(PlantedBug::MergeSkipsKeyLookup) {
+            self.look_up_keys(cx)
+        } else {
+            self.load_row(cx, SiblingSet::new())
+        }
+    }
+
+    fn look_up_keys(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
+        if let Work::Merge { has_looked_up_keys, .. } = &mut self.work {
+            *has_looked_up_keys = true;
+        }
+        self.start_read(cx, true)
+    }
+
+    pub(super) fn merge_writes(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        mut draft: Box<Draft>,
+        started_at_us: u64,
+        has_looked_up_keys: bool,
+    ) -> Stage {
+        if !has_looked_up_keys
+            && cx.retries.outages.may_have_missed(
+                cx.io,
+                &self.envelope.target,
+                &draft.base_row.set,
+                &self.keys,
+            )
+        {
+            return self.look_up_keys(cx);
+        }
+        // The store responds to retries, once it has seen their keys.
+        let retries = self.take_repeated_keys(cx.requests, &draft.row.set);
+        if !retries.is_empty() {
+            store_quorum_state(cx.io, &self.envelope.target, &draft);
+        }
+        for (member, _) in retries {
+            cx.dismiss(member, |write, io, _| write.store_unmerged(io));
+        }
+
+        let row = self.plan_writes(cx, &mut draft, started_at_us);
+        if self.planned.is_empty() {
+            return Stage::Ended;
+        }
+        let target @ Target { table, key, .. } = &self.envelope.target;
+        let SiblingLimits { merge_threshold, max_siblings, .. } = table.limits();
+        let needs_merge = merge_threshold.is_some_and(|limit| row.set.len() > limit.max(1));
+        let Some(module) = table.module.as_ref().filter(|_| needs_merge) else {
+            store_quorum_state(cx.io, target, &draft);
+            return self.dismiss_all(cx, |write, io, _| write.store_unmerged(io));
+        };
+        let unmerged = if self.has_abandoned_read {
+            possible_retries(&row.set, max_siblings)
+        } else {
+            Vec::new()
+        };
+        let inputs = merge_inputs(&row.set, &unmerged);
+        draft.row = row;
+        if inputs.len() < 2 {
+            return self.commit(cx, draft);
+        }
+        cx.io.counters.write_merges += 1;
+        cx.io.run_module(
+            Job::CoordinatorModuleCall(self.envelope.id),
+            module_request(table, key, module, &inputs),
+        );
+        Stage::Merging { draft, unmerged }
+    }
+
+    /// Returns the draft's row with the write of each member as a sibling. Their timestamp is from
+    /// before the lookup: a retry may have completed elsewhere since, and a later write must win.
+    fn plan_writes(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        draft: &mut Draft,
+        now_us: u64,
+    ) -> Row {
+        self.planned.extend(self.waiting.drain(..).filter(|id| cx.requests.is_in_time(cx.io, *id)));
+        let mut row = draft.row.clone();
+        for &id in &self.planned {
+            let member = cx.requests.expect_write_mut(id);
+            let write = member.change().client_write(cx.io, &self.envelope.target.table);
+            let applied_write;
+            (row, applied_write) =
+                plan_write(row, &write, &MintParams { now_us, ..cx.io.mint_params() });
+            member.on_planned(member.ack_for(&applied_write));
+            draft.applied_keys.extend(write.idempotency.map(|key| (key, row.set.newest_us())));
+        }
+        row
+    }
+
+    /// Commits the module's result. If it has none, stores each write separately.
+    pub(super) fn on_merged(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        mut draft: Box<Draft>,
+        unmerged: &[Dot],
+        reply: ModuleResponse,
+    ) -> Stage {
+        let ModuleResponse::Done { value, .. } = reply else {
+            return self.dismiss_all(cx, |write, io, _| write.store_unmerged(io));
+        };
+        let inputs = merge_inputs(&draft.row.set, unmerged);
+        let content_type = match &value {
+            Some(value) => merged_content_type(&module_siblings(&inputs), value),
+            None => Arc::from(""),
+        };
+        let Target { table, key, .. } = &self.envelope.target;
+        let (expires, limits) = (merged_expiry(table, &inputs), cx.io.cluster.context_limits(key));
+        let row = mem::take(&mut draft.row);
+        (draft.row, _) =
+            plan_merge(row, unmerged, (value, content_type), expires, &cx.io.mint_params(), limits);
+        self.commit(cx, draft)
+    }
+}

@@ -1,0 +1,233 @@
+//! Executes a [`QuorumRead`]: queries the local store and the peers, and performs read repair.
+//!
+//! A replica that cannot respond counts as failed, never as empty.
+
+use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use super::envelope::{Envelope, Target};
+use super::explain::ReadTrace;
+use super::retries::GROUP_READ_MIN_VERSION;
+use crate::cluster::read_quorum;
+use crate::effect::{StoreRequest, StoreResult};
+use crate::get::{GetAction, QuorumRead};
+use crate::io::{Io, Job, PendingRpc};
+use crate::message::{Message, MessageId, ReadResponse};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::replica::Row;
+
+/// What a read asks of each replica, besides the item.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Lookup<'a> {
+    /// The idempotency keys to look up.
+    pub keys: &'a [IdempotencyRecord],
+    /// Whether to [claim](super::retries) them.
+    pub claims_keys: bool,
+    /// Whether every replica sends its state, instead of only a hash.
+    pub needs_full_states: bool,
+    /// Whether a complete local replica suffices for R = 1, so that no peer is asked.
+    pub prefers_local: bool,
+}
+
+impl Lookup<'_> {
+    fn message(
+        self,
+        io: &Io<'_>,
+        target: &Target,
+        hash_only: bool,
+    ) -> impl FnOnce(MessageId) -> Message + use<> {
+        let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.to_vec());
+        let claims_keys =
+            self.claims_keys && io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION);
+        let hash_only = hash_only && !self.needs_full_states;
+        move |id| {
+            if claims_keys || keys.len() > 1 {
+                Message::GroupRead { id, partition, key, hash_only, keys, claims_keys }
+            } else {
+                Message::Read { id, partition, key, hash_only, idempotency: keys.first().copied() }
+            }
+        }
+    }
+}
+
+/// An input of a [`ReplicaRead`].
+pub(super) enum ReadInput {
+    Local(StoreResult<Option<(Row, StateHash)>>),
+    /// A peer's response, or `None` if it has failed.
+    Peer(NodeId, Option<ReadResponse>),
+    Hedge,
+    Deadline,
+}
+
+/// The joined state of R replicas and its hash, or the number of replicas that responded.
+pub(super) type ReadResult = Result<(SiblingSet, StateHash), u32>;
+
+/// The stale primaries that a read has found, with the state that they need.
+#[derive(Default)]
+pub(super) struct Repairs(Vec<(NodeId, SiblingSet)>);
+
+impl Repairs {
+    /// Sends the state to each primary, and ignores the responses.
+    pub fn send(self, io: &mut Io<'_>, target: &Target) {
+        for (node, set) in self.0 {
+            io.counters.read_repairs += 1;
+            if is_planted(PlantedBug::ReadRepairSkipped) {
+                continue;
+            }
+            if node == io.me {
+                let request = target.sync_request(io, set, Vec::new());
+                io.store(Job::LocalReadRepair, request);
+            } else {
+                let (partition, key) = (target.partition, target.key.clone());
+                let message = |id| Message::Write { id, partition, key, set, hint_for: None };
+                io.send_rpc(node, PendingRpc::ReadRepair, message);
+            }
+        }
+    }
+}
+
+/// What one step leaves to the read's owner. Only one step of a read has a result.
+pub(super) type ReadStep = (Option<ReadResult>, Repairs);
+
+/// A quorum read in progress.
+pub(super) struct ReplicaRead {
+    /// `None` if no layout was known. The owner then times out.
+    quorum: Option<QuorumRead>,
+    /// The record of an explain request, until its response.
+    pub trace: Option<Box<ReadTrace>>,
+}
+
+impl ReplicaRead {
+    pub fn start(
+        io: &mut Io<'_>,
+        envelope: &mut Envelope,
+        lookup: Lookup<'_>,
+        trace: Option<Box<ReadTrace>>,
+    ) -> (Self, ReadStep) {
+        let Some(ring) = io.cluster.read_ring() else {
+            return (ReplicaRead { quorum: None, trace }, ReadStep::default());
+        };
+        let target = &envelope.target;
+        let preference_list = ring.preference_list(target.partition);
+        let (n, r) = read_quorum(&target.table, preference_list, target.r);
+        let is_local_only = lookup.prefers_local
+            && r == 1
+            && preference_list[..n].contains(&io.me)
+            && io.cluster.has_complete_replica(target.table.id, target.partition);
+        let local_node = [io.me];
+        let (preference_list, n) =
+            if is_local_only { (&local_node[..], 1) } else { (preference_list, n) };
+        let (quorum, actions) = QuorumRead::new(
+            &io.cluster.local_zone_first(preference_list, n),
+            n,
+            r,
+            target.strict_quorum,
+            io.me,
+            |node| io.cluster.is_up(node),
+        );
+        let mut read = ReplicaRead { quorum: Some(quorum), trace };
+        let step = read.execute(io, envelope, lookup, actions);
+        (read, step)
+    }
+
+    /// Returns whether no replica has yet to respond.
+    pub fn is_finished(&self) -> bool {
+        self.quorum.as_ref().is_none_or(QuorumRead::is_finished)
+    }
+
+    pub fn step(
+        &mut self,
+        io: &mut Io<'_>,
+        envelope: &mut Envelope,
+        lookup: Lookup<'_>,
+        input: ReadInput,
+    ) -> ReadStep {
+        let Some(quorum) = &mut self.quorum else { return ReadStep::default() };
+        let mut record = |node, response: Option<&ReadResponse>| {
+            self.trace.iter_mut().for_each(|trace| trace.on_response(node, response));
+        };
+        let actions = match input {
+            ReadInput::Local(Ok(row)) => {
+                let (set, hash) = row
+                    .map_or((SiblingSet::new(), StateHash::EMPTY), |(row, hash)| (row.set, hash));
+                let response = ReadResponse::State(set);
+                record(io.me, Some(&response));
+                quorum.on_response_with_hash(io.me, response, hash)
+            }
+            ReadInput::Local(Err(_)) if is_planted(PlantedBug::FailedReadIsAbsent) => {
+                quorum.on_response(io.me, ReadResponse::State(SiblingSet::new()))
+            }
+            ReadInput::Local(Err(_)) => {
+                record(io.me, None);
+                quorum.on_failure(io.me)
+            }
+            ReadInput::Peer(node, response) => {
+                let response = response.filter(|response| match response {
+                    ReadResponse::State(set) => set.is_well_formed(),
+                    ReadResponse::Hash { .. } => true,
+                });
+                record(node, response.as_ref());
+                match response {
+                    Some(response) => quorum.on_response(node, response),
+                    None => quorum.on_failure(node),
+                }
+            }
+            ReadInput::Hedge => quorum.on_hedge(),
+            ReadInput::Deadline => quorum.on_timeout(),
+        };
+        self.execute(io, envelope, lookup, actions)
+    }
+
+    fn execute(
+        &mut self,
+        io: &mut Io<'_>,
+        envelope: &mut Envelope,
+        lookup: Lookup<'_>,
+        actions: Vec<GetAction>,
+    ) -> ReadStep {
+        let (mut result, mut repairs, mut is_rebuilding) = (None, Repairs::default(), false);
+        for action in actions {
+            match action {
+                GetAction::ReadReplica { node, hash_only } => {
+                    self.trace.iter_mut().for_each(|trace| trace.on_request(node));
+                    let target = &envelope.target;
+                    if node != io.me {
+                        let message = lookup.message(io, target, hash_only);
+                        envelope.send_rpc(io, node, PendingRpc::Read, message);
+                    } else if io.cluster.has_complete_replica(target.key.table(), target.partition)
+                    {
+                        read_local_row(io, envelope, lookup.keys);
+                    } else {
+                        is_rebuilding = true;
+                    }
+                }
+                GetAction::Respond { set, hash } => result = Some(Ok((set, hash))),
+                GetAction::QuorumUnmet { responses } => result = Some(Err(responses)),
+                GetAction::Repair { node, set } => repairs.0.push((node, set)),
+            }
+        }
+        if !is_rebuilding {
+            return (result, repairs);
+        }
+        // The local read fails, so that a row not yet transferred does not count as absent.
+        assert!(result.is_none(), "a read that queries a new replica has no result yet");
+        self.step(io, envelope, lookup, ReadInput::Peer(io.me, None))
+    }
+}
+
+/// Asks the local store for the item's row, with the state of these idempotency keys.
+pub(super) fn read_local_row(io: &mut Io<'_>, envelope: &Envelope, keys: &[IdempotencyRecord]) {
+    let Target { partition, key, .. } = &envelope.target;
+    io.store(
+        Job::CoordinatorRead(envelope.id),
+        StoreRequest::read(*partition, key.clone(), keys, false),
+    );
+}
+
+/// Has anti-entropy repair the row if the local store found it corrupt.
+pub(super) fn report_if_corrupt<T>(io: &mut Io<'_>, target: &Target, reply: &StoreResult<T>) {
+    if let Err(error) = reply {
+        io.reload_trees_if_corrupt(target.partition, error);
+    }
+}
