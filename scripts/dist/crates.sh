@@ -17,7 +17,9 @@ unpacked=target/packed-crates
 trap 'rm -rf "$log"' EXIT
 pack() {
     rm -rf target/package "$unpacked"
-    local command=(cargo package --workspace --no-verify --allow-dirty --locked)
+    # Only tests use the excluded crates, which must not be published.
+    local command=(cargo package --workspace --exclude kinfold-simulated-host --exclude kinfold-test-support
+        --no-verify --allow-dirty --locked)
     # Try offline first: it is faster, and works if the workspace has been built before.
     "${command[@]}" --offline 2>"$log" || "${command[@]}" 2>"$log" || { cat "$log" >&2; exit 1; }
     mkdir -p "$unpacked"
