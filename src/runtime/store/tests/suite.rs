@@ -438,9 +438,9 @@ fn closed_store_rejects_requests(store: &impl TestStore) {
     put(store, 0, "a", "one");
     store.close();
     store.close();
-    assert!(matches!(read(store, 0, "a"), Err(StoreError::Io(_))));
+    assert!(matches!(read(store, 0, "a"), Err(StoreError::Closed)));
     let write_result = execute(store, update(0, "a", blind_write("two", 1), vec![]));
-    assert!(matches!(write_result, Err(StoreError::Io(_))));
+    assert!(matches!(write_result, Err(StoreError::Closed)));
 }
 
 fn check_reentrant_submit(store: Arc<impl TestStore>) {
