@@ -10,6 +10,12 @@ use crate::effect::{RequestId, StoreRequest};
 use crate::io::{InternalEvent, Io, PendingRpc};
 use crate::message::{ItemRequest, Message, MessageId, Rejection, Response};
 
+/// Delay before a read is hedged to another replica. Well above normal read latency, which is a few
+/// milliseconds.
+pub(super) const READ_HEDGE_MS: u64 = 50;
+/// Delay before a write is hedged to a fallback. Longer than for reads, because replicas wait for
+/// the disk.
+pub(super) const WRITE_HEDGE_MS: u64 = 200;
 /// How long a write's replication continues after the client's request has timed out.
 const REPLICATION_GRACE_MS: u64 = 10_000;
 
@@ -121,16 +127,10 @@ pub(super) struct Envelope {
 impl Envelope {
     fn new(io: &mut Io<'_>, kind: Kind, target: Target, started_ms: u64, deadline_ms: u64) -> Self {
         let id = PendingRequestId { number: io.next_id(), kind };
-        let last_rpc_at_ms = io.now.monotonic_ms;
-        Envelope {
-            id,
-            target,
-            started_ms,
-            deadline_ms,
-            timer_ms: deadline_ms,
-            rpcs: Vec::new(),
-            last_rpc_at_ms,
-        }
+        let (rpcs, last_rpc_at_ms) = (Vec::new(), io.now.monotonic_ms);
+        let hedge_delay_ms = if kind == Kind::Read { READ_HEDGE_MS } else { WRITE_HEDGE_MS };
+        let timer_ms = deadline_ms.min(last_rpc_at_ms + hedge_delay_ms);
+        Envelope { id, target, started_ms, deadline_ms, timer_ms, rpcs, last_rpc_at_ms }
     }
 
     pub fn for_request(io: &mut Io<'_>, kind: Kind, table: Arc<Table>, item: &ItemRequest) -> Self {
@@ -143,18 +143,11 @@ impl Envelope {
     /// Creates an envelope with the earliest start and the latest deadline of a group's members.
     pub fn for_group<'a>(io: &mut Io<'_>, mut members: impl Iterator<Item = &'a Envelope>) -> Self {
         let first = members.next().expect("a group has a member");
-        let mut group = Envelope::new(
-            io,
-            Kind::Group,
-            first.target.clone(),
-            first.started_ms,
-            first.deadline_ms,
-        );
-        for member in members {
-            group.started_ms = group.started_ms.min(member.started_ms);
-            group.deadline_ms = group.deadline_ms.max(member.deadline_ms);
-        }
-        group
+        let (started_ms, deadline_ms) = members
+            .fold((first.started_ms, first.deadline_ms), |(start, end), member| {
+                (start.min(member.started_ms), end.max(member.deadline_ms))
+            });
+        Envelope::new(io, Kind::Group, first.target.clone(), started_ms, deadline_ms)
     }
 
     pub fn is_past_deadline(&self, io: &Io<'_>) -> bool {

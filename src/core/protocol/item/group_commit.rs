@@ -21,17 +21,15 @@ use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::replica::LastMintedDot;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::envelope::{Envelope, PendingRequestId, Timeout, quorum_unmet};
+use super::Event;
+use super::envelope::{Envelope, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::Acquisition;
 use super::operations::{PlannedOperation, RunningOperation};
-use super::replica_read::{
-    Lookup, ReadInput, ReadResult, ReplicaRead, read_local_row, report_if_corrupt,
-};
+use super::replica_read::{Lookup, ReadInput, ReadResult, ReplicaRead, read_local_row};
 use super::replication::{Plan, Replication, WriteResult, on_replica, unknown_ring};
 use super::requests::Requests;
 use super::retries::RetryState;
 use super::write::{Next, SharedState, Write, process_paused};
-use super::{Event, WRITE_HEDGE_MS};
 use crate::io::Io;
 use crate::message::Rejection;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -205,9 +203,6 @@ impl Group {
     }
 
     pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
-        if let Event::LocalRead(reply) = &event {
-            report_if_corrupt(cx.io, &self.envelope.target, reply);
-        }
         self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
             (stage, Event::ReplicaRead { from, response, contested_keys: hashes }) => {
                 if let Work::Operations { contested_keys, .. } = &mut self.work {
@@ -254,16 +249,20 @@ impl Group {
         };
     }
 
-    fn lookup<'a>(work: &Work, keys: &'a [IdempotencyRecord], is_contended: bool) -> Lookup<'a> {
-        let claims_keys = matches!(work, Work::Operations { is_deduplicated_by_module: true, .. })
-            && !keys.is_empty();
-        // The replicas of a contended item differ, so a hash would only add a round trip.
-        Lookup { keys, claims_keys, needs_full_states: is_contended, prefers_local: false }
+    fn claims_keys(&self) -> bool {
+        matches!(self.work, Work::Operations { is_deduplicated_by_module: true, .. })
+            && !self.keys.is_empty()
     }
 
     fn start_read(&mut self, cx: &mut GroupContext<'_, '_>, is_optional: bool) -> Stage {
         cx.requests.shared.locks.start_read(cx.io, &self.envelope);
-        let lookup = Group::lookup(&self.work, &self.keys, self.is_contended);
+        let lookup = Lookup {
+            keys: self.keys.clone(),
+            claims_keys: self.claims_keys(),
+            // The replicas of a contended item differ, so a hash would only add a round trip.
+            needs_full_states: self.is_contended,
+            prefers_local: false,
+        };
         // The group's own write repairs the replicas.
         let (read, (result, _)) = ReplicaRead::start(cx.io, &mut self.envelope, lookup, None);
         self.on_read_result(cx, Box::new(read), is_optional, result)
@@ -277,8 +276,7 @@ impl Group {
     ) -> Stage {
         // Slow replicas respond after the read has its quorum, or was abandoned.
         let Stage::Reading { mut read, is_optional } = stage else { return stage };
-        let lookup = Group::lookup(&self.work, &self.keys, self.is_contended);
-        let (result, _) = read.step(cx.io, &mut self.envelope, lookup, input);
+        let (result, _) = read.step(cx.io, &mut self.envelope, input);
         self.on_read_result(cx, read, is_optional, result)
     }
 

@@ -26,7 +26,6 @@ mod replica_read;
 mod replication;
 mod requests;
 mod retries;
-mod timers;
 mod validation;
 mod write;
 
@@ -46,7 +45,6 @@ use self::group_commit::{Group, GroupContext};
 use self::read::Read;
 use self::requests::Requests;
 use self::retries::{KeyClaims, RetryState};
-use self::timers::HedgeQueue;
 use self::write::forward::ReceivedForwards;
 use self::write::{Next, Write};
 use crate::effect::{ModuleCost, ModuleResponse, StoreResult};
@@ -62,12 +60,6 @@ pub const MAX_IN_FLIGHT_REQUESTS: usize = 8_192;
 /// the node is idle. One slow replica can exhaust the limit, because a write stays in memory until
 /// every replica has responded or been replaced by a fallback.
 pub const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
-/// Delay before a read is hedged to another replica. Well above normal read latency, which is a few
-/// milliseconds.
-const READ_HEDGE_MS: u64 = 50;
-/// Delay before a write is hedged to a fallback. Longer than for reads, because replicas wait for
-/// the disk.
-const WRITE_HEDGE_MS: u64 = 200;
 /// The first format version that supports idempotency keys.
 const IDEMPOTENCY_MIN_VERSION: u32 = 4;
 
@@ -158,14 +150,17 @@ impl ItemCoordinator {
         assert!(self.len() > 0 || self.requests.payload_bytes == 0, "payload bytes have leaked");
         self.retries.outages.tick(io);
         self.resume_deferred(io);
-        while let Some(id) = self.requests.timers.take_due(io.now.monotonic_ms) {
+        while let Some(&(at_ms, id)) = self.requests.timers.first()
+            && at_ms <= io.now.monotonic_ms
+        {
+            self.requests.timers.pop_first();
             // Let a group time out before its member, because it knows how many replicas responded.
             let group = self.requests.writes.get(&id).and_then(|write| write.group());
             if let Some(group) = group.and_then(|group| self.envelope(group))
                 && group.is_past_deadline(io)
             {
                 let timer = (group.timer_ms, group.id);
-                self.requests.timers.cancel(timer);
+                self.requests.timers.remove(&timer);
                 self.on_timer(io, timer.1);
             }
             self.on_timer(io, id);
@@ -175,7 +170,7 @@ impl ItemCoordinator {
     fn on_timer(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         self.on_event(io, id, Event::Timer);
         if let Some(timer_ms) = self.envelope(id).map(|envelope| envelope.timer_ms) {
-            self.requests.timers.set((timer_ms, id));
+            self.requests.timers.insert((timer_ms, id));
         }
     }
 
@@ -260,9 +255,9 @@ impl ItemCoordinator {
             Err(rejection) => return origin.respond(io, Response::Rejected(rejection)),
         };
         let kind = if item.operation.is_read() { Kind::Read } else { Kind::Write };
-        let mut envelope = Envelope::for_request(io, kind, table, &item);
+        let envelope = Envelope::for_request(io, kind, table, &item);
         let id = envelope.id;
-        self.set_first_timer(io, &mut envelope);
+        self.requests.timers.insert((envelope.timer_ms, id));
         if kind == Kind::Read {
             let read = Read::start(io, envelope, origin, &item);
             return self.requests.add_read(io, read);
@@ -276,35 +271,22 @@ impl ItemCoordinator {
         }
     }
 
-    fn set_first_timer(&mut self, io: &Io<'_>, envelope: &mut Envelope) {
-        let (queue, delay_ms) = match envelope.id.kind {
-            Kind::Read => (HedgeQueue::ReadHedge, READ_HEDGE_MS),
-            Kind::Write | Kind::Group => (HedgeQueue::WriteHedge, WRITE_HEDGE_MS),
-        };
-        let hedge_ms = io.now.monotonic_ms + delay_ms;
-        envelope.timer_ms = hedge_ms.min(envelope.deadline_ms);
-        let Requests { reads, writes, timers, .. } = &mut self.requests;
-        if hedge_ms > envelope.deadline_ms {
-            return timers.set((envelope.deadline_ms, envelope.id));
-        }
-        timers.set_hedge(queue, (hedge_ms, envelope.id), |id| match id.kind {
-            Kind::Read => reads.get(&id).is_none(),
-            Kind::Write => writes.get(&id).is_none(),
-            Kind::Group => self.groups.get(&id).is_none(),
-        });
-    }
-
     /// Passes an event to its state machine, and removes the machine if it has ended.
     pub fn on_event(&mut self, io: &mut Io<'_>, id: PendingRequestId, event: Event) {
-        if let Event::Module(
-            ModuleResponse::Failed(..)
-            | ModuleResponse::Missing
-            | ModuleResponse::Overloaded
-            | ModuleResponse::Quarantined(_),
-            _,
-        ) = event
-        {
-            io.counters.failed_merges += 1;
+        match &event {
+            Event::Module(
+                ModuleResponse::Failed(..)
+                | ModuleResponse::Missing
+                | ModuleResponse::Overloaded
+                | ModuleResponse::Quarantined(_),
+                _,
+            ) => io.counters.failed_merges += 1,
+            Event::LocalRead(Err(error)) => {
+                if let Some(envelope) = self.envelope(id) {
+                    io.reload_trees_if_corrupt(envelope.target.partition, error);
+                }
+            }
+            _ => {}
         }
         match id.kind {
             Kind::Read => self.requests.on_read_event(io, id, event),
@@ -334,12 +316,10 @@ impl ItemCoordinator {
     /// item is locked.
     fn start_group(&mut self, io: &mut Io<'_>, first: PendingRequestId) {
         let Some(members) = self.requests.lock_and_gather(io, first) else { return };
-        let mut envelope = Envelope::for_group(
-            io,
-            members.iter().map(|id| self.requests.expect_write(*id).envelope()),
-        );
+        let envelopes = members.iter().map(|id| self.requests.expect_write(*id).envelope());
+        let envelope = Envelope::for_group(io, envelopes);
         let id = envelope.id;
-        self.set_first_timer(io, &mut envelope);
+        self.requests.timers.insert((envelope.timer_ms, id));
         let cx = &mut GroupContext { io, requests: &mut self.requests, retries: &mut self.retries };
         let group = Group::start(cx, envelope, members);
         if group.has_ended() {

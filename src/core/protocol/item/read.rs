@@ -4,10 +4,10 @@
 
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
-use super::envelope::{Envelope, Origin, Target, Timeout, quorum_unmet};
+use super::Event;
+use super::envelope::{Envelope, Origin, READ_HEDGE_MS, Target, Timeout, quorum_unmet};
 use super::rendering::{RenderStep, merged_response, render_item};
-use super::replica_read::{Lookup, ReadInput, ReadStep, ReplicaRead, report_if_corrupt};
-use super::{Event, READ_HEDGE_MS};
+use super::replica_read::{Lookup, ReadInput, ReadStep, ReplicaRead};
 use crate::effect::ModuleResponse;
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, ItemRequest, Rejection, Response};
@@ -71,10 +71,7 @@ impl Read {
 
     pub fn on_event(&mut self, io: &mut Io<'_>, event: Event) {
         match event {
-            Event::LocalRead(reply) => {
-                report_if_corrupt(io, &self.envelope.target, &reply);
-                self.step_read(io, ReadInput::Local(reply));
-            }
+            Event::LocalRead(reply) => self.step_read(io, ReadInput::Local(reply)),
             Event::ReplicaRead { from, response, .. } => {
                 self.step_read(io, ReadInput::Peer(from, response))
             }
@@ -97,9 +94,7 @@ impl Read {
     }
 
     fn step_read(&mut self, io: &mut Io<'_>, input: ReadInput) {
-        let lookup =
-            Lookup { needs_full_states: self.replicas.trace.is_some(), ..Lookup::default() };
-        let step = self.replicas.step(io, &mut self.envelope, lookup, input);
+        let step = self.replicas.step(io, &mut self.envelope, input);
         self.on_read_step(io, step);
     }
 

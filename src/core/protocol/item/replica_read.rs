@@ -18,10 +18,10 @@ use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Row;
 
 /// What a read asks of each replica, besides the item.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Lookup<'a> {
+#[derive(Default)]
+pub(super) struct Lookup {
     /// The idempotency keys to look up.
-    pub keys: &'a [IdempotencyRecord],
+    pub keys: Vec<IdempotencyRecord>,
     /// Whether to [claim](super::retries) them.
     pub claims_keys: bool,
     /// Whether every replica sends its state, instead of only a hash.
@@ -30,14 +30,14 @@ pub(super) struct Lookup<'a> {
     pub prefers_local: bool,
 }
 
-impl Lookup<'_> {
+impl Lookup {
     fn message(
-        self,
+        &self,
         io: &Io<'_>,
         target: &Target,
         hash_only: bool,
     ) -> impl FnOnce(MessageId) -> Message + use<> {
-        let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.to_vec());
+        let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.clone());
         let claims_keys =
             self.claims_keys && io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION);
         let hash_only = hash_only && !self.needs_full_states;
@@ -94,6 +94,7 @@ pub(super) type ReadStep = (Option<ReadResult>, Repairs);
 pub(super) struct ReplicaRead {
     /// `None` if no layout was known. The owner then times out.
     quorum: Option<QuorumRead>,
+    lookup: Lookup,
     /// The record of an explain request, until its response.
     pub trace: Option<Box<ReadTrace>>,
 }
@@ -102,11 +103,11 @@ impl ReplicaRead {
     pub fn start(
         io: &mut Io<'_>,
         envelope: &mut Envelope,
-        lookup: Lookup<'_>,
+        lookup: Lookup,
         trace: Option<Box<ReadTrace>>,
     ) -> (Self, ReadStep) {
         let Some(ring) = io.cluster.read_ring() else {
-            return (ReplicaRead { quorum: None, trace }, ReadStep::default());
+            return (ReplicaRead { quorum: None, lookup, trace }, ReadStep::default());
         };
         let target = &envelope.target;
         let preference_list = ring.preference_list(target.partition);
@@ -126,8 +127,8 @@ impl ReplicaRead {
             io.me,
             |node| io.cluster.is_up(node),
         );
-        let mut read = ReplicaRead { quorum: Some(quorum), trace };
-        let step = read.execute(io, envelope, lookup, actions);
+        let mut read = ReplicaRead { quorum: Some(quorum), lookup, trace };
+        let step = read.execute(io, envelope, actions);
         (read, step)
     }
 
@@ -136,13 +137,7 @@ impl ReplicaRead {
         self.quorum.as_ref().is_none_or(QuorumRead::is_finished)
     }
 
-    pub fn step(
-        &mut self,
-        io: &mut Io<'_>,
-        envelope: &mut Envelope,
-        lookup: Lookup<'_>,
-        input: ReadInput,
-    ) -> ReadStep {
+    pub fn step(&mut self, io: &mut Io<'_>, envelope: &mut Envelope, input: ReadInput) -> ReadStep {
         let Some(quorum) = &mut self.quorum else { return ReadStep::default() };
         let mut record = |node, response: Option<&ReadResponse>| {
             self.trace.iter_mut().for_each(|trace| trace.on_response(node, response));
@@ -176,14 +171,13 @@ impl ReplicaRead {
             ReadInput::Hedge => quorum.on_hedge(),
             ReadInput::Deadline => quorum.on_timeout(),
         };
-        self.execute(io, envelope, lookup, actions)
+        self.execute(io, envelope, actions)
     }
 
     fn execute(
         &mut self,
         io: &mut Io<'_>,
         envelope: &mut Envelope,
-        lookup: Lookup<'_>,
         actions: Vec<GetAction>,
     ) -> ReadStep {
         let (mut result, mut repairs, mut is_rebuilding) = (None, Repairs::default(), false);
@@ -193,11 +187,11 @@ impl ReplicaRead {
                     self.trace.iter_mut().for_each(|trace| trace.on_request(node));
                     let target = &envelope.target;
                     if node != io.me {
-                        let message = lookup.message(io, target, hash_only);
+                        let message = self.lookup.message(io, target, hash_only);
                         envelope.send_rpc(io, node, PendingRpc::Read, message);
                     } else if io.cluster.has_complete_replica(target.key.table(), target.partition)
                     {
-                        read_local_row(io, envelope, lookup.keys);
+                        read_local_row(io, envelope, &self.lookup.keys);
                     } else {
                         is_rebuilding = true;
                     }
@@ -212,22 +206,13 @@ impl ReplicaRead {
         }
         // The local read fails, so that a row not yet transferred does not count as absent.
         assert!(result.is_none(), "a read that queries a new replica has no result yet");
-        self.step(io, envelope, lookup, ReadInput::Peer(io.me, None))
+        self.step(io, envelope, ReadInput::Peer(io.me, None))
     }
 }
 
 /// Asks the local store for the item's row, with the state of these idempotency keys.
 pub(super) fn read_local_row(io: &mut Io<'_>, envelope: &Envelope, keys: &[IdempotencyRecord]) {
     let Target { partition, key, .. } = &envelope.target;
-    io.store(
-        Job::CoordinatorRead(envelope.id),
-        StoreRequest::read(*partition, key.clone(), keys, false),
-    );
-}
-
-/// Has anti-entropy repair the row if the local store found it corrupt.
-pub(super) fn report_if_corrupt<T>(io: &mut Io<'_>, target: &Target, reply: &StoreResult<T>) {
-    if let Err(error) = reply {
-        io.reload_trees_if_corrupt(target.partition, error);
-    }
+    let request = StoreRequest::read(*partition, key.clone(), keys, false);
+    io.store(Job::CoordinatorRead(envelope.id), request);
 }

@@ -11,7 +11,6 @@ use super::Event;
 use super::envelope::{Envelope, Kind, PendingRequestId};
 use super::locks::Acquisition;
 use super::read::Read;
-use super::timers::RequestTimers;
 use super::write::{Next, SharedState, Write};
 use crate::io::Io;
 use crate::message::{MAX_GROUP_SIZE, Rejection};
@@ -26,8 +25,8 @@ pub(super) struct Requests {
     pub reads: PendingMap<PendingRequestId, Box<Read>>,
     pub writes: PendingMap<PendingRequestId, Box<Write>>,
     pub shared: SharedState,
-    /// The timers of requests and of groups.
-    pub timers: RequestTimers,
+    /// When each request and group gets its next [`Event::Timer`].
+    pub timers: BTreeSet<(u64, PendingRequestId)>,
     /// Total payload size of all writes, groups and deferred requests.
     pub payload_bytes: usize,
 }
@@ -117,7 +116,7 @@ impl Requests {
     /// Frees what a request or a group has used.
     pub fn close(&mut self, io: &mut Io<'_>, envelope: &Envelope, payload_bytes: usize) {
         self.release_payload(payload_bytes);
-        self.timers.cancel((envelope.timer_ms, envelope.id));
+        self.timers.remove(&(envelope.timer_ms, envelope.id));
         envelope.cancel_rpcs(io);
     }
 

@@ -26,14 +26,14 @@ use std::mem;
 use kinfold_causality::siblings::SiblingSet;
 
 use self::forward::{FORWARD_HEDGE_MS, ForwardBackoff, Routing};
+use super::Event;
 use super::change::Change;
-use super::envelope::{Envelope, Origin, PendingRequestId, Timeout, quorum_unmet};
+use super::envelope::{Envelope, Origin, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::ItemLocks;
 use super::read::finish_merge;
-use super::replica_read::{ReadInput, ReplicaRead, report_if_corrupt};
+use super::replica_read::{ReadInput, ReplicaRead};
 use super::replication::{Plan, Replication, WriteResult, on_replica};
 use super::validation::{self, Validation};
-use super::{Event, WRITE_HEDGE_MS};
 use crate::effect::{ModuleResponse, StoreError};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response};
@@ -227,10 +227,7 @@ impl Write {
 
     pub fn on_event(&mut self, io: &mut Io<'_>, shared: &SharedState, event: Event) -> Next {
         match event {
-            Event::LocalRead(reply) => {
-                report_if_corrupt(io, &self.envelope.target, &reply);
-                self.step_read(io, shared, ReadInput::Local(reply))
-            }
+            Event::LocalRead(reply) => self.step_read(io, shared, ReadInput::Local(reply)),
             Event::ReplicaRead { from, response, .. } => {
                 self.step_read(io, shared, ReadInput::Peer(from, response))
             }

@@ -24,10 +24,7 @@ impl Group {
         let target = &self.envelope.target;
         let is_complete = !target.table.replicas.is_copying()
             && cx.io.cluster.has_complete_replica(target.table.id, target.partition);
-        if target.r > 1
-            || Group::lookup(&self.work, &self.keys, self.is_contended).claims_keys
-            || !is_complete
-        {
+        if target.r > 1 || self.claims_keys() || !is_complete {
             self.start_read(cx, is_complete && target.is_read_optional())
         } else {
             self.load_row(cx, SiblingSet::new())

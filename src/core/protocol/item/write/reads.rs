@@ -49,7 +49,7 @@ impl Write {
     }
 
     fn read_for_delete(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
-        let lookup = Lookup { keys: self.change.idempotency.as_slice(), ..Lookup::default() };
+        let lookup = Lookup { keys: Vec::from_iter(self.change.idempotency), ..Lookup::default() };
         let (read, step) = ReplicaRead::start(io, &mut self.envelope, lookup, None);
         self.read = Some(Box::new(read));
         self.on_delete_read_step(io, shared, step)
@@ -69,10 +69,7 @@ impl Write {
     ) -> Next {
         // A local failure has discarded the read, or the write has none.
         let Some(read) = &mut self.read else { return Next::Wait };
-        let is_applied =
-            matches!(self.stage, Stage::Stored { .. } | Stage::InGroup { ack: Some(_), .. });
-        let keys = if is_applied { &[] } else { self.change.idempotency.as_slice() };
-        let step = read.step(io, &mut self.envelope, Lookup { keys, ..Lookup::default() }, input);
+        let step = read.step(io, &mut self.envelope, input);
         if matches!(self.change.operation, ItemOperation::Delete { .. }) {
             return self.on_delete_read_step(io, shared, step);
         }
