@@ -141,6 +141,16 @@ impl Counters {
         operate(&self.0, key, json!({"add": amount})).await
     }
 
+    /// Resets a `pn-counter` to 0, or with a `context` subtracts only what its read returned. Returns
+    /// what remains.
+    pub async fn clear(
+        &self,
+        key: impl Into<Key>,
+        context: Option<&Context>,
+    ) -> Result<i64, ClientError> {
+        clear(&self.0, key, context).await
+    }
+
     /// Sets a counter in a strict table. If `min` is given, later operations that would go below it
     /// fail with [`ErrorKind::OperationRefused`](crate::ErrorKind::OperationRefused).
     pub async fn set(

@@ -50,7 +50,7 @@ impl Context {
 
     /// Returns the warning about the write that produced this context, if any. It starts with
     /// `not_indexed` if the value was stored but is missing from the table's indexes, and with
-    /// `not_deleted` if a concurrent operation kept a deleted item.
+    /// `not_deleted` if concurrent operations have limited a delete or a clear.
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }

@@ -76,7 +76,7 @@ export class Cart extends Collection<Record<string, number>> {
 }
 
 /** Integer counters. Requires the `pn-counter` reconciler, or `counter` in a strict table. */
-export class Counter extends DataType<number> {
+export class Counter extends Collection<number> {
   /** @internal */
   constructor(table: Table<number>) {
     super(table, () => 0);

@@ -13,7 +13,7 @@ export interface Written {
    * fencing token. Undefined in eventual tables. */
   version: number | undefined;
   /** Starts with `not_indexed` if the write stored a value that the table's indexes omit, and with
-   * `not_deleted` if a concurrent operation kept a deleted item. */
+   * `not_deleted` if concurrent operations have limited a delete or a clear. */
   warning?: string;
 }
 

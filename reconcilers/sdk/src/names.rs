@@ -94,6 +94,11 @@ impl<'a> DedupRecords<'a> {
         self.0.is_empty()
     }
 
+    /// Returns `actor`'s records, oldest first.
+    pub fn of_actor(&self, actor: &[u8]) -> impl Iterator<Item = Named> {
+        self.0.get(actor).into_iter().flat_map(RecordList::records)
+    }
+
     /// Returns the operations that more than one actor applied.
     #[inline]
     pub fn duplicates(&self) -> Duplicates<'a> {

@@ -29,7 +29,7 @@ use crate::access::{Caller, RequiredPermission};
 use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
-use crate::items::delete_warning;
+use crate::items::{clear, delete_warning};
 use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
@@ -274,7 +274,7 @@ async fn handle(
         cost.charge(node, to_execute.iter().copied().zip(&result));
         let timed_out = elapsed_ms() >= timeout_ms;
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
-        let warnings = delete_warnings(node, &to_execute, &result, remaining_ms).await;
+        let warnings = removal_warnings(node, &to_execute, &result, remaining_ms).await;
         let mut result = result.iter().zip(warnings);
         for (entry, has_memory) in chunk.iter().zip(has_memory) {
             match (has_memory, allow_reads || entry.kind != EntryKind::Get) {
@@ -346,25 +346,34 @@ async fn execute_chunk(
     result.map(|result| result.expect("each request has a result")).collect()
 }
 
-/// Returns the [`delete_warning`] of each executed request, from concurrent reads.
-async fn delete_warnings(
+/// Returns the warning of each executed clear and delete, the latter from concurrent reads.
+async fn removal_warnings(
     node: &Node,
     executed: &[&ValidatedEntry],
     results: &[EntryResult],
     timeout_ms: u64,
 ) -> Vec<Option<&'static str>> {
-    let mut checks = Vec::new();
+    let (mut checks, mut warnings) = (Vec::new(), vec![None; results.len()]);
     for (index, (entry, result)) in executed.iter().zip(results).enumerate() {
-        if let (EntryKind::Delete, NodeRequest::Eventual(item), EntryResult::Eventual(result)) =
-            (entry.kind, &entry.node_request, result)
-        {
-            let quorum =
-                QuorumOptions { r: item.r, w: item.w, strict: item.strict_quorum, timeout_ms };
-            let check = delete_warning::start_check(node, &entry.table, &entry.key, quorum, result);
-            checks.push((index, check));
+        let (NodeRequest::Eventual(item), EntryResult::Eventual(result)) =
+            (&entry.node_request, result)
+        else {
+            continue;
+        };
+        match &item.operation {
+            ItemOperation::Delete { .. } => {
+                let quorum =
+                    QuorumOptions { r: item.r, w: item.w, strict: item.strict_quorum, timeout_ms };
+                let check =
+                    delete_warning::start_check(node, &entry.table, &entry.key, quorum, result);
+                checks.push((index, check));
+            }
+            ItemOperation::Edit(edit) => {
+                warnings[index] = clear::warning(&entry.table, &edit.client_context, result)
+            }
+            _ => {}
         }
     }
-    let mut warnings = vec![None; results.len()];
     for (index, check) in checks {
         warnings[index] = check.await;
     }

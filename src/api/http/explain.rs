@@ -230,7 +230,7 @@ fn sibling_to_json(
         "node": names.name_of(dot.actor.node),
         "written_at": rfc3339(version.written_at_us),
         "size_bytes": version.value.as_ref().map_or(0, |value| value.len()),
-        "content_type": version.content_type.as_ref(),
+        "content_type": version.media_type(),
         "deleted": version.is_tombstone(),
         "hash": value_sha256(version),
         "made_by_fold": version.is_merge_result(dot),

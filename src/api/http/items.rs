@@ -459,10 +459,14 @@ async fn apply_operation(
     let is_minimal = prefers_return(header_flags, &parts.headers, "minimal");
     let omit_view = is_minimal || !target.may_read(request);
     let has_context = client_context.is_some();
+    let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
     let item_op = edits::build_operation(operation, client_context, omit_view);
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    let warning = cleared_read.and_then(|read| clear::warning(&target.table, &read, &result));
     if !omit_view {
-        return to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write);
+        let response =
+            to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
+        return Ok(index_warnings::attach(response, warning));
     }
     let result = match result {
         // Only an editable type can name the client's own writes apart from the others in a state.
@@ -472,13 +476,9 @@ async fn apply_operation(
         result => without_view(result),
     };
     let preference = is_minimal.then_some("return=minimal");
-    edits::edit_response(
-        target,
-        request,
-        result,
-        has_context && target.table.is_editable(),
-        preference,
-    )
+    let has_copy = has_context && target.table.is_editable();
+    let response = edits::edit_response(target, request, result, has_copy, preference)?;
+    Ok(index_warnings::attach(response, warning))
 }
 
 /// Strips the value from an operation's result, for a client that does not want it or may not read

@@ -67,7 +67,7 @@ const SIBLING_OVERHEAD_BYTES: usize = 256;
 /// null for a tombstone. Siblings with a TTL also have `expires`.
 pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
     let siblings = set.siblings().map(|(dot, version)| SiblingJson {
-        content_type: &version.content_type,
+        content_type: version.media_type(),
         dot: dot.to_string(),
         expires: format_expiry(version.expires_at_us()),
         #[cfg(feature = "next-release")]

@@ -57,6 +57,18 @@ pub fn needs_lookup(set: &SiblingSet, idempotency: IdempotencyRecord) -> bool {
     may_have_evicted_keys(set) && !idempotency.is_key_in(set.context())
 }
 
+/// Returns the keys of the siblings that so many keyed writes have followed that a replica without
+/// the sibling has evicted its key.
+pub fn keys_of_old_siblings(set: &SiblingSet) -> impl Iterator<Item = IdempotencyRecord> + '_ {
+    set.siblings().filter_map(|(_, version)| {
+        let dot = version.idempotency_dot()?;
+        let newer_keys =
+            keys_in_context(set.context()).filter(|key| key.written_at_us > version.written_at_us);
+        (newer_keys.count() >= MAX_IDEMPOTENCY_KEYS)
+            .then(|| IdempotencyRecord::from_hashes(dot.actor.epoch.0, dot.counter))
+    })
+}
+
 /// Returns the hashes of the `keys` that [need a lookup](needs_lookup).
 pub fn hashes_to_look_up(set: &SiblingSet, keys: &[IdempotencyRecord]) -> Vec<u64> {
     keys.iter().filter(|key| needs_lookup(set, **key)).map(|key| key.key_hash()).collect()

@@ -3,7 +3,8 @@
 //! A client retries with the same `Idempotency-Key`, from which every node derives the same
 //! synthetic [`Dot`]. That dot is added to the item's [`Context`] and stored in the version, which
 //! also has a regular dot that contexts cover permanently. When replicas merge two versions of the
-//! same write, the one with the lower dot survives, and a context that covers either covers both.
+//! same write, the one with the lower dot survives with the earlier timestamp, and a context that
+//! covers either covers both.
 //!
 //! Guarantees: an item retains its latest [`MAX_IDEMPOTENCY_KEYS`] keys regardless of other writes,
 //! and for a day after its deletion. Stores retain [evicted keys](crate::evicted_keys) for a
@@ -11,9 +12,9 @@
 //!
 //! # Operations
 //!
-//! A CRDT operation updates the state in place and records its key in the context. All attempts go
-//! to the item's first live primary, which detects the retry. If that primary stored the operation
-//! but crashed before replicating it, the next primary applies it again. A replica that merges both
+//! A CRDT operation updates the state in place and records its key in the context. With read and write
+//! quorums above 1, coordinators store only one attempt. Otherwise, or after two faults, one may have
+//! stored an attempt without replicating it, and another applies it again. A replica that merges both
 //! results drops the older one, provided that it has seen everything else in it. The newer one is
 //! always kept, because the module may have discarded the contribution that its node made to the
 //! older one.
@@ -25,8 +26,8 @@
 //!
 //! # Limits
 //!
-//! An operation can be applied twice if its key was purged, if the recovering primary has other
-//! unreplicated writes, or if its clock was ahead by more than the client's retry delay. Keys are
+//! Such a duplicate remains if its key was purged, if the recovering primary has other unreplicated
+//! writes, or if its clock was ahead by more than the client's retry delay. Keys are
 //! ignored while the cluster includes a node of release 0.1.
 
 use serde::{Deserialize, Serialize};

@@ -17,7 +17,7 @@ use crate::siblings::SiblingSet;
 /// The format version from which all nodes keep the reserved actor.
 pub const INCARNATION_FORMAT_VERSION: u32 = 8;
 /// The actor whose timestamp is the recorded incarnation.
-pub(crate) const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
+pub const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
 
 /// The timestamp of the last write to the item's predecessor, or 0 if none is known.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]

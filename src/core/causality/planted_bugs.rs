@@ -51,6 +51,8 @@ pub enum PlantedBug {
     ExpiredValueResurrected,
     /// Removing an expired item also supersedes a write that the removing node has not seen.
     RemovalCoversUnseen,
+    /// Of two attempts of a write, the surviving one keeps its own timestamp, even if it is later.
+    LateAttemptKeepsTimestamp,
 }
 
 impl Bug for PlantedBug {

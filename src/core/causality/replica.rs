@@ -332,7 +332,14 @@ fn join_planned_row(
 ) -> (Option<Row>, MutationOutcome) {
     // Report a conflict if the planned write's dot may already be in use: either this node has
     // written the item since, or a peer has replicated back a write that this node had lost.
-    let is_dot_used = |(dot, _): (Dot, _)| {
+    let is_dot_used = |(dot, version): (Dot, &Version)| {
+        // A peer that has accepted the planned write may have replicated it back already.
+        let context = row.set.context();
+        if context.max_counter(dot.actor) == dot.counter
+            && context.last_write_us(dot.actor) == version.written_at_us
+        {
+            return false;
+        }
         // Other siblings may be earlier writes that were left unmerged.
         let is_new = planned_row.set.len() == 1
             || planned_row.last_minted.is_some_and(|minted| minted.dot(dot.actor.node) == dot);

@@ -32,7 +32,7 @@ use crate::sorted_map::SortedMap;
 pub struct Version<Value = Bytes, Text = Arc<str>> {
     /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
-    /// The media type that the client supplied; empty for a tombstone.
+    /// The media type that the client supplied. A tombstone has none, or a record of what it removed.
     pub content_type: Text,
     /// Write timestamp from the coordinator's clock, in microseconds since the Unix epoch. Never
     /// earlier than a causal predecessor.
@@ -78,6 +78,11 @@ impl Version {
     /// `None` unless this sibling is a client write with an idempotency key.
     pub fn idempotency_dot(&self) -> Option<Dot> {
         self.origin_dot.filter(|dot| is_idempotency_key(dot.actor) && !is_marker_dot(*dot))
+    }
+
+    /// Returns the media type that clients see, which is empty for a tombstone.
+    pub fn media_type(&self) -> &str {
+        if self.is_tombstone() { "" } else { &self.content_type }
     }
 
     /// Returns whether this version, stored under `dot`, is the result of merging siblings.
@@ -411,22 +416,45 @@ impl SiblingSet {
             })
             .map(|(dot, version)| (*dot, version.clone()))
             .collect();
+        let earlier_attempts = self.earlier_attempts(other);
         let previous_sibling_count = self.siblings.len();
         self.siblings.retain(|dot, version| {
             other.siblings.contains_key(dot)
                 || (other.should_keep_sibling(*dot, version) && !duplicate_dots.contains(dot))
                 || is_planted(PlantedBug::SyncKeepsDominated)
         });
-        let siblings_changed =
+        let mut siblings_changed =
             self.siblings.len() != previous_sibling_count || !new_siblings.is_empty();
         for (dot, version) in new_siblings {
             self.siblings.insert(dot, version);
+        }
+        for (key, written_at_us) in earlier_attempts {
+            let survivor =
+                self.siblings.values_mut().find(|version| version.idempotency_dot() == Some(key));
+            if let Some(version) = survivor.filter(|version| version.written_at_us > written_at_us)
+            {
+                version.written_at_us = written_at_us;
+                siblings_changed = true;
+            }
         }
         let created_at_us = self.created_at_us();
         if created_at_us > 0 && !is_planted(PlantedBug::ExpiredValueResurrected) {
             self.siblings.retain(|_, version| version.expires_at_us() > created_at_us);
         }
         self.context.join(&other.context) || siblings_changed
+    }
+
+    /// Returns the key and the earlier timestamp of each write that the two sets have with different
+    /// timestamps. The surviving attempt takes it, so that a late one does not overtake later writes.
+    fn earlier_attempts(&self, other: &SiblingSet) -> Vec<(Dot, u64)> {
+        let earlier_attempt = |theirs: &Version| {
+            let key = theirs.idempotency_dot().filter(|key| self.context.covers(*key))?;
+            let ours = self.siblings.values().find(|ours| ours.idempotency_dot() == Some(key))?;
+            (ours.written_at_us != theirs.written_at_us
+                && !is_planted(PlantedBug::LateAttemptKeepsTimestamp))
+            .then_some((key, ours.written_at_us.min(theirs.written_at_us)))
+        };
+        other.siblings.values().filter_map(earlier_attempt).collect()
     }
 
     /// Returns whether a sibling that only the other replica has survives a merge with this set. If

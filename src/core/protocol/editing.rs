@@ -12,6 +12,7 @@
 //! preserves concurrent changes. Once that context is too long for a header, the client must read.
 
 mod clear;
+pub mod deletion;
 
 use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context, MAX_CLOUD_DOTS};

@@ -140,6 +140,12 @@ impl QuorumRead {
         self.is_finished
     }
 
+    /// Returns whether replicas have returned different states.
+    pub fn has_joined_states(&self) -> bool {
+        let differs = |replica: &Replica| matches!(replica.status, ReplicaReadStatus::StateMerged(hash) if hash != self.joined_hash);
+        self.replicas.iter().any(differs)
+    }
+
     /// Handles a replica's response.
     pub fn on_response(&mut self, node: NodeId, response: ReadResponse) -> Vec<GetAction> {
         let hash = match &response {

@@ -48,6 +48,8 @@ pub(super) enum PendingRpc {
     Read(PendingRequestId),
     /// A replica write for a client request.
     Write(PendingRequestId),
+    /// A row that a group has proposed to a replica.
+    Proposal(PendingRequestId),
     /// A client request that was forwarded to another coordinator.
     Forward(PendingRequestId),
     /// A hint delivery.
@@ -67,6 +69,8 @@ pub(super) enum PendingRpc {
 pub(super) enum Job {
     /// Reads the local row for a client request.
     CoordinatorRead(PendingRequestId),
+    /// Reads the local row that a group will update.
+    LoadRow(PendingRequestId),
     /// Updates the local row for a client request.
     CoordinatorWrite(PendingRequestId),
     /// Calls a module for a client request.
@@ -90,6 +94,8 @@ pub(super) enum Job {
         id: MessageId,
         partition: Partition,
         hint_for: Option<NodeId>,
+        /// Hashes of the write's idempotency keys that are claimed on this node.
+        claimed_keys: Vec<u64>,
     },
     /// Read-repairs the local row.
     LocalReadRepair,
@@ -390,9 +396,12 @@ impl<'a> Io<'a> {
         let Some(address) = self.cluster.membership.address(to).cloned() else {
             return false;
         };
-        if let Message::Write { key, set, .. } = &message
-            && self.check_row_size(to, key, set).is_err()
-        {
+        let size_check = match &message {
+            Message::Write { key, set, .. } => self.check_row_size(to, key, set),
+            Message::Propose { key, set, .. } => self.check_row_size(to, key, set),
+            _ => Ok(()),
+        };
+        if size_check.is_err() {
             return false;
         }
         self.effects.push(Effect::Send { to, address, message });

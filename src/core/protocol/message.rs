@@ -490,6 +490,24 @@ pub enum Message {
         response: Box<ReadResponse>,
         key_hashes: Vec<u64>,
     },
+    /// Like a `GroupRead` of the full state, but replaces the claims whose lease has ended.
+    TakeOver {
+        #[serde(serialize_with = "format::only_since::<9, _, _>")]
+        id: MessageId,
+        partition: Partition,
+        key: ItemKey,
+        keys: Vec<IdempotencyRecord>,
+    },
+    /// Like a `Write` of operations that the coordinator has not stored yet. The replica rejects it if
+    /// another attempt has claimed one of their idempotency keys.
+    Propose {
+        #[serde(serialize_with = "format::only_since::<9, _, _>")]
+        id: MessageId,
+        partition: Partition,
+        key: ItemKey,
+        set: Box<SiblingSet>,
+        key_hashes: Vec<u64>,
+    },
 }
 
 impl Message {
@@ -499,7 +517,9 @@ impl Message {
         match self {
             Message::Read { id, .. }
             | Message::GroupRead { id, .. }
+            | Message::TakeOver { id, .. }
             | Message::Write { id, .. }
+            | Message::Propose { id, .. }
             | Message::Forward { id, .. }
             | Message::PeerRequest { id, .. } => Some(*id),
             Message::ReadResponse { .. }

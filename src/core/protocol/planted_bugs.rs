@@ -113,9 +113,23 @@ pub enum PlantedBug {
     GroupIgnoresDeadlines,
     /// A request joins a group whose quorum read has begun.
     LateRequestSharesRead,
-    /// A retry whose first attempt may be stored elsewhere is recorded among the node's ordinary
-    /// operations, which soon evict it.
-    ContestedRetryUsesMainActor,
+    /// A coordinator stores keyed operations before another replica has them, whoever has claimed
+    /// their keys.
+    OperationStoredLocallyFirst,
+    /// A retry is applied although another coordinator has claimed its key.
+    ContestedKeyApplied,
+    /// A replica stores a proposal whose key another attempt has taken over.
+    ProposalIgnoresClaims,
+    /// A coordinator mints the dot of an unanswered proposal again.
+    ProposedDotReused,
+    /// An operation mints a dot while the store is minting one for a delete.
+    OperationOvertakesPlainWrite,
+    /// A delete that races with an operation keeps the contents that its client had read.
+    TombstoneRemovesNothing,
+    /// A read does not look up the evicted keys of old siblings.
+    ReadIgnoresEvictedKeys,
+    /// Evicted idempotency keys expire while a member is down.
+    KeysExpireDuringOutage,
     /// A write is merged without asking other replicas for its idempotency key.
     MergeSkipsKeyLookup,
     /// A restarted node serves requests without the current version of a module.

@@ -35,7 +35,8 @@ pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
 /// The digests of the released and latest builds of the types that have the operation `clear`.
 static CLEARABLE_DIGESTS: LazyLock<Vec<Digest>> = LazyLock::new(|| {
     let builds = built_ins().iter().chain(LATEST_BUILT_INS);
-    let clearable = builds.filter(|(name, _)| matches!(*name, "or-cart" | "or-set" | "lww-map"));
+    let clearable =
+        builds.filter(|(name, _)| matches!(*name, "or-cart" | "or-set" | "lww-map" | "pn-counter"));
     clearable.map(|(_, bytes)| digest_of(bytes)).collect()
 });
 

@@ -618,6 +618,7 @@ mod tests {
     mod item_cluster;
     mod maintenance_costs;
     pub(crate) mod model;
+    mod one_fault;
     mod planted_bugs;
     mod rebuild;
     mod repair;

@@ -71,6 +71,14 @@ impl Tracer {
                 let hint = hint_for.map_or(String::new(), |node| format!(", hint for {node}"));
                 Some((key.clone(), format!("sends {set:?}{hint}")))
             }
+            Message::TakeOver { id, key, .. } => {
+                track_request(id, key);
+                Some((key.clone(), "takes over idempotency keys".to_owned()))
+            }
+            Message::Propose { id, key, set, .. } => {
+                track_request(id, key);
+                Some((key.clone(), format!("proposes {set:?}")))
+            }
             Message::Forward { id, item } => {
                 track_request(id, &item.key);
                 Some((

@@ -34,7 +34,7 @@ class AsyncDataType(Generic[View]):
         return self._view((await self.table.get(key, **options)).value)
 
     async def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
-        """Deletes the item. A concurrent operation keeps all of its contents."""
+        """Deletes the item. A concurrent operation keeps it, and all of a counter's value."""
         await self.table.delete(key, **options)
 
     async def _operate(
@@ -50,7 +50,7 @@ class AsyncDataType(Generic[View]):
 
 
 class AsyncCollection(AsyncDataType[View]):
-    """Base class of carts, sets and maps."""
+    """Base class of carts, counters, sets and maps."""
 
     async def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
         """Removes all contents, or with a `context` only those that its read returned. Returns what
@@ -85,7 +85,7 @@ class AsyncCart(AsyncCollection[dict[str, int]]):
         return await self._operate(key, {"remove": thing}, **options)
 
 
-class AsyncCounter(AsyncDataType[int]):
+class AsyncCounter(AsyncCollection[int]):
     """Integer counters. Requires the `pn-counter` reconciler, or `counter` in a strict table."""
 
     _empty = int

@@ -34,7 +34,7 @@ class DataType(Generic[View]):
         return self._view(self.table.get(key, **options).value)
 
     def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
-        """Deletes the item. A concurrent operation keeps all of its contents."""
+        """Deletes the item. A concurrent operation keeps it, and all of a counter's value."""
         self.table.delete(key, **options)
 
     def _operate(self, key: Key, operation: object, **options: Unpack[OperateOptions]) -> View:
@@ -48,7 +48,7 @@ class DataType(Generic[View]):
 
 
 class Collection(DataType[View]):
-    """Base class of carts, sets and maps."""
+    """Base class of carts, counters, sets and maps."""
 
     def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
         """Removes all contents, or with a `context` only those that its read returned. Returns what
@@ -81,7 +81,7 @@ class Cart(Collection[dict[str, int]]):
         return self._operate(key, {"remove": thing}, **options)
 
 
-class Counter(DataType[int]):
+class Counter(Collection[int]):
     """Integer counters. Requires the `pn-counter` reconciler, or `counter` in a strict table."""
 
     _empty = int

@@ -62,7 +62,7 @@ class Written(str):
     fencing token."""
     warning: str = ""
     """Starts with `not_indexed` if the write stored a value that the table's indexes omit, and with
-    `not_deleted` if a concurrent operation kept a deleted item."""
+    `not_deleted` if concurrent operations have limited a delete or a clear."""
 
     def __new__(
         cls, context: str = "", etag: str = "", version: int | None = None, warning: str = ""

@@ -1,7 +1,7 @@
 //! A PN-counter: any replica can increment or decrement it without losing updates.
 //!
-//! An operation is `{"add":3}` or `{"add":-3}`, with a 64-bit integer. The view is the total as
-//! JSON: `-3`.
+//! An operation is `{"add":3}` or `{"add":-3}`, with a 64-bit integer, or `{"clear":true}`. The
+//! view is the total as JSON: `-3`.
 //!
 //! The total counts each operation once, in any merge order, even if several nodes applied a
 //! retried operation. An operation that overflows its actor's 64-bit sum is rejected; the total
@@ -24,6 +24,15 @@
 //!
 //! On nodes that have seen the item deleted, sums restart from zero with higher counters.
 //!
+//! # Clearing
+//!
+//! A clear gives each actor an *offset*: an entry whose id is the actor's with a prefix, with the
+//! counter of the last removed operation and the negated sum up to it. Offsets join like sums, so
+//! concurrent clears subtract an addition once. Older modules treat them as idle actors.
+//!
+//! A clear of an earlier version finds that sum from the records of the later operations. It is
+//! rejected if one of them has no record.
+//!
 //! # Retried operations
 //!
 //! Each actor also records the ids and amounts of its recent operations
@@ -42,8 +51,11 @@
 //! The merge laws hold because the join is the per-actor maximum of `(counter, sum)`, which
 //! operations only increase. Deduplication records come from the state with the greater pair.
 
+use std::mem;
+
 use kinfold_reconciler::bytes::compare;
-use kinfold_reconciler::names::DedupRecords;
+use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::names::{DedupRecords, Named};
 use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 use kinfold_reconciler::{
@@ -52,6 +64,8 @@ use kinfold_reconciler::{
 use serde::Deserialize;
 
 const VERSION: u8 = 1;
+/// Starts the id of an actor's offset.
+const OFFSET_PREFIX: &[u8] = b"\xffcleared";
 
 /// The built-in `pn-counter` data type.
 pub struct PnCounter;
@@ -119,10 +133,15 @@ fn add(
     event: &Event,
     operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
-    let delta = parse(operation)?;
+    let (delta, scope) = parse(operation)?;
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
     if operation_id.is_some_and(|operation_id| state.dedup_log.contains(operation_id)) {
         return Ok(state.encode());
+    }
+    let offsets = scope.map_or(Ok(Vec::new()), |scope| state.offsets(&scope))?;
+    for (id, offset) in &offsets {
+        let entry = state.sums.get_or_default(id);
+        *entry = *offset.max(entry);
     }
     let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
     let duplicates = state.dedup_log.duplicates();
@@ -138,23 +157,39 @@ fn add(
     let sum = i128::from(actor_sum.sum) - reverted + i128::from(delta);
     let sum = i64::try_from(sum)
         .map_err(|_| format!("adding {delta} would overflow the counter's 64 bits on this node"))?;
-    *actor_sum = ActorSum { counter, sum };
+    let previous = mem::replace(actor_sum, ActorSum { counter, sum });
     if let Some(operation_id) = operation_id {
-        let operation = (operation_id, 0, delta);
+        let operation = (operation_id, tag(counter), delta);
         state.dedup_log.note(actor, operation, event.written_at, &duplicates);
+    } else {
+        // Mark the gap in the records, whose length could otherwise make the tags match again.
+        state.dedup_log.moved(actor, tag(previous.counter), 0);
     }
     Ok(state.encode())
 }
 
-fn parse(json: &[u8]) -> Result<i64, String> {
+/// Returns what a record keeps of its operation's counter: one byte that is never 0.
+fn tag(counter: u64) -> u64 {
+    counter % 127 + 1
+}
+
+/// Returns the amount to add, and the scope if the operation is a clear.
+fn parse(json: &[u8]) -> Result<(i64, Option<ClearScope<'_>>), String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct RawOperation {
-        add: i64,
+        add: Option<i64>,
+        clear: Option<bool>,
     }
 
+    if let Some(scope) = ClearScope::decode(json) {
+        return Ok((0, Some(scope)));
+    }
     let expected = |reason: &str| {
-        format!("an operation on a counter is {{\"add\":-3}}, with a 64-bit integer: {reason}")
+        format!(
+            "an operation on a counter is {{\"add\":-3}}, with a 64-bit integer, or \
+             {{\"clear\":true}}: {reason}"
+        )
     };
     // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() != Some(&b'{') {
@@ -162,7 +197,12 @@ fn parse(json: &[u8]) -> Result<i64, String> {
     }
     let fields: RawOperation =
         serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
-    Ok(fields.add)
+    match (fields.add, fields.clear) {
+        // A comma means a second key, even if its value is null.
+        (Some(delta), None) if !json.contains(&b',') => Ok((delta, None)),
+        (None, Some(true)) if !json.contains(&b',') => Ok((0, Some(ClearScope::default()))),
+        _ => Err(expected("expected exactly one of them")),
+    }
 }
 
 /// A decoded counter with one sum per actor. Actors borrow from the encoded state.
@@ -187,6 +227,47 @@ impl<'a> State<'a> {
         let duplicates = self.dedup_log.duplicates();
         let duplicated = duplicates.values().flat_map(|group| &group[1..]);
         sums.sum::<i128>() - duplicated.map(|(_, record)| i128::from(record.amount)).sum::<i128>()
+    }
+
+    /// Returns the id and the value of each offset that removes the additions in `scope`.
+    fn offsets(&self, scope: &ClearScope) -> Result<Vec<(Vec<u8>, ActorSum)>, String> {
+        let duplicates = self.dedup_log.duplicates();
+        let mut offsets = Vec::new();
+        for &(actor, ActorSum { counter: newest, sum }) in self.sums.iter() {
+            let counter = scope.last_removed(actor).min(newest);
+            if counter == 0 || actor.starts_with(OFFSET_PREFIX) {
+                continue;
+            }
+            let records = Vec::from_iter(self.dedup_log.of_actor(actor));
+            let (read, later) = usize::try_from(newest - counter)
+                .ok()
+                .and_then(|count| records.len().checked_sub(count))
+                .map(|start| records.split_at(start))
+                .filter(|(_, later)| {
+                    later
+                        .iter()
+                        .rev()
+                        .zip((0..=newest).rev())
+                        .all(|(record, counter)| record.counter == tag(counter))
+                })
+                .ok_or(
+                    "the counter cannot separate what you read from the later additions, because \
+                     they are too many or lack idempotency keys, so nothing was cleared: subtract \
+                     the value that you read instead",
+                )?;
+            let is_uncounted = |record: &&Named| {
+                duplicates.get(&record.name).is_some_and(|group| group[0].0 != actor)
+            };
+            let kept: i128 = later
+                .iter()
+                .chain(read.iter().filter(is_uncounted))
+                .map(|record| i128::from(record.amount))
+                .sum();
+            let sum = i64::try_from(kept - i128::from(sum))
+                .map_err(|_| "clearing would overflow the counter's 64 bits")?;
+            offsets.push(([OFFSET_PREFIX, actor].concat(), ActorSum { counter, sum }));
+        }
+        Ok(offsets)
     }
 
     fn join(mut self, other: State<'a>) -> State<'a> {

@@ -1,16 +1,32 @@
-//! Recognizes `{"clear":true}`, the only operation on a cart, set or map that takes a causal
-//! context in an eventual table.
+//! Recognizes `{"clear":true}`, the only operation on a cart, counter, set or map that takes a
+//! causal context in an eventual table.
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::context::{ActorCounters, Context};
+use kinfold_causality::dot::Actor;
+use kinfold_causality::idempotency::is_idempotency_key;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
+use kinfold_protocol::message::{Response, ValueResponse};
 use kinfold_reconcile::built_in_updates::supports_clear;
 
 use crate::problem::Problem;
 
 /// The first format version whose built-in modules have the operation.
 const CLEAR_MIN_VERSION: u32 = 8;
+/// The same for `pn-counter`.
+const COUNTER_CLEAR_MIN_VERSION: u32 = 9;
+/// The number of each actor's latest additions of a product that an `or-cart` keeps separate.
+const CART_SEPARATE_ADDITIONS: u64 = 8;
+
+const NOT_CLEARED: &str = "not_deleted: if a product was added eight times since your read, the \
+    cart still has the quantity of it that you read; compare the cart with your read, and set that \
+    product's quantity";
+
+fn has_type(table: &Table, name: &str) -> bool {
+    table.definition.reconciler.as_deref() == Some(name)
+}
 
 /// Returns whether the table's data type has the operation.
 pub fn is_supported(table: &Table) -> bool {
@@ -21,9 +37,32 @@ pub fn is_supported(table: &Table) -> bool {
 pub fn recognize(node: &Node, table: &Table, operation: &[u8]) -> Result<bool, Problem> {
     let is_clear = is_supported(table) && is_clear(operation);
     if is_clear {
-        node.cluster.require_format(CLEAR_MIN_VERSION, "clear operations")?;
+        let version = if has_type(table, "pn-counter") {
+            COUNTER_CLEAR_MIN_VERSION
+        } else {
+            CLEAR_MIN_VERSION
+        };
+        node.cluster.require_format(version, "clear operations")?;
     }
     Ok(is_clear)
+}
+
+/// Returns a warning if a clear with the context `read` may have kept some of what was read. A cart
+/// sums an actor's older additions, so that its state stays bounded, and cannot split that sum.
+pub fn warning(table: &Table, read: &Context, result: &Response) -> Option<&'static str> {
+    let (Response::Value(ValueResponse { context, .. }) | Response::Written { context }) = result
+    else {
+        return None;
+    };
+    let may_have_summed = |(actor, counters): (Actor, &ActorCounters)| {
+        let last_read = read.max_counter(actor);
+        let is_clear = counters.newest_us == context.newest_us();
+        let later =
+            counters.max_counter().saturating_sub(last_read).saturating_sub(is_clear.into());
+        !is_idempotency_key(actor) && last_read > 0 && later >= CART_SEPARATE_ADDITIONS
+    };
+    (has_type(table, "or-cart") && is_supported(table) && context.iter().any(may_have_summed))
+        .then_some(NOT_CLEARED)
 }
 
 /// Must accept every spelling that the modules accept, or they would clear without the context.

@@ -1,12 +1,14 @@
 //! Warns about a successful delete that left a data type's contents in place.
 //!
-//! A data type's whole state is one sibling, so an operation that the delete did not observe keeps
-//! everything. A read after the delete detects this, unless that operation is on other replicas.
+//! A data type's whole state is one sibling, so an operation that the delete did not observe keeps the
+//! item. Only a cart, set or map then loses what was read; see [`kinfold_protocol::editing::deletion`].
+//! A read after the delete detects this, unless that operation is on other replicas.
 //! Clients recognize the warnings by the prefix `not_deleted`.
 
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
+use kinfold_protocol::editing::deletion::removes_observed_contents;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use super::clear;
@@ -15,6 +17,8 @@ use crate::query::QuorumOptions;
 /// How long the read may delay the response to a delete that has already succeeded.
 const MAX_READ_MS: u64 = 1_000;
 
+const READ_AGAIN: &str =
+    "not_deleted: a concurrent operation kept the item; read it to see what remains";
 const USE_CLEAR: &str = "not_deleted: a concurrent operation kept the item, including contents \
     that you had read; to remove exactly those, send the operation {\"clear\":true} with the \
     context of your read";
@@ -45,7 +49,12 @@ pub fn start_check<'a>(
                 idempotency: None,
                 expires_at_us: None,
             });
-            Some((read, context, if clear::is_supported(table) { USE_CLEAR } else { DELETE_AGAIN }))
+            let warning = match clear::is_supported(table) {
+                true if removes_observed_contents(table) => READ_AGAIN,
+                true => USE_CLEAR,
+                false => DELETE_AGAIN,
+            };
+            Some((read, context, warning))
         }
         _ => None,
     };

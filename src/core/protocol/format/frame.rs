@@ -166,6 +166,12 @@ pub fn max_frame_bytes(message: &Message) -> usize {
         Message::Write { key, set, .. } => {
             MAX_SMALL_FRAME_BYTES + key.as_bytes().len() + set.max_encoded_bytes()
         }
+        Message::Propose { key, set, key_hashes, .. } => {
+            MAX_SMALL_FRAME_BYTES
+                + key.as_bytes().len()
+                + set.max_encoded_bytes()
+                + 10 * key_hashes.len()
+        }
         Message::ReadResponse { response: Ok(ReadResponse::State(set)), .. } => {
             MAX_SMALL_FRAME_BYTES + set.max_encoded_bytes()
         }

@@ -28,7 +28,12 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::PeerRequest { request, .. } => request.is_well_formed(),
         Message::PeerResponse { response, .. } => response.is_well_formed(),
         Message::Strict { message, .. } => message.is_well_formed(),
-        Message::GroupRead { keys, .. } => keys.len() <= MAX_GROUP_SIZE,
+        Message::GroupRead { keys, .. } | Message::TakeOver { keys, .. } => {
+            keys.len() <= MAX_GROUP_SIZE
+        }
+        Message::Propose { set, key_hashes, .. } => {
+            key_hashes.len() <= MAX_GROUP_SIZE && set.is_well_formed()
+        }
         Message::ContestedReadResponse { response, key_hashes, .. } => {
             key_hashes.len() <= MAX_GROUP_SIZE
                 && !matches!(&**response, ReadResponse::State(set) if !set.is_well_formed())

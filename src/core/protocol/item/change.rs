@@ -1,12 +1,11 @@
 //! What a client asks to write, and the version and the context that result from it.
 
-use std::sync::Arc;
-
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::Table;
 
+use crate::editing::deletion::tombstone_media_type;
 use crate::io::Io;
 use crate::message::ItemOperation;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -44,7 +43,7 @@ impl Change {
             ItemOperation::Put { value, content_type, .. } => {
                 (Some(value.clone()), content_type.clone())
             }
-            _ => (None, Arc::from("")),
+            _ => (None, tombstone_media_type(io, table, self.client_context())),
         };
         ClientWrite {
             client_context: self.client_context().clone(),

@@ -166,11 +166,6 @@ impl Envelope {
         self.last_rpc_at_ms = io.now.monotonic_ms;
     }
 
-    /// Returns whether a peer has yet to respond.
-    pub fn has_pending_rpc(&self, io: &Io<'_>) -> bool {
-        self.rpcs.iter().any(|id| io.pending_rpc_target(*id).is_some())
-    }
-
     /// Cancels the requests to which peers have not responded.
     pub fn cancel_rpcs(&self, io: &mut Io<'_>) {
         for id in &self.rpcs {

@@ -11,31 +11,40 @@
 //! the store after its own deadline. No response reveals a state that is not yet stored.
 
 mod apply;
-pub(super) mod merge;
+mod merge;
+pub(super) mod propose;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 
 use kinfold_causality::dot::Dot;
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
-use kinfold_causality::replica::LastMintedDot;
 use kinfold_causality::siblings::SiblingSet;
 
+use self::propose::{Proposal, Takeover};
 use super::Event;
+use super::claims::KeyClaims;
 use super::envelope::{Envelope, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::Acquisition;
 use super::operations::{PlannedOperation, RunningOperation};
 use super::replica_read::{Lookup, ReadInput, ReadResult, ReplicaRead, read_local_row};
 use super::replication::{Plan, Replication, WriteResult, on_replica, unknown_ring};
 use super::requests::Requests;
-use super::retries::RetryState;
 use super::write::{Next, SharedState, Write, process_paused};
-use crate::io::Io;
+use crate::io::{Io, Job};
 use crate::message::Rejection;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::put::{PutAction, QuorumWrite};
-use crate::replica::{Mutation, MutationOutcome, Row};
+use crate::replica::{MintParams, Mutation, MutationOutcome, Row};
 use crate::write_validation::WriteChecks;
+
+/// What groups need to detect retries, besides the items.
+#[derive(Default)]
+pub(super) struct RetryState {
+    pub key_claims: KeyClaims,
+    /// Whether the local store has failed the latest commit of a group.
+    has_store_failed: bool,
+}
 
 /// Everything besides itself that a group may change.
 pub(super) struct GroupContext<'a, 'io> {
@@ -52,7 +61,7 @@ impl GroupContext<'_, '_> {
         member: PendingRequestId,
         step: impl FnOnce(&mut Write, &mut Io<'_>, &SharedState) -> Next,
     ) -> Next {
-        self.requests.step_member(self.io, member, |write, io, shared| {
+        self.requests.step_write(self.io, member, |write, io, shared| {
             write.leave_group();
             step(write, io, shared)
         })
@@ -60,18 +69,16 @@ impl GroupContext<'_, '_> {
 }
 
 /// What a group's members have in common.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
-    Merge {
-        /// The wall clock before the read began.
-        started_at_us: u64,
-        /// Whether other replicas were asked for the idempotency keys.
-        has_looked_up_keys: bool,
-    },
-    Operations {
-        is_deduplicated_by_module: bool,
-        /// Hashes of the keys that another coordinator has [claimed](super::retries).
-        contested_keys: BTreeSet<u64>,
-    },
+    /// Puts and deletes, with the wall clock before the read began.
+    Merge { started_at_us: u64 },
+    /// Operations that are stored locally first.
+    Operations,
+    /// Operations whose keys the read claims, and that are [proposed](propose).
+    Proposal,
+    /// The same, for keys that another attempt has claimed.
+    Takeover,
 }
 
 /// The row that a group is building.
@@ -84,8 +91,6 @@ struct Draft {
     row: Row,
     /// The keys and timestamps of the writes in `row`, whose context may be too small for all.
     applied_keys: Vec<(IdempotencyRecord, u64)>,
-    /// The last dot of the item's [retry actor](super::retries) in `row`.
-    retry_dot: Option<LastMintedDot>,
 }
 
 enum Stage {
@@ -94,7 +99,8 @@ enum Stage {
         read: Box<ReplicaRead>,
         is_optional: bool,
     },
-    /// The group has read this state, and passed on its lock meanwhile.
+    TakingOver(Box<Takeover>),
+    /// The group has read this state. It waits for its lock, or for the item's plain writes.
     Queued(SiblingSet),
     /// The store is reading the row with which this state will be joined.
     LoadingRow(SiblingSet),
@@ -107,6 +113,8 @@ enum Stage {
     Applying(Box<Draft>, Box<RunningOperation>),
     /// A check of that operation's result is running.
     Validating(Box<Draft>, Box<PlannedOperation>, Box<WriteChecks>),
+    /// No other replica has accepted the row yet. The mutation stores it locally.
+    Proposing(Box<Draft>, Box<Plan>, Box<Mutation>),
     Storing(Box<Draft>, Box<Plan>),
     Replicating(Box<Replication>),
     Ended,
@@ -123,6 +131,11 @@ pub(super) struct Group {
     planned: Vec<PendingRequestId>,
     /// The idempotency keys of all members.
     keys: Vec<IdempotencyRecord>,
+    /// Hashes of those that another attempt has [claimed](super::claims).
+    contested_keys: BTreeSet<u64>,
+    proposal: Proposal,
+    /// Whether other replicas may have the row before the local store does.
+    has_proposed: bool,
     /// Whether the group started with several members.
     is_contended: bool,
     /// Whether its first member is an operation that has conflicted too often.
@@ -144,21 +157,18 @@ impl Group {
         members: Vec<PendingRequestId>,
     ) -> Box<Self> {
         cx.requests.shared.locks.transfer(members[0], &envelope);
-        let (mut keys, mut is_deduplicated_by_module) = (Vec::new(), false);
+        let mut keys = Vec::new();
         for &id in &members {
             let member = cx.requests.expect_write_mut(id);
             member.on_joined(envelope.id);
             keys.extend(member.change().idempotency);
-            is_deduplicated_by_module |= member.is_deduplicated_by_module(cx.io);
         }
         let first = cx.requests.expect_write(members[0]);
-        let work = if first.change().operation.is_operation() {
-            let claimed_keys = if is_deduplicated_by_module { &keys[..] } else { &[] };
-            let contested_keys =
-                cx.retries.key_claims.claim(cx.io.me, claimed_keys).into_iter().collect();
-            Work::Operations { is_deduplicated_by_module, contested_keys }
-        } else {
-            Work::Merge { started_at_us: cx.io.now.wall_us, has_looked_up_keys: false }
+        let work = match (first.is_proposed(cx.io), first.is_contested()) {
+            (true, true) => Work::Takeover,
+            (true, false) => Work::Proposal,
+            _ if first.change().operation.is_operation() => Work::Operations,
+            _ => Work::Merge { started_at_us: cx.io.now.wall_us },
         };
         let mut group = Box::new(Group {
             envelope,
@@ -169,13 +179,19 @@ impl Group {
             waiting: members.into(),
             planned: Vec::new(),
             keys,
+            contested_keys: BTreeSet::new(),
+            proposal: Proposal::default(),
+            has_proposed: false,
             has_abandoned_read: false,
             has_responded: false,
             payload_bytes: 0,
         });
-        group.stage = match group.work {
+        if work == Work::Proposal {
+            group.claim_locally(cx, false);
+        }
+        group.stage = match work {
             Work::Merge { .. } => group.read_for_merge(cx),
-            Work::Operations { .. } => group.read_for_operations(cx),
+            _ => group.read_for_operations(cx),
         };
         group
     }
@@ -204,18 +220,26 @@ impl Group {
 
     pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
         self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
-            (stage, Event::ReplicaRead { from, response, contested_keys: hashes }) => {
-                if let Work::Operations { contested_keys, .. } = &mut self.work {
-                    contested_keys.extend(hashes);
+            (stage, Event::ReplicaRead { from, response, contested_keys }) => {
+                self.contested_keys.extend(contested_keys);
+                match stage {
+                    Stage::TakingOver(takeover) => {
+                        self.on_takeover_response(cx, takeover, from, response)
+                    }
+                    stage => self.step_read(cx, stage, ReadInput::Peer(from, response)),
                 }
-                self.step_read(cx, stage, ReadInput::Peer(from, response))
             }
+            (stage, Event::Verdict { from, verdict }) => self.on_verdict(cx, stage, from, verdict),
             (Stage::Queued(quorum_state), Event::LockAcquired) => self.load_row(cx, quorum_state),
-            (Stage::LoadingRow(quorum_state), Event::LocalRead(Ok(row))) => {
+            (Stage::LoadingRow(quorum_state), Event::RowLoaded(Ok(row))) => {
                 self.on_row_loaded(cx, row.map(|(row, _)| row).unwrap_or_default(), &quorum_state)
             }
-            (Stage::LoadingRow(_), Event::LocalRead(Err(error)))
-            | (Stage::Storing(..), Event::LocalWrite(Err(error))) => {
+            (Stage::LoadingRow(_), Event::RowLoaded(Err(error))) => {
+                self.dismiss_all(cx, |write, io, shared| write.fail(io, shared, error.clone()))
+            }
+            (Stage::Storing(..), Event::LocalWrite(Err(error))) => {
+                cx.retries.has_store_failed = true;
+                self.abandon_commit(cx);
                 self.dismiss_all(cx, |write, io, shared| write.fail(io, shared, error.clone()))
             }
             (stage, Event::LocalRead(reply)) => self.step_read(cx, stage, ReadInput::Local(reply)),
@@ -233,13 +257,17 @@ impl Group {
             }
             (Stage::Storing(..), Event::LocalWrite(Ok(MutationOutcome::Conflict(_)))) => {
                 cx.io.counters.cas_conflicts += 1;
-                self.dismiss_all(cx, |write, io, _| write.on_conflict(io))
+                self.abandon_commit(cx);
+                self.dismiss_all(cx, Write::on_conflict)
             }
             (Stage::Replicating(replication), Event::ReplicaWrite { from, is_stored }) => {
                 self.step_replication(cx, replication, on_replica(from, is_stored))
             }
             (stage, Event::Timer) => self.on_timer(cx, stage),
-            (stage @ (Stage::Storing(..) | Stage::Replicating(_)), Event::ProcessPause) => stage,
+            (
+                stage @ (Stage::Proposing(..) | Stage::Storing(..) | Stage::Replicating(_)),
+                Event::ProcessPause,
+            ) => stage,
             (stage, Event::ProcessPause) if self.has_responded => stage,
             (stage, Event::ProcessPause) => {
                 self.reject_all(cx, process_paused());
@@ -249,19 +277,18 @@ impl Group {
         };
     }
 
-    fn claims_keys(&self) -> bool {
-        matches!(self.work, Work::Operations { is_deduplicated_by_module: true, .. })
-            && !self.keys.is_empty()
+    fn mint_params(&self, cx: &mut GroupContext<'_, '_>) -> MintParams {
+        cx.requests.shared.ended_actors.mint_params(cx.io, &self.envelope.target.key)
     }
 
     fn start_read(&mut self, cx: &mut GroupContext<'_, '_>, is_optional: bool) -> Stage {
         cx.requests.shared.locks.start_read(cx.io, &self.envelope);
         let lookup = Lookup {
             keys: self.keys.clone(),
-            claims_keys: self.claims_keys(),
+            claims_keys: self.work == Work::Proposal,
             // The replicas of a contended item differ, so a hash would only add a round trip.
             needs_full_states: self.is_contended,
-            prefers_local: false,
+            ..Lookup::default()
         };
         // The group's own write repairs the replicas.
         let (read, (result, _)) = ReplicaRead::start(cx.io, &mut self.envelope, lookup, None);
@@ -289,6 +316,7 @@ impl Group {
     ) -> Stage {
         match result {
             None => Stage::Reading { read, is_optional },
+            Some(Ok((set, _))) if self.work == Work::Takeover => self.take_over(cx, set),
             Some(Ok((set, _))) => self.lock_and_load_row(cx, set),
             Some(Err(_)) if is_optional && !self.envelope.is_past_deadline(cx.io) => {
                 self.abandon_read(cx)
@@ -320,10 +348,16 @@ impl Group {
     }
 
     fn load_row(&mut self, cx: &mut GroupContext<'_, '_>, quorum_state: SiblingSet) -> Stage {
+        if !matches!(self.work, Work::Merge { .. })
+            && !is_planted(PlantedBug::OperationOvertakesPlainWrite)
+            && !cx.requests.shared.locks.start_operations(&self.envelope)
+        {
+            return Stage::Queued(quorum_state);
+        }
         if is_planted(PlantedBug::LateRequestSharesRead) {
             self.add_late_members(cx);
         }
-        read_local_row(cx.io, &self.envelope, &self.keys);
+        read_local_row(cx.io, &self.envelope, &self.keys, Job::LoadRow);
         Stage::LoadingRow(quorum_state)
     }
 
@@ -351,18 +385,10 @@ impl Group {
         let mut row = base_row.clone();
         row.set.sync(quorum_state);
         let loaded_at_ms = cx.io.now.monotonic_ms;
-        let draft = Box::new(Draft {
-            base_row,
-            loaded_at_ms,
-            row,
-            applied_keys: Vec::new(),
-            retry_dot: None,
-        });
+        let draft = Box::new(Draft { base_row, loaded_at_ms, row, applied_keys: Vec::new() });
         match self.work {
-            Work::Merge { started_at_us, has_looked_up_keys } => {
-                self.merge_writes(cx, draft, started_at_us, has_looked_up_keys)
-            }
-            Work::Operations { .. } => self.apply_operations(cx, draft),
+            Work::Merge { started_at_us } => self.merge_writes(cx, draft, started_at_us),
+            _ => self.apply_operations(cx, draft),
         }
     }
 
@@ -404,17 +430,40 @@ impl Group {
                 cx.requests.writes.get_mut(id).map_or(0, |member| member.on_submitted());
         }
         let mutation = self.mutation(cx.io, &mut draft);
+        if self.is_proposal() {
+            self.propose(cx, draft, Box::new(plan), mutation)
+        } else {
+            self.store(cx, draft, Box::new(plan), mutation)
+        }
+    }
+
+    fn is_proposal(&self) -> bool {
+        matches!(self.work, Work::Proposal | Work::Takeover)
+    }
+
+    fn store(
+        &self,
+        cx: &mut GroupContext<'_, '_>,
+        draft: Box<Draft>,
+        plan: Box<Plan>,
+        mutation: Mutation,
+    ) -> Stage {
         plan.submit(cx.io, &self.envelope, mutation);
-        Stage::Storing(draft, Box::new(plan))
+        Stage::Storing(draft, plan)
     }
 
     /// Builds the mutation that stores the row.
     ///
     /// A compare-and-swap leaves a single version, but rarely succeeds while peers write the item too.
-    /// The row is then joined with the current one, and their writes remain as siblings.
+    /// The row is then joined with the current one, and their writes remain as siblings. So is a
+    /// proposed row, which can no longer be withdrawn.
     fn mutation(&self, io: &Io<'_>, draft: &mut Draft) -> Mutation {
         let base_row = mem::take(&mut draft.base_row);
-        if !self.is_contended && !self.is_starving && !self.has_abandoned_read {
+        if !self.is_contended
+            && !self.is_starving
+            && !self.has_abandoned_read
+            && !self.is_proposal()
+        {
             return Mutation::Replace { expected: base_row.set.hash(), row: draft.row.clone() };
         }
         // Exceed the context's limit, so that each replica's store evicts the oldest keys and retains them.
@@ -430,12 +479,13 @@ impl Group {
     /// Passes on the lock, and replicates the row that the store has committed.
     fn replicate(&mut self, cx: &mut GroupContext<'_, '_>, draft: Draft, plan: Plan) -> Stage {
         let key = &self.envelope.target.key;
-        if let Some(retry_dot) = draft.retry_dot {
-            cx.retries.actors.record(key, retry_dot);
-        }
-        cx.retries.key_claims.release(draft.row.set.context());
+        cx.retries.has_store_failed = false;
+        cx.retries.key_claims.end_write(&self.proposal.key_hashes, true);
         cx.requests.shared.locks.release_if_held(cx.io, key, self.envelope.id);
-        let (replication, result) = plan.replicate(cx.io, &mut self.envelope, draft.row.set);
+        let (replication, result) =
+            plan.replicate(cx.io, &mut self.envelope, draft.row.set, |quorum| {
+                self.proposal.start_replication(quorum)
+            });
         self.on_write_result(cx, Box::new(replication), result)
     }
 
@@ -460,8 +510,7 @@ impl Group {
                 self.has_responded = true;
                 for member in self.planned.drain(..) {
                     cx.io.counters.quorum_met += 1;
-                    cx.requests
-                        .step_member(cx.io, member, |write, io, _| write.on_group_quorum(io));
+                    cx.requests.step_write(cx.io, member, |write, io, _| write.on_group_quorum(io));
                 }
             }
             Some(Err(acks)) => {
@@ -480,6 +529,7 @@ impl Group {
                 cx.io.counters.hedged += 1;
                 match stage {
                     Stage::Reading { is_optional: true, .. } => self.abandon_read(cx),
+                    Stage::TakingOver(takeover) => self.finish_takeover(cx, *takeover),
                     Stage::Replicating(replication) => {
                         self.step_replication(cx, replication, QuorumWrite::on_hedge)
                     }
@@ -491,7 +541,12 @@ impl Group {
                     self.step_replication(cx, replication, QuorumWrite::on_timeout);
                     Stage::Ended
                 }
-                Stage::Reading { .. } | Stage::Queued(_) => {
+                Stage::Proposing(..) => {
+                    self.abandon_commit(cx);
+                    self.time_out(cx, true);
+                    Stage::Ended
+                }
+                Stage::Reading { .. } | Stage::TakingOver(_) | Stage::Queued(_) => {
                     let stage = self.step_read(cx, stage, ReadInput::Deadline);
                     self.time_out(cx, false);
                     self.abort(cx, &stage)

@@ -4,6 +4,10 @@
 //! A [group](super::group_commit) needs the lock from the read of its local row until its commit. It
 //! also holds it during its quorum read, so that the next group can gather, unless that would make
 //! a request wait for more replicas than its own quorum.
+//!
+//! A plain put or delete takes no lock, and the store mints its dot. Operations send their dots to
+//! other replicas before the store can detect a collision, so they wait for such writes, and new ones
+//! wait for them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,11 +42,21 @@ impl Claimant {
     }
 }
 
+/// What the holder of a lock is doing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    /// It waits for its quorum read.
+    Reading,
+    /// It waits until the store has finished the item's plain writes.
+    AwaitingPlainWrites,
+    ApplyingOperations,
+    Other,
+}
+
 /// The lock of one item, and its queue.
 struct ItemQueue {
     holder: Claimant,
-    /// Whether the holder is a group that waits for its quorum read.
-    is_holder_reading: bool,
+    activity: Activity,
     waiters: VecDeque<Claimant>,
 }
 
@@ -56,25 +70,60 @@ pub(super) enum Acquisition {
 
 /// The items that a merge or an operation has locked.
 #[derive(Default)]
-pub(super) struct ItemLocks(BTreeMap<ItemKey, ItemQueue>);
+pub(super) struct ItemLocks {
+    queues: BTreeMap<ItemKey, ItemQueue>,
+    /// The number of each item's plain writes that the store has yet to finish.
+    plain_writes: BTreeMap<ItemKey, usize>,
+}
 
 impl ItemLocks {
     pub fn is_locked(&self, key: &ItemKey) -> bool {
-        self.0.contains_key(key)
+        self.queues.contains_key(key)
+    }
+
+    /// Returns whether a plain write must wait for the lock, because operations are minting dots.
+    pub fn excludes_plain_writes(&self, key: &ItemKey) -> bool {
+        let activity = self.queues.get(key).map(|queue| queue.activity);
+        matches!(activity, Some(Activity::AwaitingPlainWrites | Activity::ApplyingOperations))
+    }
+
+    pub fn begin_plain_write(&mut self, key: &ItemKey) {
+        *self.plain_writes.entry(key.clone()).or_default() += 1;
+    }
+
+    pub fn end_plain_write(&mut self, io: &mut Io<'_>, key: &ItemKey) {
+        let (key, count) = self.plain_writes.remove_entry(key).expect("the write has begun");
+        if count > 1 {
+            self.plain_writes.insert(key, count - 1);
+        } else if let Some(queue) = self.queues.get_mut(&key)
+            && queue.activity == Activity::AwaitingPlainWrites
+        {
+            queue.activity = Activity::ApplyingOperations;
+            io.queue_event(InternalEvent::Resume(queue.holder.id));
+        }
+    }
+
+    /// Excludes new plain writes. Returns false if the group must wait for earlier ones; it then gets
+    /// [`Event::LockAcquired`](super::Event::LockAcquired).
+    pub fn start_operations(&mut self, group: &Envelope) -> bool {
+        let is_ready = !self.plain_writes.contains_key(&group.target.key);
+        self.held_by(&group.target.key, group.id).activity =
+            if is_ready { Activity::ApplyingOperations } else { Activity::AwaitingPlainWrites };
+        is_ready
     }
 
     /// Acquires the lock, or queues the claimant.
     pub fn acquire(&mut self, io: &mut Io<'_>, envelope: &Envelope) -> Acquisition {
         let (key, claimant) = (&envelope.target.key, Claimant::of(envelope));
-        let Some(queue) = self.0.get_mut(key) else {
+        let Some(queue) = self.queues.get_mut(key) else {
             let queue =
-                ItemQueue { holder: claimant, is_holder_reading: false, waiters: VecDeque::new() };
-            self.0.insert(key.clone(), queue);
+                ItemQueue { holder: claimant, activity: Activity::Other, waiters: VecDeque::new() };
+            self.queues.insert(key.clone(), queue);
             return Acquisition::Held;
         };
         let holder = queue.holder;
         if holder.id == claimant.id {
-            queue.is_holder_reading = false;
+            queue.activity = Activity::Other;
             return Acquisition::Held;
         }
         if claimant.id.kind == Kind::Group {
@@ -85,7 +134,7 @@ impl ItemLocks {
         } else {
             return Acquisition::QueueFull;
         }
-        if queue.is_holder_reading && holder.delays(&claimant) {
+        if queue.activity == Activity::Reading && holder.delays(&claimant) {
             self.release_if_held(io, key, holder.id);
         }
         Acquisition::Queued
@@ -93,7 +142,7 @@ impl ItemLocks {
 
     #[track_caller]
     fn held_by(&mut self, key: &ItemKey, holder: PendingRequestId) -> &mut ItemQueue {
-        let queue = self.0.get_mut(key).expect("the item is locked");
+        let queue = self.queues.get_mut(key).expect("the item is locked");
         assert_eq!(queue.holder.id, holder, "another request holds the lock");
         queue
     }
@@ -111,7 +160,7 @@ impl ItemLocks {
     /// Records that the holder starts a quorum read. Passes on the lock if that delays a waiter.
     pub fn start_read(&mut self, io: &mut Io<'_>, group: &Envelope) {
         let queue = self.held_by(&group.target.key, group.id);
-        queue.is_holder_reading = true;
+        queue.activity = Activity::Reading;
         if queue.waiters.iter().any(|waiter| queue.holder.delays(waiter)) {
             self.release_if_held(io, &group.target.key, group.id);
         }
@@ -124,7 +173,7 @@ impl ItemLocks {
         max_count: usize,
         mut accept: impl FnMut(PendingRequestId) -> bool,
     ) -> Vec<PendingRequestId> {
-        let waiters = &mut self.0.get_mut(key).expect("the item is locked").waiters;
+        let waiters = &mut self.queues.get_mut(key).expect("the item is locked").waiters;
         let count = waiters.iter().take(max_count).take_while(|waiter| accept(waiter.id)).count();
         waiters.drain(..count).map(|waiter| waiter.id).collect()
     }
@@ -136,18 +185,24 @@ impl ItemLocks {
 
     /// Passes the lock to the next waiter, if `id` holds it.
     pub fn release_if_held(&mut self, io: &mut Io<'_>, key: &ItemKey, id: PendingRequestId) {
-        let Some(queue) = self.0.get_mut(key).filter(|queue| queue.holder.id == id) else { return };
+        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.holder.id == id) else {
+            return;
+        };
         if let Some(waiter) = queue.waiters.pop_front() {
-            (queue.holder, queue.is_holder_reading) = (waiter, false);
+            (queue.holder, queue.activity) = (waiter, Activity::Other);
             io.queue_event(InternalEvent::Resume(waiter.id));
         } else {
-            self.0.remove(key);
+            self.queues.remove(key);
         }
     }
 
     /// Removes a claimant that was queued. The lock may have been passed to it already.
     pub fn leave(&mut self, io: &mut Io<'_>, key: &ItemKey, id: PendingRequestId) {
-        self.0.get_mut(key).expect("the item is locked").waiters.retain(|waiter| waiter.id != id);
+        self.queues
+            .get_mut(key)
+            .expect("the item is locked")
+            .waiters
+            .retain(|waiter| waiter.id != id);
         self.release_if_held(io, key, id);
     }
 }

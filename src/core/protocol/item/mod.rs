@@ -13,11 +13,12 @@
 //! hint. No item data is cached between requests.
 
 mod change;
+pub(crate) mod claims;
 mod deferred;
+mod ended_actors;
 mod envelope;
 mod explain;
 mod group_commit;
-mod idempotency_lookup;
 mod locks;
 mod operations;
 mod read;
@@ -25,7 +26,6 @@ pub(super) mod rendering;
 mod replica_read;
 mod replication;
 mod requests;
-mod retries;
 mod validation;
 mod write;
 
@@ -38,13 +38,14 @@ use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::Table;
 
 use self::change::Change;
+use self::claims::KeyClaims;
 use self::deferred::DeferredRequest;
 pub(crate) use self::envelope::PendingRequestId;
 use self::envelope::{Envelope, Kind, Origin};
-use self::group_commit::{Group, GroupContext};
+pub(crate) use self::group_commit::propose::Verdict;
+use self::group_commit::{Group, GroupContext, RetryState};
 use self::read::Read;
 use self::requests::Requests;
-use self::retries::{KeyClaims, RetryState};
 use self::write::forward::ReceivedForwards;
 use self::write::{Next, Write};
 use crate::effect::{ModuleCost, ModuleResponse, StoreResult};
@@ -66,17 +67,21 @@ const IDEMPOTENCY_MIN_VERSION: u32 = 4;
 /// An input of a read, a write or a group.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// The local store has read the item's row.
+    /// The local store has responded to a quorum read.
     LocalRead(StoreResult<Option<(Row, StateHash)>>),
+    /// The local store has read the row that a group will update.
+    RowLoaded(StoreResult<Option<(Row, StateHash)>>),
     /// The local store has updated the item's row.
     LocalWrite(StoreResult<MutationOutcome>),
     /// A module call or a validation step has returned.
     Module(ModuleResponse, ModuleCost),
     /// A replica has responded to a read, or failed if `response` is `None`. Other coordinators have
-    /// [claimed](retries) the keys whose hashes are `contested_keys`.
+    /// [claimed](claims) the keys whose hashes are `contested_keys`.
     ReplicaRead { from: NodeId, response: Option<ReadResponse>, contested_keys: Vec<u64> },
     /// A replica has acknowledged a write, or failed.
     ReplicaWrite { from: NodeId, is_stored: bool },
+    /// A replica has responded to a proposal, or failed.
+    Verdict { from: NodeId, verdict: Verdict },
     /// Another coordinator has responded to a forwarded write.
     ForwardResponse { from: NodeId, response: Box<Response> },
     /// A forwarded write will get no response.
@@ -97,6 +102,7 @@ impl Event {
             self,
             Event::ReplicaRead { .. }
                 | Event::ReplicaWrite { .. }
+                | Event::Verdict { .. }
                 | Event::ForwardResponse { .. }
                 | Event::ForwardLost { .. }
         );
@@ -148,7 +154,6 @@ impl ItemCoordinator {
     /// Resumes deferred requests, and fires due hedge and deadline timers.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         assert!(self.len() > 0 || self.requests.payload_bytes == 0, "payload bytes have leaked");
-        self.retries.outages.tick(io);
         self.resume_deferred(io);
         while let Some(&(at_ms, id)) = self.requests.timers.first()
             && at_ms <= io.now.monotonic_ms
@@ -281,7 +286,7 @@ impl ItemCoordinator {
                 | ModuleResponse::Quarantined(_),
                 _,
             ) => io.counters.failed_merges += 1,
-            Event::LocalRead(Err(error)) => {
+            Event::LocalRead(Err(error)) | Event::RowLoaded(Err(error)) => {
                 if let Some(envelope) = self.envelope(id) {
                     io.reload_trees_if_corrupt(envelope.target.partition, error);
                 }
@@ -304,7 +309,9 @@ impl ItemCoordinator {
                     requests: &mut self.requests,
                     retries: &mut self.retries,
                 };
+                let timer_ms = group.envelope().timer_ms;
                 group.on_event(cx, event);
+                cx.requests.move_timer(timer_ms, group.envelope());
                 if group.has_ended() {
                     self.groups.remove(&id).expect("it was just found").close(cx);
                 }
@@ -319,9 +326,9 @@ impl ItemCoordinator {
         let envelopes = members.iter().map(|id| self.requests.expect_write(*id).envelope());
         let envelope = Envelope::for_group(io, envelopes);
         let id = envelope.id;
-        self.requests.timers.insert((envelope.timer_ms, id));
         let cx = &mut GroupContext { io, requests: &mut self.requests, retries: &mut self.retries };
         let group = Group::start(cx, envelope, members);
+        cx.requests.timers.insert((group.envelope().timer_ms, id));
         if group.has_ended() {
             group.close(cx);
         } else {

@@ -22,7 +22,7 @@ use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{
-    LastMintedDot, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
+    MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
 };
 use crate::write_validation::{CheckStep, has_rules};
 
@@ -32,7 +32,6 @@ const YJS: &str = "yjs";
 /// An operation that the module is applying.
 pub(super) struct RunningOperation {
     row: Row,
-    retry_dot: Option<LastMintedDot>,
     dot_and_timestamp: (Dot, u64),
     /// The item's expiry after the operation.
     expires: Option<Expiry>,
@@ -42,20 +41,8 @@ pub(super) struct RunningOperation {
 /// The result of an operation, which its group stores if the view is valid.
 pub(super) struct PlannedOperation {
     pub row: Row,
-    pub retry_dot: Option<LastMintedDot>,
     pub applied_key: Option<(IdempotencyRecord, u64)>,
     pub response: Response,
-}
-
-/// How an operation's retries are detected.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Deduplication {
-    /// Only by its key in the item's context.
-    Context,
-    /// Also by its id in the module's state.
-    Module,
-    /// Like `Module`, under the item's [retry actor](super::retries).
-    Contested,
 }
 
 #[derive(Clone, Copy)]
@@ -100,14 +87,12 @@ impl<'a> Operation<'a> {
             && io.cluster.deduplicates_operations(&self.target.table)
     }
 
-    /// Builds the module call that applies the operation to `row`. `retry_dot` is the last dot of the
-    /// item's retry actor.
+    /// Builds the module call that applies the operation to `row`.
     pub fn start(
         &self,
-        io: &mut Io<'_>,
+        io: &Io<'_>,
         row: &Row,
-        mut retry_dot: Option<LastMintedDot>,
-        deduplication: Deduplication,
+        mint_params: MintParams,
     ) -> Result<(ModuleRequest, RunningOperation), Rejection> {
         let Target { table, key, .. } = self.target;
         let Some(module) = &table.module else {
@@ -132,23 +117,13 @@ impl<'a> Operation<'a> {
             }
         };
 
-        // Mint the dot, for a contested key under the retry actor.
-        let is_contested = deduplication == Deduplication::Contested
-            && !is_planted(PlantedBug::ContestedRetryUsesMainActor);
         let mut row = row.clone();
         self.enter_incarnation(io, &mut row.set)?;
-        if is_contested {
-            std::mem::swap(&mut row.last_minted, &mut retry_dot);
-        }
-        let (mut row, dot, written_at_us) =
-            prepare_operation(row, expires, io.mint_params(), io.cluster_time_us());
-        if is_contested {
-            std::mem::swap(&mut row.last_minted, &mut retry_dot);
-        }
-
+        let (row, dot, written_at_us) =
+            prepare_operation(row, expires, mint_params, io.cluster_time_us());
         let change = self.expiry_change(io, &row.set, written_at_us);
         let expires = expires.map(|expiry| Expiry { change, ..expiry });
-        let is_deduplicated_by_module = deduplication != Deduplication::Context;
+        let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
         let operation_id = (self.change.idempotency)
             .filter(|_| is_deduplicated_by_module && !is_planted(PlantedBug::OperationIdsOmitted))
             .map(IdempotencyRecord::operation_id);
@@ -164,16 +139,7 @@ impl<'a> Operation<'a> {
             ..module_request(table, key, module, &row.set)
         };
         let dot_and_timestamp = (dot, written_at_us);
-        Ok((
-            call,
-            RunningOperation {
-                row,
-                retry_dot,
-                dot_and_timestamp,
-                expires,
-                is_deduplicated_by_module,
-            },
-        ))
+        Ok((call, RunningOperation { row, dot_and_timestamp, expires, is_deduplicated_by_module }))
     }
 
     /// Builds the row and the response from the module's reply. Also returns the first step of their
@@ -193,13 +159,8 @@ impl<'a> Operation<'a> {
             reply => return Err(to_rejection(reply)),
         };
         let Target { table, key, .. } = self.target;
-        let RunningOperation {
-            row,
-            retry_dot,
-            dot_and_timestamp,
-            expires,
-            is_deduplicated_by_module,
-        } = running;
+        let RunningOperation { row, dot_and_timestamp, expires, is_deduplicated_by_module } =
+            running;
         let first_check = view.as_ref().filter(|_| has_rules(table)).map(|view| {
             let previous_view = (table.module.as_ref())
                 .filter(|_| table.definition.json_schema.is_some() && !row.set.is_absent())
@@ -243,7 +204,7 @@ impl<'a> Operation<'a> {
             (None, None) => Response::Written { context: set.context().clone() },
         };
         let applied_key = self.change.idempotency.map(|key| (key, dot_and_timestamp.1));
-        Ok((PlannedOperation { row, retry_dot, applied_key, response }, first_check))
+        Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
 
     /// Records the incarnation of a Yjs document. Fails if the operation is for an earlier one.

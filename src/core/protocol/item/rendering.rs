@@ -14,6 +14,7 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
+use crate::editing::deletion::expand_tombstones;
 use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 use crate::message::{Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -170,11 +171,13 @@ pub(crate) fn module_request(
     module: &ModuleInfo,
     set: &SiblingSet,
 ) -> ModuleRequest {
+    let mut siblings = module_siblings(set);
+    expand_tombstones(table, &mut siblings);
     ModuleRequest {
         digest: module.digest,
         table: table.name.clone(),
         key: key.clone(),
-        siblings: module_siblings(set),
+        siblings,
         operation: None,
         task: ModuleTask::Merge,
         render: false,

@@ -2,18 +2,21 @@
 //!
 //! A replica that cannot respond counts as failed, never as empty.
 
+use std::mem;
+
+use kinfold_causality::evicted_keys::keys_of_old_siblings;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
-use super::envelope::{Envelope, Target};
+use super::claims::GROUP_READ_MIN_VERSION;
+use super::envelope::{Envelope, PendingRequestId, Target};
 use super::explain::ReadTrace;
-use super::retries::GROUP_READ_MIN_VERSION;
 use crate::cluster::read_quorum;
 use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{Io, Job, PendingRpc};
-use crate::message::{Message, MessageId, ReadResponse};
+use crate::message::{MAX_GROUP_SIZE, Message, MessageId, ReadResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Row;
 
@@ -22,24 +25,24 @@ use crate::replica::Row;
 pub(super) struct Lookup {
     /// The idempotency keys to look up.
     pub keys: Vec<IdempotencyRecord>,
-    /// Whether to [claim](super::retries) them.
+    /// Whether to [claim](super::claims) them.
     pub claims_keys: bool,
     /// Whether every replica sends its state, instead of only a hash.
     pub needs_full_states: bool,
     /// Whether a complete local replica suffices for R = 1, so that no peer is asked.
     pub prefers_local: bool,
+    /// Whether `keys` has those of the siblings that an earlier round has found.
+    pub is_repeated: bool,
 }
 
 impl Lookup {
     fn message(
         &self,
-        io: &Io<'_>,
         target: &Target,
         hash_only: bool,
     ) -> impl FnOnce(MessageId) -> Message + use<> {
         let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.clone());
-        let claims_keys =
-            self.claims_keys && io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION);
+        let claims_keys = self.claims_keys;
         let hash_only = hash_only && !self.needs_full_states;
         move |id| {
             if claims_keys || keys.len() > 1 {
@@ -174,6 +177,24 @@ impl ReplicaRead {
         self.execute(io, envelope, actions)
     }
 
+    /// Returns whether the read must be repeated with more keys. If the replicas disagree, one may have
+    /// returned from an outage with a duplicate whose key the others have evicted.
+    fn add_suspect_keys(&mut self, io: &Io<'_>, set: &SiblingSet) -> bool {
+        if !self.quorum.as_ref().is_some_and(QuorumRead::has_joined_states)
+            || self.lookup.is_repeated
+            || !io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
+            || self.lookup.claims_keys
+            || is_planted(PlantedBug::ReadIgnoresEvictedKeys)
+        {
+            return false;
+        }
+        let keys = &mut self.lookup.keys;
+        let old_count = keys.len();
+        keys.extend(keys_of_old_siblings(set).take(MAX_GROUP_SIZE - old_count));
+        self.lookup.is_repeated = keys.len() > old_count;
+        self.lookup.is_repeated
+    }
+
     fn execute(
         &mut self,
         io: &mut Io<'_>,
@@ -187,14 +208,21 @@ impl ReplicaRead {
                     self.trace.iter_mut().for_each(|trace| trace.on_request(node));
                     let target = &envelope.target;
                     if node != io.me {
-                        let message = self.lookup.message(io, target, hash_only);
+                        let message = self.lookup.message(target, hash_only);
                         envelope.send_rpc(io, node, PendingRpc::Read, message);
                     } else if io.cluster.has_complete_replica(target.key.table(), target.partition)
                     {
-                        read_local_row(io, envelope, &self.lookup.keys);
+                        read_local_row(io, envelope, &self.lookup.keys, Job::CoordinatorRead);
                     } else {
                         is_rebuilding = true;
                     }
+                }
+                GetAction::Respond { set, .. } if self.add_suspect_keys(io, &set) => {
+                    envelope.cancel_rpcs(io);
+                    let (lookup, trace) = (mem::take(&mut self.lookup), self.trace.take());
+                    let (read, step) = ReplicaRead::start(io, envelope, lookup, trace);
+                    *self = read;
+                    return step;
                 }
                 GetAction::Respond { set, hash } => result = Some(Ok((set, hash))),
                 GetAction::QuorumUnmet { responses } => result = Some(Err(responses)),
@@ -211,8 +239,13 @@ impl ReplicaRead {
 }
 
 /// Asks the local store for the item's row, with the state of these idempotency keys.
-pub(super) fn read_local_row(io: &mut Io<'_>, envelope: &Envelope, keys: &[IdempotencyRecord]) {
+pub(super) fn read_local_row(
+    io: &mut Io<'_>,
+    envelope: &Envelope,
+    keys: &[IdempotencyRecord],
+    job: fn(PendingRequestId) -> Job,
+) {
     let Target { partition, key, .. } = &envelope.target;
     let request = StoreRequest::read(*partition, key.clone(), keys, false);
-    io.store(Job::CoordinatorRead(envelope.id), request);
+    io.store(job(envelope.id), request);
 }

@@ -81,12 +81,13 @@ impl Plan {
         io: &mut Io<'_>,
         envelope: &mut Envelope,
         delta: SiblingSet,
+        on_stored: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
     ) -> (Replication, Option<WriteResult>) {
         if !self.hints.is_empty() {
             io.queue_event(InternalEvent::HintsStored(self.hints));
         }
         let mut replication = Replication { quorum: self.quorum, delta };
-        let result = replication.step(io, envelope, QuorumWrite::on_stored);
+        let result = replication.step(io, envelope, on_stored);
         (replication, result)
     }
 }

@@ -51,44 +51,64 @@ impl Requests {
     }
 
     /// Starts a write.
-    pub fn add_write(&mut self, io: &mut Io<'_>, mut write: Box<Write>) -> Next {
+    pub fn add_write(&mut self, io: &mut Io<'_>, write: Box<Write>) -> Next {
         let id = write.envelope().id;
         self.payload_bytes += write.payload_bytes();
-        let next = write.start(io, &self.shared);
-        let next = write.or_end(next);
         self.writes.insert(id, write);
-        self.remove_if_ended(io, id, next)
+        self.step_write(io, id, Write::start)
     }
 
     pub fn on_write_event(&mut self, io: &mut Io<'_>, id: PendingRequestId, event: Event) -> Next {
-        let Some(write) = self.writes.get_mut(&id) else {
+        if self.writes.get(&id).is_none() {
             event.assert_may_be_late();
-            return Next::End;
-        };
-        if let Event::ForwardResponse { from, response } = &event {
+        } else if let Event::ForwardResponse { from, response } = &event {
             self.shared.backoff.on_response(io, *from, response);
         }
-        let next = write.on_event(io, &self.shared, event);
-        let next = write.or_end(next);
-        self.remove_if_ended(io, id, next)
+        self.step_write(io, id, |write, io, shared| write.on_event(io, shared, event))
     }
 
-    /// Runs a step of a group's member. Returns `End` without it if the member has timed out.
-    pub fn step_member(
+    /// Runs a step of a write. Returns `End` without it if the write has ended.
+    pub fn step_write(
         &mut self,
         io: &mut Io<'_>,
         id: PendingRequestId,
         step: impl FnOnce(&mut Write, &mut Io<'_>, &SharedState) -> Next,
     ) -> Next {
         let Some(write) = self.writes.get_mut(&id) else { return Next::End };
+        let (was_minting, timer_ms) = (write.is_minting(), write.envelope().timer_ms);
         let next = step(write, io, &self.shared);
-        let next = write.or_end(next);
-        self.remove_if_ended(io, id, next)
+        let (next, envelope) = (write.or_end(next), write.envelope());
+        match (was_minting, write.is_minting()) {
+            (false, true) => self.shared.locks.begin_plain_write(&envelope.target.key),
+            (true, false) => self.shared.locks.end_plain_write(io, &envelope.target.key),
+            _ => {}
+        }
+        if timer_ms != envelope.timer_ms {
+            self.timers.remove(&(timer_ms, id));
+            self.timers.insert((envelope.timer_ms, id));
+        }
+        if next == Next::End {
+            let write = self.writes.remove(&id).expect("a write ends once");
+            assert!(write.has_responded(), "a write has ended without a response");
+            if write.is_queued() {
+                self.shared.locks.leave(io, &write.envelope().target.key, id);
+            }
+            self.close(io, write.envelope(), write.payload_bytes());
+        }
+        next
+    }
+
+    /// Replaces a group's timer at `old_ms`, if the group has set another.
+    pub fn move_timer(&mut self, old_ms: u64, group: &Envelope) {
+        if old_ms != group.timer_ms {
+            self.timers.remove(&(old_ms, group.id));
+            self.timers.insert((group.timer_ms, group.id));
+        }
     }
 
     /// Returns whether a write's client is still waiting. If not, the write ends.
     pub fn is_in_time(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
-        self.step_member(io, id, |write, io, _| write.check_deadline(io)) != Next::End
+        self.step_write(io, id, |write, io, _| write.check_deadline(io)) != Next::End
     }
 
     /// Returns a write that cannot have ended, because it holds or awaits a lock, or is in time.
@@ -99,18 +119,6 @@ impl Requests {
     /// Like [`Self::expect_write`].
     pub fn expect_write_mut(&mut self, id: PendingRequestId) -> &mut Write {
         self.writes.get_mut(&id).expect("the write has not ended")
-    }
-
-    fn remove_if_ended(&mut self, io: &mut Io<'_>, id: PendingRequestId, next: Next) -> Next {
-        if next == Next::End {
-            let write = self.writes.remove(&id).expect("a write ends once");
-            assert!(write.has_responded(), "a write has ended without a response");
-            if write.is_queued() {
-                self.shared.locks.leave(io, &write.envelope().target.key, id);
-            }
-            self.close(io, write.envelope(), write.payload_bytes());
-        }
-        next
     }
 
     /// Frees what a request or a group has used.
@@ -144,7 +152,7 @@ impl Requests {
             }
             Acquisition::Queued => write.on_queued(),
             Acquisition::QueueFull => {
-                self.step_member(io, first, |write, io, _| write.reject(io, Rejection::Overloaded));
+                self.step_write(io, first, |write, io, _| write.reject(io, Rejection::Overloaded));
             }
         }
         None

@@ -28,6 +28,7 @@ use kinfold_causality::siblings::SiblingSet;
 use self::forward::{FORWARD_HEDGE_MS, ForwardBackoff, Routing};
 use super::Event;
 use super::change::Change;
+use super::ended_actors::EndedActors;
 use super::envelope::{Envelope, Origin, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::ItemLocks;
 use super::read::finish_merge;
@@ -51,6 +52,7 @@ pub(super) fn process_paused() -> Rejection {
 pub(super) struct SharedState {
     pub locks: ItemLocks,
     pub backoff: ForwardBackoff,
+    pub ended_actors: EndedActors,
 }
 
 /// What the owner of a write must do after a step.
@@ -93,6 +95,8 @@ enum Stage {
         set: SiblingSet,
         ack: Ack,
     },
+    /// Another attempt has claimed the operation's key. This one waits until its lease has ended.
+    BackingOff,
     /// The write waits for the item's lock.
     Queued,
     /// The write has an `ack` once the group's row includes it. The store may have that row once it
@@ -121,6 +125,8 @@ pub(super) struct Write {
     routing: Routing,
     /// Number of this write's groups that conflicted with another coordinator.
     conflict_count: u32,
+    /// Whether the write's next group must take over its key.
+    is_contested: bool,
     /// What this write adds to the in-flight bytes. Its group takes them over with the commit.
     payload_bytes: usize,
 }
@@ -136,6 +142,7 @@ impl Write {
             read: None,
             routing: Routing::default(),
             conflict_count: 0,
+            is_contested: false,
         })
     }
 
@@ -153,6 +160,11 @@ impl Write {
 
     pub fn has_responded(&self) -> bool {
         self.origin.is_none()
+    }
+
+    /// Returns whether the local store is assigning the write a dot.
+    pub fn is_minting(&self) -> bool {
+        matches!(self.stage, Stage::Storing(_))
     }
 
     fn has_waiting_client(&self) -> bool {
@@ -173,7 +185,11 @@ impl Write {
     /// Returns whether a local or remote store may already have the write.
     fn may_be_stored(&self) -> bool {
         match self.stage {
-            Stage::Idle | Stage::ReadingIfAvailable | Stage::Validating(_) | Stage::Queued => false,
+            Stage::Idle
+            | Stage::ReadingIfAvailable
+            | Stage::Validating(_)
+            | Stage::BackingOff
+            | Stage::Queued => false,
             Stage::Forwarded | Stage::Storing(_) | Stage::Syncing { .. } | Stage::Stored { .. } => {
                 true
             }
@@ -210,7 +226,7 @@ impl Write {
                 }
                 Next::Wait
             }
-            _ if !has_rules(&target.table) => self.store(io, Some(&shared.locks)),
+            _ if !has_rules(&target.table) => self.store(io, shared, true),
             operation => {
                 let new = match operation {
                     ItemOperation::Put { value, content_type, .. } => {
@@ -237,6 +253,9 @@ impl Write {
                 let is_replicating = self.step_replication(io, on_replica(from, is_stored));
                 assert!(is_replicating, "only a stored write is sent to replicas");
                 Next::Wait
+            }
+            Event::RowLoaded(_) | Event::Verdict { .. } => {
+                unreachable!("only a group has {event:?}")
             }
             Event::Module(reply, _) => self.on_module_response(io, shared, reply),
             Event::ForwardResponse { response, .. } => {
@@ -277,7 +296,7 @@ impl Write {
                 self.stage = Stage::Validating(checks);
                 Next::Wait
             }
-            Validation::Finished(Ok(())) => self.store(io, Some(&shared.locks)),
+            Validation::Finished(Ok(())) => self.store(io, shared, true),
             Validation::Finished(Err(rejection)) => self.reject(io, rejection),
         }
     }
@@ -300,31 +319,28 @@ impl Write {
         }
     }
 
-    /// Submits a put or a delete to the local store. With `locks`, the write is merged if the item has
-    /// too many siblings. Without, it becomes one more.
-    fn store(&mut self, io: &mut Io<'_>, locks: Option<&ItemLocks>) -> Next {
+    /// Submits a put or a delete to the local store. If it `may_join_group`, the write is merged if the
+    /// item has too many siblings. If not, it becomes one more.
+    fn store(&mut self, io: &mut Io<'_>, shared: &SharedState, may_join_group: bool) -> Next {
         if self.check_deadline(io) == Next::End {
             return Next::End;
         }
         let target = &self.envelope.target;
         let Some(plan) = Plan::new(io, target) else { return Next::Wait };
-        let mint_params = io.mint_params();
+        let mint_params = shared.ended_actors.mint_params(io, &target.key);
         let write = self.change.client_write(io, &target.table);
         let mut limits = SiblingLimits {
             context: io.cluster.context_limits(&target.key),
             ..target.table.limits()
         };
-        match locks {
-            None => limits.merge_threshold = None,
-            // A write without a context adds a sibling to an item that is being merged already.
-            Some(locks)
-                if limits.merge_threshold.is_some()
-                    && write.client_context.is_empty()
-                    && locks.is_locked(&target.key) =>
-            {
-                return Next::JoinGroup;
-            }
-            Some(_) => {}
+        // A write without a context adds a sibling to an item that is being merged already.
+        let is_being_merged = limits.merge_threshold.is_some()
+            && write.client_context.is_empty()
+            && shared.locks.is_locked(&target.key);
+        if !may_join_group {
+            limits.merge_threshold = None;
+        } else if is_being_merged || shared.locks.excludes_plain_writes(&target.key) {
+            return Next::JoinGroup;
         }
         plan.submit(io, &self.envelope, Mutation::Write { write, mint_params, limits });
         self.stage = Stage::Storing(plan);
@@ -352,7 +368,8 @@ impl Write {
             }
             (_, outcome) => unreachable!("the write has requested no {outcome:?}"),
         };
-        let (replication, result) = plan.replicate(io, &mut self.envelope, delta);
+        let (replication, result) =
+            plan.replicate(io, &mut self.envelope, delta, QuorumWrite::on_stored);
         self.stage = Stage::Stored { replication: Some(replication), ack };
         self.on_write_result(io, result);
         Next::Wait
@@ -428,6 +445,11 @@ impl Write {
 
     fn on_timer(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
         let timeout = match self.stage {
+            Stage::BackingOff if !self.envelope.is_past_deadline(io) => {
+                self.stage = Stage::Idle;
+                self.envelope.set_timer(self.envelope.deadline_ms);
+                return Next::JoinGroup;
+            }
             // Allow for the coordinator's own requests to the replicas too.
             Stage::Forwarded => self.envelope.on_timer(io, FORWARD_HEDGE_MS, 2),
             _ => self.envelope.on_timer(io, WRITE_HEDGE_MS, 1),
@@ -471,7 +493,13 @@ impl Write {
     /// Sends the response, unless the write has timed out or another attempt has responded.
     fn respond_once(&mut self, io: &mut Io<'_>, response: Response) {
         if let Some(origin) = self.origin.take() {
-            let response = self.mark_if_indeterminate(io, response);
+            let response = match response {
+                // The item was deleted after the first attempt. Its retry has succeeded all the same.
+                Response::Absent { context } if self.change.operation.is_operation() => {
+                    Response::Written { context: context.unwrap_or_default() }
+                }
+                response => self.mark_if_indeterminate(response),
+            };
             origin.respond(io, response);
         }
     }

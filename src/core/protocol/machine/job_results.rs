@@ -41,6 +41,10 @@ impl Machine {
                 let event = Event::LocalRead(reply.map(StoreReply::into_payload));
                 self.coordinator.on_event(io!(self), request_id, event);
             }
+            Job::LoadRow(group) => {
+                let event = Event::RowLoaded(reply.map(StoreReply::into_payload));
+                self.coordinator.on_event(io!(self), group, event);
+            }
             Job::CoordinatorWrite(request_id) => {
                 let event = Event::LocalWrite(reply.map(StoreReply::into_payload));
                 self.coordinator.on_event(io!(self), request_id, event);
@@ -64,7 +68,8 @@ impl Machine {
                 contested_keys,
                 reply.map(StoreReply::into_payload),
             ),
-            Job::PeerWrite { from, id, partition, hint_for } => {
+            Job::PeerWrite { from, id, partition, hint_for, claimed_keys } => {
+                self.coordinator.key_claims().end_write(&claimed_keys, reply.is_ok());
                 peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
             }
             // Ignore a failure: anti-entropy repairs the row later.

@@ -1,13 +1,16 @@
 //! Routes peer messages and delivery failures to the node's components.
 
-use kinfold_causality::id::NodeId;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::membership::GossipMessage;
 
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
-use crate::item::Event;
-use crate::message::{Message, MessageId};
+use crate::item::claims::{Claimant, lease_ms};
+use crate::item::{Event, Verdict};
+use crate::message::{Message, MessageId, Rejection};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::misplaced;
 use crate::replica::peers;
 
@@ -37,11 +40,12 @@ impl Machine {
                 io!(self).store(job, request);
             }
             Message::GroupRead { id, partition, key, hash_only, keys, claims_keys } => {
-                self.node_state.budget.on_client_request();
-                let claimed_keys = if claims_keys { &keys[..] } else { &[] };
-                let contested_keys = self.coordinator.key_claims().claim(from, claimed_keys);
-                let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
-                io!(self).store(job, StoreRequest::read(partition, key, &keys, hash_only));
+                let claimant = claims_keys.then(|| self.claimant(from, id, false));
+                self.on_group_read((from, id), claimant, (partition, key), &keys, hash_only);
+            }
+            Message::TakeOver { id, partition, key, keys } => {
+                let claimant = Some(self.claimant(from, id, true));
+                self.on_group_read((from, id), claimant, (partition, key), &keys, false);
             }
             Message::ContestedReadResponse { id, response, key_hashes } => {
                 if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
@@ -54,9 +58,23 @@ impl Machine {
                 }
             }
             Message::Write { id, partition, key, set, hint_for } => {
-                self.coordinator.key_claims().release(set.context());
                 self.node_state.budget.on_request();
-                peers::on_write(io!(self), (from, id), partition, key, set, hint_for);
+                let claims = self.coordinator.key_claims();
+                peers::on_write(io!(self), claims, (from, id), partition, key, set, hint_for);
+            }
+            Message::Propose { id, partition, key, set, key_hashes } => {
+                self.node_state.budget.on_request();
+                let proposer = self.claimant(from, id, false);
+                let claims = self.coordinator.key_claims();
+                if claims.accept(proposer, &key_hashes)
+                    || is_planted(PlantedBug::ProposalIgnoresClaims)
+                {
+                    peers::on_write(io!(self), claims, (from, id), partition, key, *set, None);
+                } else {
+                    let reason = "another attempt has claimed the idempotency key".to_owned();
+                    let response = Err(Rejection::NotReady(reason));
+                    io!(self).send(from, Message::WriteResponse { id, response });
+                }
             }
             Message::ReadResponse { id, response } => match self.take_pending_rpc(from, id) {
                 Some(PendingRpc::Read(request_id)) => {
@@ -79,6 +97,10 @@ impl Machine {
                 Some(PendingRpc::Write(request_id)) => {
                     let event = Event::ReplicaWrite { from, is_stored: response.is_ok() };
                     self.coordinator.on_event(io!(self), request_id, event);
+                }
+                Some(PendingRpc::Proposal(group)) => {
+                    let event = Event::Verdict { from, verdict: response.into() };
+                    self.coordinator.on_event(io!(self), group, event);
                 }
                 Some(PendingRpc::Hint(delivered_hint)) => {
                     self.hints.on_response(io!(self), from, delivered_hint, response);
@@ -158,6 +180,28 @@ impl Machine {
         }
     }
 
+    fn claimant(&self, node: NodeId, id: MessageId, takes_over: bool) -> Claimant {
+        Claimant { node, id, at_ms: self.node_state.now.monotonic_ms, takes_over }
+    }
+
+    /// Reads a row with the state of these idempotency keys, after `claimant` has claimed them.
+    fn on_group_read(
+        &mut self,
+        (from, id): (NodeId, MessageId),
+        claimant: Option<Claimant>,
+        (partition, key): (Partition, ItemKey),
+        keys: &[IdempotencyRecord],
+        hash_only: bool,
+    ) {
+        self.node_state.budget.on_client_request();
+        let contested_keys = claimant.map_or_else(Vec::new, |claimant| {
+            let lease_ms = lease_ms(io!(self), key.table(), partition);
+            self.coordinator.key_claims().claim(claimant, keys, lease_ms)
+        });
+        let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
+        io!(self).store(job, StoreRequest::read(partition, key, keys, hash_only));
+    }
+
     fn is_member(&self) -> bool {
         let membership = &self.cluster.membership;
         membership.can_participate() && membership.cluster().is_some()
@@ -205,6 +249,10 @@ impl Machine {
                     request_id,
                     Event::ReplicaWrite { from: node, is_stored: false },
                 );
+            }
+            PendingRpc::Proposal(group) => {
+                let event = Event::Verdict { from: node, verdict: Verdict::Unknown };
+                self.coordinator.on_event(io!(self), group, event);
             }
             PendingRpc::Forward(request_id) => {
                 self.coordinator.on_event(

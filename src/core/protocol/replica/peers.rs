@@ -8,6 +8,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::effect::{RowOrHash, StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
+use crate::item::claims::KeyClaims;
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
@@ -21,16 +22,19 @@ pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<
     match message {
         Message::Read { id, partition, key, .. }
         | Message::GroupRead { id, partition, key, .. }
+        | Message::TakeOver { id, partition, key, .. }
             if !can_serve || !io.cluster.has_complete_replica(key.table(), *partition) =>
         {
             let response = Err(not_ready_rejection("the replica does not hold its data yet"));
             Some(Message::ReadResponse { id: *id, response })
         }
-        Message::Write { id, .. } if !can_serve => {
+        Message::Write { id, .. } | Message::Propose { id, .. } if !can_serve => {
             let response = Err(not_ready_rejection("the node is not in the cluster"));
             Some(Message::WriteResponse { id: *id, response })
         }
-        Message::Write { id, partition, .. } if !io.cluster.has_partition(*partition) => {
+        Message::Write { id, partition, .. } | Message::Propose { id, partition, .. }
+            if !io.cluster.has_partition(*partition) =>
+        {
             let response = Err(not_ready_rejection("the layout has no such partition"));
             Some(Message::WriteResponse { id: *id, response })
         }
@@ -81,6 +85,7 @@ pub(crate) fn on_row_read(
 /// primary and also stores a hint.
 pub(crate) fn on_write(
     io: &mut Io<'_>,
+    claims: &mut KeyClaims,
     (from, id): (NodeId, MessageId),
     partition: Partition,
     key: ItemKey,
@@ -99,7 +104,8 @@ pub(crate) fn on_write(
         let response = Ok(());
         io.send(from, Message::WriteResponse { id, response });
     }
-    let job = Job::PeerWrite { from, id, partition, hint_for };
+    let claimed_keys = claims.begin_write(sibling_set.context());
+    let job = Job::PeerWrite { from, id, partition, hint_for, claimed_keys };
     let limits = io.cluster.context_limits(&key);
     let hints = hint_for.into_iter().collect();
     let request = StoreRequest::sync(partition, key, sibling_set, limits, hints);

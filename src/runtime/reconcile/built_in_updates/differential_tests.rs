@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use kinfold_laws::SampleRng;
+use kinfold_protocol::effect::Operation;
 
 use super::fixture::{Build, START_US, clear_scope, operation};
 
@@ -91,11 +92,17 @@ fn corrupt(rng: &mut SampleRng, state: &[u8]) -> Bytes {
 struct Pair {
     latest: Build,
     reference: Build,
+    /// Whether the latest build fills a field of its records that the reference leaves at 0.
+    tags_records: bool,
 }
 
 impl Pair {
     fn with_first_release(name: &str) -> Self {
-        Pair { latest: Build::latest(name), reference: Build::first_released(name) }
+        Pair {
+            latest: Build::latest(name),
+            reference: Build::first_released(name),
+            tags_records: name == "pn-counter",
+        }
     }
 
     /// Makes a call on both builds. Returns their common result, or `None` if both reject it.
@@ -104,6 +111,19 @@ impl Pair {
         let (actual, expected) = (call(&self.latest), call(&self.reference));
         assert_eq!(actual.as_ref().ok(), expected.as_ref().ok(), "{actual:?}, {expected:?}");
         actual.ok()
+    }
+
+    /// Applies an operation with both builds. If their records differ, the states must still have the
+    /// same size and view.
+    #[track_caller]
+    fn apply(&self, state: Option<&[u8]>, operation: &Operation) -> Option<Bytes> {
+        if !self.tags_records {
+            return self.call(|build| build.apply(state, operation));
+        }
+        self.call(|build| {
+            build.apply(state, operation).map(|state| (state.len(), self.reference.render(&state)))
+        })?;
+        self.latest.apply(state, operation).ok()
     }
 
     /// Applies operations on replicas that merge occasionally. Operation ids collide, and expire in
@@ -119,8 +139,7 @@ impl Pair {
                 let id = (has_ids && !rng.once_in(8)).then(|| step + rng.roll() % 4);
                 let mut operation = operation(&generate(&mut rng), at as u64, counter, id);
                 operation.written_at_us += (seed % 2 * step + rng.roll() % 2) * 2 * HOUR_US;
-                let Some(state) = self.call(|build| build.apply(states[at].as_deref(), &operation))
-                else {
+                let Some(state) = self.apply(states[at].as_deref(), &operation) else {
                     continue;
                 };
                 self.call(|build| build.render(&state)).expect("the state is valid");
@@ -128,7 +147,7 @@ impl Pair {
                 let corrupted = corrupt(&mut rng, &state);
                 operation.dot.counter += 1;
                 operation.operation_id = id.map(|id| id + 1);
-                self.call(|build| build.apply(Some(&corrupted), &operation));
+                self.apply(Some(&corrupted), &operation);
                 self.call(|build| build.render(&corrupted));
                 self.call(|build| build.fold(&[Some(state.clone()), Some(corrupted.clone())]));
 
@@ -190,7 +209,7 @@ impl Pair {
         for step in 1..600 {
             let mut operation = operation(&generate(&mut rng), step % 2, step, Some(rng.roll()));
             operation.written_at_us = START_US + step * HOUR_US / 500;
-            state = self.call(|build| build.apply(state.as_deref(), &operation));
+            state = self.apply(state.as_deref(), &operation);
             assert!(state.is_some(), "step {step}");
         }
     }
@@ -225,7 +244,11 @@ fn pn_counter_matches_its_releases() {
 
 #[test]
 fn or_cart_matches_release_0_5() {
-    let pair = Pair { latest: Build::latest("or-cart"), reference: Build::load(OR_CART_0_5) };
+    let pair = Pair {
+        latest: Build::latest("or-cart"),
+        reference: Build::load(OR_CART_0_5),
+        tags_records: false,
+    };
     pair.check_histories(cart_operation, false);
     pair.check_histories(cart_operation, true);
     pair.check_eviction(cart_operation);

@@ -153,9 +153,7 @@ pub fn insert_evicted_keys(
         state.start_generation(connection)?;
     }
     if state.key_count >= MAX_KEYS_PER_GENERATION {
-        tracing::warn!(
-            "too many idempotency keys on hot items: the oldest will expire in under ten minutes"
-        );
+        tracing::warn!("too many idempotency keys on hot items: the oldest will expire early");
         state.start_generation(connection)?;
     }
     let statement: &mut LazyStatement<'_> = &mut writer.statements.insert_evicted_key;

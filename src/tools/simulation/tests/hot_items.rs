@@ -323,6 +323,6 @@ fn total_is_exact_after_an_outage(seed: u64) -> bool {
 #[ignore = "full tier"]
 fn hot_counter_is_exact_after_crashes_pauses_and_partitions() {
     let seeds = kinfold_test_support::runs().unwrap_or(12);
-    let bug = PlantedBug::ContestedRetryUsesMainActor;
+    let bug = PlantedBug::OperationStoredLocallyFirst;
     assert_holds_and_detects(bug, seeds, total_is_exact_after_an_outage);
 }

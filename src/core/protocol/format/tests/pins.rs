@@ -182,6 +182,17 @@ fn group_commit_messages() -> [Message; 2] {
     ]
 }
 
+/// Returns the messages that make operations take effect once, which need format 9.
+fn proposal_messages() -> [Message; 2] {
+    let (id, partition, key) = (MessageId(1), Partition(2), ItemKey::new(TableId(3), b"key", None));
+    let (keys, set) =
+        (vec![IdempotencyRecord::from_hashes(4, 5)], Box::new(samples::sibling_set(b"value")));
+    [
+        Message::TakeOver { id, partition, key: key.clone(), keys },
+        Message::Propose { id, partition, key, set, key_hashes: vec![4] },
+    ]
+}
+
 /// Returns the messages about a node's config file, which need format 8.
 fn config_report_messages() -> [Message; 2] {
     let section = SectionName::Table("t".into());
@@ -225,6 +236,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         messages.extend((820..).zip(group_commit_messages()));
         messages.extend((830..).zip(file_pull_messages()));
         messages.extend((840..).zip(release_0_6::messages()));
+    }
+    if version >= 9 {
+        messages.extend((900..).zip(proposal_messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

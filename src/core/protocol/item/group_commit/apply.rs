@@ -4,13 +4,14 @@
 use kinfold_causality::idempotency::IdempotencyStatus;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::{Draft, Group, GroupContext, Stage, Work};
+use super::{Draft, Group, GroupContext, Stage};
 use crate::effect::ModuleResponse;
 use crate::io::Job;
-use crate::item::operations::{Deduplication, PlannedOperation, RunningOperation};
+use crate::item::operations::{PlannedOperation, RunningOperation};
 use crate::item::validation::{self, Validation};
-use crate::item::write::{Ack, Write};
+use crate::item::write::Ack;
 use crate::message::{Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::write_validation::CheckStep;
 
 /// How long a group keeps starting module calls. It then commits what it has, so that slow
@@ -19,23 +20,23 @@ const MAX_APPLY_MS: u64 = 50;
 
 impl Group {
     /// Starts the quorum read. With R = 1, reads only the local row, unless the local replica is
-    /// incomplete or there are keys to [claim](crate::item::retries).
+    /// incomplete.
     pub(super) fn read_for_operations(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
         let target = &self.envelope.target;
         let is_complete = !target.table.replicas.is_copying()
             && cx.io.cluster.has_complete_replica(target.table.id, target.partition);
-        if target.r > 1 || self.claims_keys() || !is_complete {
+        if target.r > 1 || !is_complete {
             self.start_read(cx, is_complete && target.is_read_optional())
         } else {
             self.load_row(cx, SiblingSet::new())
         }
     }
 
-    /// Removes the retries of applied operations, and starts to apply the others.
+    /// Removes the retries of applied operations and the contested ones, and starts to apply the others.
     pub(super) fn apply_operations(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
-        mut draft: Box<Draft>,
+        draft: Box<Draft>,
     ) -> Stage {
         let set = &draft.row.set;
         for (member, status) in self.take_repeated_keys(cx.requests, set) {
@@ -44,8 +45,16 @@ impl Group {
                 _ => write.store_duplicate(io, shared, set.clone()),
             });
         }
-        draft.retry_dot =
-            cx.retries.actors.resume(&self.envelope.target.key, cx.io.me, set.context());
+        self.waiting.retain(|id| {
+            let key = cx.requests.writes.get(id).and_then(|member| member.change().idempotency);
+            let is_contested = key.is_some_and(|key| self.contested_keys.contains(&key.key_hash()))
+                && !is_planted(PlantedBug::ContestedKeyApplied)
+                && !is_planted(PlantedBug::OperationStoredLocallyFirst);
+            if is_contested {
+                cx.dismiss(*id, |write, io, _| write.back_off(io));
+            }
+            !is_contested
+        });
         self.apply_next(cx, draft)
     }
 
@@ -58,10 +67,11 @@ impl Group {
                 self.waiting.pop_front();
                 continue;
             }
+            let mint_params = self.mint_params(cx);
             let member = cx.requests.expect_write(id);
             let operation =
                 member.operation().expect("operations are not grouped with other writes");
-            match operation.start(cx.io, &draft.row, draft.retry_dot, self.deduplication(member)) {
+            match operation.start(cx.io, &draft.row, mint_params) {
                 Ok((call, running)) => {
                     cx.io.run_module(Job::CoordinatorModuleCall(self.envelope.id), call);
                     return Stage::Applying(draft, Box::new(running));
@@ -70,17 +80,6 @@ impl Group {
             }
         }
         self.commit(cx, draft)
-    }
-
-    fn deduplication(&self, member: &Write) -> Deduplication {
-        let Work::Operations { is_deduplicated_by_module: true, contested_keys } = &self.work
-        else {
-            return Deduplication::Context;
-        };
-        match member.change().idempotency {
-            Some(key) if contested_keys.contains(&key.key_hash()) => Deduplication::Contested,
-            _ => Deduplication::Module,
-        }
     }
 
     /// Handles the module's result for the first waiting member.
@@ -135,7 +134,7 @@ impl Group {
         let Some(id) = self.waiting.pop_front() else { return };
         let response = match outcome {
             Ok(operation) => {
-                (draft.row, draft.retry_dot) = (operation.row, operation.retry_dot);
+                draft.row = operation.row;
                 draft.applied_keys.extend(operation.applied_key);
                 operation.response
             }

@@ -4,9 +4,10 @@
 //! Modules run outside the store's writer, with optimistic concurrency control: read the row, call
 //! the module, then store the result unless it conflicts.
 //!
-//! A write whose [key lookup](crate::item::idempotency_lookup) has failed may be a stale retry, which
-//! replication removes only while it is a sibling of its own. Its group therefore merges only the
-//! oldest siblings, as many as it takes to stay within the item's limits.
+//! A write may be a stale attempt of one that this node has not received yet. Replication removes such
+//! a duplicate only while it is a sibling of its own, so the group first looks up its idempotency keys
+//! on other replicas. If that is slow or fails, it merges only the oldest siblings, as many as it
+//! takes to stay within the item's limits.
 //!
 //! Guarantees: only a write stores a merge result, and a module failure affects only its own
 //! request.
@@ -19,11 +20,13 @@ use bytes::Bytes;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::{Draft, Group, GroupContext, Stage, Work};
+use super::{Draft, Group, GroupContext, Stage};
+use crate::editing::deletion::{removes_observed_contents, tombstone_media_type};
 use crate::effect::ModuleResponse;
 use crate::io::{Io, Job};
 use crate::item::envelope::Target;
 use crate::item::rendering::{merged_content_type, merged_expiry, module_request, module_siblings};
+use crate::item::write::Write;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{MintParams, Row, SiblingLimits, plan_merge, plan_write};
 
@@ -63,21 +66,28 @@ fn store_quorum_state(io: &mut Io<'_>, target: &Target, draft: &Draft) {
 }
 
 impl Group {
-    /// Looks up the idempotency keys on other replicas, or else reads the local row. Writes with W = 1
-    /// wait for no other replica, unless that row shows that this node may have missed a key.
+    /// Looks up the idempotency keys on other replicas, or else reads the local row. A write with a
+    /// quorum of 1 waits for no replica that is down or distant.
     pub(super) fn read_for_merge(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
-        let Target { r, w, .. } = self.envelope.target;
-        if w > 1 && r > 1 && !self.keys.is_empty() && !is_planted(PlantedBug::MergeSkipsKeyLookup) {
-            self.look_up_keys(cx)
-        } else {
-            self.load_row(cx, SiblingSet::new())
+        let Target { ref table, partition, r, w, .. } = self.envelope.target;
+        let (cluster, n) = (cx.io.cluster, table.replicas.read() as usize);
+        let has_near_peer = || {
+            let primaries =
+                cluster.read_ring().into_iter().flat_map(|ring| ring.primaries(partition, n));
+            let mut peers = primaries.filter(|node| **node != cx.io.me);
+            peers.any(|node| {
+                cluster.is_up(*node)
+                    && cluster.membership.is_in_local_zone(*node)
+                    && cluster.membership.latency_allowance_ms(*node) == 0
+            })
+        };
+        if self.keys.is_empty()
+            || !(r.min(w) > 1 || has_near_peer())
+            || is_planted(PlantedBug::MergeSkipsKeyLookup)
+        {
+            return self.load_row(cx, SiblingSet::new());
         }
-    }
-
-    fn look_up_keys(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
-        if let Work::Merge { has_looked_up_keys, .. } = &mut self.work {
-            *has_looked_up_keys = true;
-        }
+        self.envelope.target.r = r.max(2);
         self.start_read(cx, true)
     }
 
@@ -86,25 +96,14 @@ impl Group {
         cx: &mut GroupContext<'_, '_>,
         mut draft: Box<Draft>,
         started_at_us: u64,
-        has_looked_up_keys: bool,
     ) -> Stage {
-        if !has_looked_up_keys
-            && cx.retries.outages.may_have_missed(
-                cx.io,
-                &self.envelope.target,
-                &draft.base_row.set,
-                &self.keys,
-            )
-        {
-            return self.look_up_keys(cx);
-        }
         // The store responds to retries, once it has seen their keys.
         let retries = self.take_repeated_keys(cx.requests, &draft.row.set);
         if !retries.is_empty() {
             store_quorum_state(cx.io, &self.envelope.target, &draft);
         }
         for (member, _) in retries {
-            cx.dismiss(member, |write, io, _| write.store_unmerged(io));
+            cx.dismiss(member, Write::store_unmerged);
         }
 
         let row = self.plan_writes(cx, &mut draft, started_at_us);
@@ -116,7 +115,7 @@ impl Group {
         let needs_merge = merge_threshold.is_some_and(|limit| row.set.len() > limit.max(1));
         let Some(module) = table.module.as_ref().filter(|_| needs_merge) else {
             store_quorum_state(cx.io, target, &draft);
-            return self.dismiss_all(cx, |write, io, _| write.store_unmerged(io));
+            return self.dismiss_all(cx, Write::store_unmerged);
         };
         let unmerged = if self.has_abandoned_read {
             possible_retries(&row.set, max_siblings)
@@ -147,11 +146,11 @@ impl Group {
         self.planned.extend(self.waiting.drain(..).filter(|id| cx.requests.is_in_time(cx.io, *id)));
         let mut row = draft.row.clone();
         for &id in &self.planned {
+            let mint_params = self.mint_params(cx);
             let member = cx.requests.expect_write_mut(id);
             let write = member.change().client_write(cx.io, &self.envelope.target.table);
             let applied_write;
-            (row, applied_write) =
-                plan_write(row, &write, &MintParams { now_us, ..cx.io.mint_params() });
+            (row, applied_write) = plan_write(row, &write, &MintParams { now_us, ..mint_params });
             member.on_planned(member.ack_for(&applied_write));
             draft.applied_keys.extend(write.idempotency.map(|key| (key, row.set.newest_us())));
         }
@@ -167,18 +166,27 @@ impl Group {
         reply: ModuleResponse,
     ) -> Stage {
         let ModuleResponse::Done { value, .. } = reply else {
-            return self.dismiss_all(cx, |write, io, _| write.store_unmerged(io));
+            return self.dismiss_all(cx, Write::store_unmerged);
         };
         let inputs = merge_inputs(&draft.row.set, unmerged);
+        let Target { table, key, .. } = &self.envelope.target;
+        // The module has received tombstones as empty states, if they record what they removed.
+        let value = value.filter(|_| !inputs.is_absent() || !removes_observed_contents(table));
         let content_type = match &value {
             Some(value) => merged_content_type(&module_siblings(&inputs), value),
+            None if unmerged.is_empty() => tombstone_media_type(cx.io, table, inputs.context()),
             None => Arc::from(""),
         };
-        let Target { table, key, .. } = &self.envelope.target;
         let (expires, limits) = (merged_expiry(table, &inputs), cx.io.cluster.context_limits(key));
         let row = mem::take(&mut draft.row);
-        (draft.row, _) =
-            plan_merge(row, unmerged, (value, content_type), expires, &cx.io.mint_params(), limits);
+        (draft.row, _) = plan_merge(
+            row,
+            unmerged,
+            (value, content_type),
+            expires,
+            &self.mint_params(cx),
+            limits,
+        );
         self.commit(cx, draft)
     }
 }

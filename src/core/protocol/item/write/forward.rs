@@ -77,6 +77,8 @@ fn is_declined(response: &Response) -> bool {
 #[derive(Default)]
 pub(super) struct Routing {
     forwarded_to: Vec<NodeId>,
+    /// How many of them have yet to respond.
+    pending_count: usize,
     /// When the write was last forwarded.
     forwarded_at_ms: u64,
     /// Whether a coordinator may have applied the write without responding, or the write is stored
@@ -164,6 +166,7 @@ impl Write {
     fn forward(&mut self, io: &mut Io<'_>, node: NodeId) {
         io.counters.forwarded += 1;
         self.routing.forwarded_to.push(node);
+        self.routing.pending_count += 1;
         self.routing.forwarded_at_ms = io.now.monotonic_ms;
         self.stage = Stage::Forwarded;
         // Give the coordinator a shorter timeout, so that its error arrives before the local
@@ -192,7 +195,7 @@ impl Write {
                 ItemOperation::Put { .. } | ItemOperation::Delete { client_context: Some(_) } => {
                     true
                 }
-                _ => self.is_deduplicated_by_module(io),
+                _ => self.is_proposed(io) || self.is_deduplicated_by_module(io),
             }
     }
 
@@ -228,11 +231,15 @@ impl Write {
             }
             // Wait for the other hedged attempt, which may still reach a quorum.
             Response::Rejected(Rejection::QuorumUnmet { may_be_stored, .. })
-                if self.envelope.has_pending_rpc(io) =>
+                if self.routing.pending_count > 1 =>
             {
+                self.routing.pending_count -= 1;
                 self.routing.may_be_applied |= may_be_stored;
             }
-            response => self.respond_once(io, response),
+            response => {
+                self.routing.pending_count -= 1;
+                self.respond_once(io, response);
+            }
         }
         Next::Wait
     }
@@ -245,10 +252,11 @@ impl Write {
         shared: &SharedState,
         is_unapplied: bool,
     ) -> Next {
+        self.routing.pending_count -= 1;
         self.routing.may_be_applied |= !is_unapplied;
         let is_idempotent = self.is_idempotent(io);
         let has_other_attempt = !matches!(self.stage, Stage::Forwarded)
-            || is_idempotent && self.envelope.has_pending_rpc(io);
+            || is_idempotent && self.routing.pending_count > 0;
         if has_other_attempt || self.has_responded() {
             return Next::Wait;
         }
@@ -263,12 +271,10 @@ impl Write {
 
     /// Replaces a node-specific error, such as overload, with a quorum error that says the write
     /// may have been stored. Does so only if some coordinator may have applied the write.
-    pub(super) fn mark_if_indeterminate(&self, io: &Io<'_>, response: Response) -> Response {
-        let has_pending_forward =
-            || matches!(self.stage, Stage::Forwarded) && self.envelope.has_pending_rpc(io);
+    pub(super) fn mark_if_indeterminate(&self, response: Response) -> Response {
         match response {
             Response::Rejected(rejection)
-                if self.routing.may_be_applied || has_pending_forward() =>
+                if self.routing.may_be_applied || self.routing.pending_count > 0 =>
             {
                 Response::Rejected(match rejection {
                     Rejection::QuorumUnmet { needed, got, .. } => {

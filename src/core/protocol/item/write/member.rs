@@ -8,10 +8,10 @@ use kinfold_causality::siblings::SiblingSet;
 use super::{Ack, Next, SharedState, Stage, Write};
 use crate::editing;
 use crate::io::Io;
-use crate::item::envelope::PendingRequestId;
+use crate::item::claims::{GROUP_READ_MIN_VERSION, PROPOSAL_MIN_VERSION, lease_ms};
+use crate::item::envelope::{PendingRequestId, Target};
 use crate::item::operations::Operation;
 use crate::item::replication::{Plan, unknown_ring};
-use crate::item::retries::GROUP_READ_MIN_VERSION;
 use crate::message::{Rejection, Response};
 
 /// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
@@ -44,6 +44,21 @@ impl Write {
         self.operation().is_some_and(|operation| operation.is_deduplicated_by_module(io))
     }
 
+    /// Returns whether this is an operation that is [proposed](crate::item::group_commit::propose)
+    /// before it is stored. That needs a key, and quorums that include another replica.
+    pub fn is_proposed(&self, io: &Io<'_>) -> bool {
+        let target = &self.envelope.target;
+        self.change.operation.is_operation()
+            && self.change.idempotency.is_some()
+            && target.r.min(target.w) > 1
+            && !target.is_read_optional()
+            && io.cluster.membership.all_support_format(PROPOSAL_MIN_VERSION)
+    }
+
+    pub fn is_contested(&self) -> bool {
+        self.is_contested
+    }
+
     /// Returns whether this is an operation that has conflicted so often that it is now stored beside
     /// the writes of other coordinators.
     pub fn is_starving(&self) -> bool {
@@ -52,22 +67,25 @@ impl Write {
 
     /// Returns whether one read and one write can serve both writes, and still detect their retries.
     pub fn can_share_commit(&self, io: &Io<'_>, other: &Write) -> bool {
-        // Without the module's help, replicas can drop a duplicate operation only if it is the sole
-        // new write in its version.
+        // Without a proposal or the module's help, replicas can drop a duplicate operation only if it
+        // is the sole new write in its version.
         let is_groupable = |write: &Write| {
             write.change.idempotency.is_none()
                 || io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
                     && (!write.change.operation.is_operation()
+                        || write.is_proposed(io)
                         || write.is_deduplicated_by_module(io))
         };
-        let needs = |Write { envelope, change, .. }: &Write| {
-            let target = &envelope.target;
+        let needs = |write: &Write| {
+            let target = &write.envelope.target;
             (
                 Arc::as_ptr(&target.table),
                 target.r,
                 target.w,
                 target.strict_quorum,
-                change.operation.is_operation(),
+                write.change.operation.is_operation(),
+                write.is_proposed(io),
+                write.is_contested,
             )
         };
         needs(self) == needs(other) && is_groupable(self) && is_groupable(other)
@@ -119,10 +137,10 @@ impl Write {
     }
 
     /// Retries a former member whose group has conflicted with another coordinator.
-    pub fn on_conflict(&mut self, io: &mut Io<'_>) -> Next {
+    pub fn on_conflict(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
         self.conflict_count += 1;
         if !self.change.operation.is_operation() && self.conflict_count >= MAX_SWAP_ATTEMPTS {
-            self.store_unmerged(io)
+            self.store_unmerged(io, shared)
         } else if self.conflict_count >= MAX_OPERATION_ATTEMPTS {
             self.reject(io, Rejection::Overloaded)
         } else {
@@ -130,10 +148,26 @@ impl Write {
         }
     }
 
+    /// Records that another replica may have the write, whatever its response.
+    pub fn mark_possibly_applied(&mut self) {
+        self.routing.may_be_applied = true;
+    }
+
+    /// Makes a former member wait for another attempt to finish, and then take over its key. The delay
+    /// is random, so that two such attempts do not block each other again.
+    pub fn back_off(&mut self, io: &mut Io<'_>) -> Next {
+        let Target { table, partition, .. } = &self.envelope.target;
+        let lease_ms = lease_ms(io, table.id, *partition);
+        self.envelope.set_timer(io.now.monotonic_ms + lease_ms + (io.rng)() % (lease_ms / 2));
+        (self.stage, self.is_contested) = (Stage::BackingOff, true);
+        self.mark_possibly_applied();
+        Next::Wait
+    }
+
     /// Stores a former member as an additional sibling. Accepting the write takes priority over
     /// keeping the sibling count below the merge threshold.
-    pub fn store_unmerged(&mut self, io: &mut Io<'_>) -> Next {
-        self.store(io, None)
+    pub fn store_unmerged(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
+        self.store(io, shared, false)
     }
 
     /// Replicates `set`, which has this former member's operation already, and then responds.
@@ -143,6 +177,7 @@ impl Write {
         shared: &SharedState,
         set: SiblingSet,
     ) -> Next {
+        self.mark_possibly_applied();
         let Some(plan) = Plan::new(io, &self.envelope.target) else {
             return self.fail(io, shared, unknown_ring());
         };

@@ -146,12 +146,9 @@ impl Write {
         let is_put = matches!(ack, Ack::Item);
         let response = match result {
             None => None,
-            Some(Err(responses)) => Some(Response::Rejected(quorum_unmet(
-                io,
-                self.envelope.target.r,
-                responses,
-                is_put,
-            ))),
+            Some(Err(responses)) => {
+                Some(Response::Rejected(quorum_unmet(io, self.envelope.target.r, responses, true)))
+            }
             Some(Ok((set, hash))) => {
                 // The write is stored, even if the item cannot be rendered. Its rejection must not
                 // make a client or a forwarding node apply it again.

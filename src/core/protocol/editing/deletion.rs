@@ -1,0 +1,74 @@
+//! Makes a delete of a cart, a set or a map remove what its client had read, even if an operation
+//! races with it.
+//!
+//! The racing operation's version has the item's whole state, and an empty tombstone cannot remove
+//! anything from it. The tombstone therefore records the version vector of the client's read, in its
+//! otherwise unused media type. The module receives it as a state that has seen those writes and
+//! contains none of them. The three built-in types share that encoding; see
+//! `kinfold_reconciler::causal`.
+//!
+//! Guarantees: a restore from a backup is not affected by earlier deletes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use data_encoding::BASE64URL_NOPAD;
+use kinfold_causality::context::Context;
+use kinfold_causality::incarnation::INCARNATION_ACTOR;
+use kinfold_causality::restore::is_restored;
+use kinfold_cluster::catalog::Table;
+
+use super::node_entries;
+use crate::effect::ModuleSibling;
+use crate::io::Io;
+use crate::planted_bugs::{PlantedBug, is_planted};
+
+/// The first format version whose nodes interpret the record.
+const MIN_VERSION: u32 = 9;
+const MEDIA_TYPE_PREFIX: &str = "application/vnd.kinfold.deleted; state=";
+const STATE_VERSION: u8 = 1;
+
+/// Returns whether the table has a built-in observed-remove type.
+pub fn removes_observed_contents(table: &Table) -> bool {
+    table.module.as_ref().is_some_and(|module| module.built_in)
+        && matches!(table.definition.reconciler.as_deref(), Some("or-cart" | "or-set" | "lww-map"))
+}
+
+/// Returns the media type of a tombstone that supersedes the writes in `context`.
+pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context) -> Arc<str> {
+    if !removes_observed_contents(table)
+        || !io.cluster.membership.all_support_format(MIN_VERSION)
+        || is_planted(PlantedBug::TombstoneRemovesNothing)
+    {
+        return Arc::from("");
+    }
+    let entries = node_entries(context)
+        .filter(|(actor, counters)| *actor != INCARNATION_ACTOR && counters.contiguous > 0);
+    let mut seen = Vec::from_iter(
+        entries.map(|(actor, counters)| (actor.to_bytes().to_vec(), counters.contiguous)),
+    );
+    seen.sort_unstable();
+    // Postcard writes lengths and numbers as the modules' varints. The last one counts the keys.
+    let state = postcard::to_stdvec(&(STATE_VERSION, seen, 0_u64)).expect("numbers always encode");
+    format!("{MEDIA_TYPE_PREFIX}{}", BASE64URL_NOPAD.encode(&state)).into()
+}
+
+/// Replaces each tombstone that has a record with its state.
+pub(crate) fn expand_tombstones(table: &Table, siblings: &mut [ModuleSibling]) {
+    if !siblings.iter().any(|sibling| sibling.version.is_tombstone())
+        || !removes_observed_contents(table)
+    {
+        return;
+    }
+    let values = siblings.iter().filter(|sibling| !sibling.version.is_tombstone());
+    let restores =
+        Vec::from_iter(values.map(|value| value.dot.actor).filter(|actor| is_restored(*actor)));
+    for ModuleSibling { dot, version } in siblings {
+        if version.is_tombstone()
+            && (restores.is_empty() || restores.contains(&dot.actor))
+            && let Some(state) = version.content_type.strip_prefix(MEDIA_TYPE_PREFIX)
+        {
+            version.value = BASE64URL_NOPAD.decode(state.as_bytes()).ok().map(Bytes::from);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Decides which attempt of a keyed operation may be stored.
+//!
+//! A coordinator's quorum read *claims* the operation's idempotency key on each replica, until the
+//! write arrives. Two read quorums intersect, so a second attempt finds either the first one's key
+//! or its claim. A claim makes the key *contested*: the attempt waits, and then *takes over* the key
+//! on every primary. A replica rejects a [proposal](super::group_commit::propose) for a key that
+//! another attempt has claimed.
+//!
+//! Guarantees: a claim is not taken over while its write is being stored, or within [`lease_ms`].
+//! Only a faulty coordinator therefore loses one, and then all other replicas can respond.
+//!
+//! Limits: claims are kept in memory, so a replica's restart during a takeover is a second fault.
+
+use std::collections::BTreeMap;
+
+use kinfold_causality::context::Context;
+use kinfold_causality::id::{NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+
+use super::envelope::WRITE_HEDGE_MS;
+use crate::io::Io;
+use crate::message::MessageId;
+
+/// The first format version whose reads can look up several idempotency keys.
+pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
+/// The first format version with takeovers and proposals.
+pub(super) const PROPOSAL_MIN_VERSION: u32 = 9;
+/// Maximum number of claims, which take about 8 MB. Only those of failed, rejected and taken-over
+/// operations accumulate, and the oldest is dropped first.
+const MAX_CLAIMS: usize = 65_536;
+
+/// Returns how long a healthy coordinator takes from its claim to its write.
+pub(crate) fn lease_ms(io: &Io<'_>, table: TableId, partition: Partition) -> u64 {
+    let n = io.cluster.table(table).map_or(0, |table| table.replicas.read());
+    WRITE_HEDGE_MS + io.cluster.latency_allowance_ms(partition, n as usize)
+}
+
+/// A coordinator's request for keys.
+#[derive(Clone, Copy)]
+pub(crate) struct Claimant {
+    pub node: NodeId,
+    /// The id of the request. The node's proposals with lower ids belong to earlier attempts.
+    pub id: MessageId,
+    pub at_ms: u64,
+    pub takes_over: bool,
+}
+
+struct Claim {
+    claimant: Claimant,
+    /// Whether the store is committing a write with the key.
+    is_storing: bool,
+    /// Whether this node has proposed the key, and does not know which replicas have accepted.
+    is_in_doubt: bool,
+    sequence: u64,
+}
+
+/// The idempotency keys of operations that a coordinator has started, but not stored here.
+#[derive(Default)]
+pub(crate) struct KeyClaims {
+    by_key_hash: BTreeMap<u64, Claim>,
+    key_hash_by_sequence: BTreeMap<u64, u64>,
+    last_sequence: u64,
+}
+
+impl KeyClaims {
+    /// Claims keys, and returns the hashes of the contested ones.
+    pub fn claim(&mut self, new: Claimant, keys: &[IdempotencyRecord], lease_ms: u64) -> Vec<u64> {
+        let mut contested = Vec::new();
+        for key_hash in keys.iter().map(|key| key.key_hash()) {
+            let claim = self.get_or_insert(key_hash, new);
+            let old = claim.claimant;
+            let (is_own, is_leased) = (old.node == new.node, new.at_ms < old.at_ms + lease_ms);
+            if !claim.is_storing && new.takes_over && (is_own || !is_leased) {
+                claim.is_in_doubt &= is_own;
+                claim.claimant = new;
+            } else if claim.is_storing || claim.is_in_doubt || !is_own || !is_leased {
+                contested.push(key_hash);
+            }
+        }
+        contested
+    }
+
+    fn get_or_insert(&mut self, key_hash: u64, claimant: Claimant) -> &mut Claim {
+        if self.by_key_hash.len() >= MAX_CLAIMS
+            && !self.by_key_hash.contains_key(&key_hash)
+            && let Some((_, oldest)) = self.key_hash_by_sequence.pop_first()
+        {
+            self.by_key_hash.remove(&oldest);
+        }
+        self.by_key_hash.entry(key_hash).or_insert_with(|| {
+            self.last_sequence += 1;
+            self.key_hash_by_sequence.insert(self.last_sequence, key_hash);
+            Claim { claimant, is_storing: false, is_in_doubt: false, sequence: self.last_sequence }
+        })
+    }
+
+    /// Returns whether `proposer` may store these keys, because no other attempt has claimed one.
+    pub fn accept(&mut self, proposer: Claimant, key_hashes: &[u64]) -> bool {
+        key_hashes.iter().all(|key_hash| {
+            let holder = self.get_or_insert(*key_hash, proposer).claimant;
+            holder.node == proposer.node && holder.id <= proposer.id
+        })
+    }
+
+    /// Records that a write with this context is being stored. Returns the hashes of its claimed keys.
+    pub fn begin_write(&mut self, context: &Context) -> Vec<u64> {
+        let key_hashes = context.idempotency_keys().map(|(key, _)| key.epoch.0);
+        let mut mark = |key_hash: &u64| {
+            self.by_key_hash.get_mut(key_hash).map(|claim| claim.is_storing = true).is_some()
+        };
+        key_hashes.filter(&mut mark).collect()
+    }
+
+    /// Drops the claims of a stored write, whose keys the store retains from now on. The claim of a
+    /// takeover remains, to reject the proposal of the first attempt.
+    pub fn end_write(&mut self, key_hashes: &[u64], is_stored: bool) {
+        for key_hash in key_hashes {
+            let Some(claim) = self.by_key_hash.get_mut(key_hash) else { continue };
+            claim.is_storing = false;
+            claim.is_in_doubt &= !is_stored;
+            if is_stored && !claim.claimant.takes_over {
+                self.key_hash_by_sequence.remove(&claim.sequence);
+                self.by_key_hash.remove(key_hash);
+            }
+        }
+    }
+
+    /// Records that this node has proposed keys, and has not stored them.
+    pub(super) fn mark_in_doubt(&mut self, key_hashes: &[u64]) {
+        for key_hash in key_hashes {
+            if let Some(claim) = self.by_key_hash.get_mut(key_hash) {
+                (claim.is_storing, claim.is_in_doubt) = (false, true);
+            }
+        }
+    }
+
+    /// Returns whether one of the keys is [in doubt](Self::mark_in_doubt).
+    pub(super) fn is_in_doubt(&self, keys: &[IdempotencyRecord]) -> bool {
+        let mut claims = keys.iter().filter_map(|key| self.by_key_hash.get(&key.key_hash()));
+        claims.any(|claim| claim.is_in_doubt)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const LEASE_MS: u64 = 10;
+
+    fn key(hash: u64) -> IdempotencyRecord {
+        IdempotencyRecord::from_hashes(hash, 7)
+    }
+
+    /// Returns a claimant whose message ids equal the time.
+    fn at(node: NodeId, at_ms: u64, takes_over: bool) -> Claimant {
+        Claimant { node, id: MessageId(at_ms), at_ms, takes_over }
+    }
+
+    fn begin_write(claims: &mut KeyClaims, hash: u64) -> Vec<u64> {
+        let mut context = Context::new();
+        context.add(key(hash).dot(), 1);
+        claims.begin_write(&context)
+    }
+
+    #[test]
+    fn key_is_contested_until_its_write_is_stored() {
+        let mut claims = KeyClaims::default();
+        assert!(claims.claim(at(A, 0, false), &[key(1)], LEASE_MS).is_empty());
+        assert!(claims.claim(at(A, 1, false), &[key(1)], LEASE_MS).is_empty());
+        assert_eq!(claims.claim(at(B, 2, true), &[key(1), key(2)], LEASE_MS), [1]);
+        assert_eq!(
+            claims.claim(at(A, 20, false), &[key(1)], LEASE_MS),
+            [1],
+            "A may have restarted"
+        );
+
+        assert!(claims.accept(at(A, 21, false), &[1]));
+        let storing = begin_write(&mut claims, 1);
+        assert_eq!(claims.claim(at(B, 50, true), &[key(1)], LEASE_MS), [1]);
+        claims.end_write(&storing, true);
+        assert_eq!(claims.key_hash_by_sequence.len(), 1);
+        assert!(claims.claim(at(B, 51, false), &[key(1)], LEASE_MS).is_empty());
+    }
+
+    #[test]
+    fn takeover_rejects_earlier_proposals_even_after_its_own_write() {
+        for successor in [A, B] {
+            let mut claims = KeyClaims::default();
+            claims.claim(at(A, 0, false), &[key(1)], LEASE_MS);
+            assert!(claims.claim(at(successor, 20, true), &[key(1)], LEASE_MS).is_empty());
+            assert!(!claims.accept(at(A, 1, false), &[1]));
+            assert!(claims.accept(at(successor, 21, false), &[1]));
+            let storing = begin_write(&mut claims, 1);
+            claims.end_write(&storing, true);
+            assert!(!claims.accept(at(A, 1, false), &[2, 1]));
+        }
+    }
+
+    #[test]
+    fn oldest_claim_is_dropped_at_the_limit() {
+        let mut claims = KeyClaims::default();
+        let oldest = MAX_CLAIMS as u64;
+        claims.claim(at(A, 0, false), &Vec::from_iter((0..=oldest).rev().map(key)), LEASE_MS);
+        let keys = [key(oldest - 1), key(oldest)];
+        assert_eq!(claims.claim(at(B, 0, false), &keys, LEASE_MS), [oldest - 1]);
+        assert_eq!(claims.by_key_hash.len(), MAX_CLAIMS);
+    }
+}

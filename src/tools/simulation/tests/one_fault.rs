@@ -1,0 +1,306 @@
+//! Checks that a keyed request takes effect exactly once through any one fault.
+//!
+//! Each seed chooses a table, a fault, a cluster size and whether the clients share one item. They use
+//! the real built-in modules, default quorums and the libraries' retry policy. The check has no
+//! exemptions: every request must succeed, and the final value must be exactly the expected one.
+
+mod clients;
+
+use kinfold_causality::evicted_keys::RETENTION_MS;
+use kinfold_causality::planted_bugs::{Bug, PlantedBug as CausalityBug, with_bug};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::planted_bugs::PlantedBug;
+use serde_json::{Value, json};
+
+use self::clients::{Clients, Workload};
+use super::item_cluster::{self, KEY, add_one};
+use crate::event_loop::ScheduledCrash;
+use crate::random::Choose;
+use crate::{NORMAL_REPAIR, SimEvent, SimSettings, Simulation};
+
+const TABLE: &str = "items";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    None,
+    Crash,
+    Pause,
+    SlowDisk,
+    /// The node's messages are lost.
+    Isolation,
+    /// The node's messages arrive when the fault ends.
+    Congestion,
+    RollingRestart,
+    /// A crash, and an outage that exceeds the retention of evicted keys.
+    LongOutage,
+}
+
+const FAULTS: [Fault; 7] = [
+    Fault::None,
+    Fault::Crash,
+    Fault::Pause,
+    Fault::SlowDisk,
+    Fault::Isolation,
+    Fault::Congestion,
+    Fault::RollingRestart,
+];
+
+/// Returns the settings and the workload of each table under test.
+fn tables() -> [(Value, Workload); 10] {
+    [
+        (json!({"reconciler": "pn-counter"}), Workload::Counter),
+        (json!({"reconciler": "or-set"}), Workload::Set),
+        (json!({"reconciler": "lww-map"}), Workload::Map),
+        (json!({"reconciler": "or-cart"}), Workload::Cart),
+        (json!({"reconciler": "list"}), Workload::List),
+        (json!({"reconciler": "text"}), Workload::Text),
+        (json!({"reconciler": "lww"}), Workload::Overwrite),
+        (json!({"reconciler": "lww", "fold_above": 4}), Workload::Overwrite),
+        (json!({"reconciler": "lww", "w": 1}), Workload::Overwrite),
+        (json!({}), Workload::Update),
+    ]
+}
+
+fn resume_disk(sim: &mut Simulation, node: usize) {
+    if std::mem::take(&mut sim.nodes[node].disk.is_stalled) {
+        (0..sim.nodes[node].disk.write_queue.len())
+            .for_each(|_| sim.schedule(1, node, SimEvent::Commit));
+    }
+}
+
+/// Crashes a node within its next few steps, between any two of their effects. Its last messages to
+/// some peers never leave its buffers.
+fn crash(sim: &mut Simulation, clients: &mut Clients, node: usize) -> Result<(), String> {
+    for peer in (0..sim.len()).filter(|peer| *peer != node) {
+        if sim.rng.below(4) > 0 {
+            sim.cut_link(node, peer);
+        }
+    }
+    let (events_until_crash, drops_packets) = (1 + sim.rng.below(40), sim.rng.below(2) == 0);
+    sim.nodes[node].scheduled_crash =
+        Some(ScheduledCrash { events_until_crash, drops_packets, tears_writes: false });
+    while sim.is_up(node) {
+        clients.run(sim, 1)?;
+    }
+    sim.restore_links();
+    Ok(())
+}
+
+/// Injects the fault, and runs the clients until it has ended.
+fn inject(sim: &mut Simulation, clients: &mut Clients, fault: Fault) -> Result<(), String> {
+    let victim = clients.first_primary(sim);
+    let victim = if sim.rng.below(2) == 0 { victim } else { sim.rng.index(sim.len()) };
+    let duration_ms = sim.rng.choose(&[60, 300, 700, 1_800, 4_000]);
+    let links = (0..sim.len())
+        .filter(|peer| *peer != victim)
+        .flat_map(|peer| [(victim, peer), (peer, victim)]);
+    let links = Vec::from_iter(links);
+    match fault {
+        Fault::None => {}
+        Fault::Crash | Fault::LongOutage => crash(sim, clients, victim)?,
+        Fault::Pause => {
+            sim.pause(victim);
+            links
+                .iter()
+                .filter(|(_, to)| *to == victim)
+                .for_each(|(from, to)| sim.network.stall_link(*from, *to));
+        }
+        Fault::SlowDisk => sim.nodes[victim].disk.is_stalled = true,
+        Fault::Isolation => item_cluster::isolate(sim, victim),
+        Fault::Congestion => links.iter().for_each(|(from, to)| sim.network.stall_link(*from, *to)),
+        Fault::RollingRestart => {
+            for node in 0..sim.len() {
+                crash(sim, clients, node)?;
+                clients.run(sim, duration_ms / 4)?;
+                sim.start(node);
+                while !sim.is_stable() {
+                    clients.run(sim, 10)?;
+                }
+            }
+        }
+    }
+    // A late attempt is visible only if no write follows it, so the clients often finish early.
+    let remaining = if fault == Fault::LongOutage { 20 } else { sim.rng.choose(&[2, 3, 20, 80]) };
+    clients.limit_remaining_requests(remaining);
+    clients.run(sim, duration_ms)?;
+    if fault == Fault::LongOutage {
+        clients.finish(sim)?;
+        sim.run(2 * RETENTION_MS);
+    }
+
+    // A node that resumes may read from its clients before its peers.
+    sim.resume(victim);
+    let lag_ms = sim.rng.below(30);
+    clients.run(sim, lag_ms)?;
+    resume_disk(sim, victim);
+    for (from, to) in links {
+        let frames = sim.network.resume_link(from, to);
+        sim.release_frames(frames);
+    }
+    sim.heal();
+    Ok(())
+}
+
+fn run(seed: u64, (settings, workload): &(Value, Workload), fault: Fault) -> Result<(), String> {
+    let node_count = [3, 3, 4, 5][seed as usize / 3 % 4];
+    let mut sim_settings =
+        SimSettings { repair: NORMAL_REPAIR, ..item_cluster::settings(seed, node_count) };
+    if fault == Fault::LongOutage {
+        (sim_settings.tick_ms, sim_settings.gossip_interval_ms) = (50, 1_000);
+    }
+    let mut sim = item_cluster::start(seed, sim_settings, &[(TABLE, settings.clone())]);
+    let w = settings["w"].as_u64().unwrap_or(2) as u32;
+    let mut clients = Clients::new(&mut sim, *workload, w);
+    let warm_up_ms = 20 + sim.rng.below(150);
+    clients.run(&mut sim, warm_up_ms)?;
+    inject(&mut sim, &mut clients, fault)?;
+    clients.finish(&mut sim)?;
+    if let Some(violation) = sim.violation.take() {
+        return Err(violation.message);
+    }
+
+    // Check first before the replicas have converged, except where a read may be stale.
+    assert!(sim.run_until(120_000, Simulation::is_stable));
+    if node_count == 3 && w == 2 {
+        clients.check(&mut sim, 2)?;
+    }
+    sim.run(2 * item_cluster::TIMEOUT_MS);
+    assert!(sim.run_until(240_000, |sim| sim.is_stable() && sim.pending_hints() == 0));
+    clients.check(&mut sim, 3)?;
+    for machine in (0..sim.len()).filter_map(|node| sim.machine(node)) {
+        assert_eq!(machine.counters().requests_in_flight, 0, "a request or group has leaked");
+    }
+    sim.violation.map_or(Ok(()), |violation| Err(violation.message))
+}
+
+/// Runs each table with each fault, for these seeds.
+fn assert_exactly_once(seeds: std::ops::Range<u64>) {
+    let mut failures = Vec::new();
+    for round in seeds {
+        for (index, table) in (0..).zip(&tables()) {
+            for (offset, fault) in (0..).zip(FAULTS) {
+                let seed = (round * 10 + index) * 7 + offset;
+                let failure = run(seed, table, fault).err();
+                failures.extend(
+                    failure.map(|error| format!("seed {seed}, {}, {fault:?}: {error}", table.0)),
+                );
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn every_table_is_exact_through_every_fault() {
+    assert_exactly_once(0..1);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn every_table_is_exact_with_more_seeds() {
+    assert_exactly_once(1..kinfold_test_support::runs().unwrap_or(4));
+}
+
+/// Asserts that a seed fails with `bug`, with an error that contains `expected`, and passes without.
+#[track_caller]
+fn assert_finds(bug: impl Bug + std::fmt::Debug, table: usize, fault: Fault, expected: &str) {
+    let table = &tables()[table];
+    let is_found = |seed: &u64| {
+        with_bug(bug, || run(*seed, table, fault)).is_err_and(|error| error.contains(expected))
+    };
+    let seed =
+        (0..200).find(is_found).unwrap_or_else(|| panic!("{bug:?} was not found in {table:?}"));
+    println!("{bug:?} in {}: seed {seed}", table.0);
+    assert_eq!(run(seed, table, fault), Ok(()), "seed {seed}");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn finds_operations_that_are_applied_twice() {
+    let bug = PlantedBug::OperationStoredLocallyFirst;
+    for table in [1, 2, 3, 4] {
+        assert_finds(bug, table, Fault::Crash, "unexpected");
+    }
+    assert_finds(bug, 0, Fault::SlowDisk, "the counter is");
+    assert_finds(PlantedBug::ContestedKeyApplied, 4, Fault::Congestion, "unexpected");
+    assert_finds(PlantedBug::ProposalIgnoresClaims, 4, Fault::Congestion, "unexpected");
+}
+
+/// Asserts that a delete and an operation on one node get different dots, unless `bug` is planted.
+/// `race` sends both, and its last argument varies their timing. The delete has no key, because the
+/// audit would identify it by that.
+fn assert_dots_differ(bug: PlantedBug, race: fn(&mut Simulation, ItemOperation, u64)) {
+    let violation = |delay_ms| {
+        let mut sim =
+            item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[0].0.clone())]);
+        let Response::Value(read) =
+            item_cluster::execute(&mut sim, (0, TABLE), (0, add_one()), |request| request)
+        else {
+            panic!("the addition has failed");
+        };
+        race(&mut sim, ItemOperation::Delete { client_context: Some(read.context) }, delay_ms);
+        sim.run(2 * item_cluster::TIMEOUT_MS);
+        sim.violation.map(|violation| violation.message)
+    };
+    assert_eq!((0..12).find_map(violation), None);
+    let found = (0..12).find_map(|delay_ms| with_bug(bug, || violation(delay_ms)));
+    assert!(found.is_some_and(|message| message.contains("assigned to two writes")));
+}
+
+#[test]
+fn dot_of_an_unanswered_proposal_is_not_reused() {
+    assert_dots_differ(PlantedBug::ProposedDotReused, |sim, delete, delay_ms| {
+        let id = item_cluster::send(sim, 0, TABLE, 1, add_one());
+        sim.run(delay_ms);
+        [1, 2].into_iter().for_each(|peer| sim.cut_link(peer, 0));
+        item_cluster::wait_for(sim, id);
+        sim.send_request(0, TABLE, KEY, |request| ItemRequest { operation: delete, ..request });
+    });
+}
+
+#[test]
+fn operation_waits_for_a_delete_that_the_store_is_minting() {
+    assert_dots_differ(PlantedBug::OperationOvertakesPlainWrite, |sim, delete, delay_ms| {
+        sim.nodes[0].disk.is_stalled = true;
+        sim.send_request(0, TABLE, KEY, |request| ItemRequest { operation: delete, ..request });
+        item_cluster::send(sim, 0, TABLE, 2, add_one());
+        sim.run(delay_ms);
+        resume_disk(sim, 0);
+    });
+}
+
+#[test]
+fn retry_of_an_operation_succeeds_after_a_delete() {
+    let mut sim =
+        item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[0].0.clone())]);
+    let mut execute = |number, operation| {
+        item_cluster::execute(&mut sim, (0, TABLE), (number, operation), |request| request)
+    };
+    execute(0, add_one());
+    execute(1, ItemOperation::Delete { client_context: None });
+    assert!(matches!(execute(0, add_one()), Response::Written { .. }));
+    assert!(matches!(execute(2, ItemOperation::Get { raw: false }), Response::Absent { .. }));
+}
+
+#[test]
+#[ignore = "full tier"]
+fn finds_deletes_that_keep_what_was_read() {
+    for table in [1, 2, 3] {
+        assert_finds(PlantedBug::TombstoneRemovesNothing, table, Fault::None, "unexpected");
+    }
+}
+
+#[test]
+#[ignore = "full tier"]
+fn finds_stale_attempts_that_overwrite_later_writes() {
+    assert_finds(CausalityBug::LateAttemptKeepsTimestamp, 7, Fault::Pause, "the value is");
+    assert_finds(PlantedBug::MergeSkipsKeyLookup, 8, Fault::Pause, "the value is");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn finds_writes_that_return_after_an_outage() {
+    assert_finds(PlantedBug::KeysExpireDuringOutage, 9, Fault::LongOutage, "the value is");
+    assert_finds(PlantedBug::ReadIgnoresEvictedKeys, 9, Fault::LongOutage, "the value is");
+    assert_finds(PlantedBug::OperationStoredLocallyFirst, 3, Fault::LongOutage, "unexpected");
+}
