@@ -20,11 +20,15 @@ fn a_lawful_module_converges() {
         let output = simulate(&[&module, "--seed", "1", "--minutes", "0.02"]).assert_exit_code(0);
         let text = output.text();
         assert!(text.contains("converges"), "{text}");
-        assert!(text.contains("byte-identical"), "{text}");
+        assert!(text.contains("byte-identical") && !text.contains("counts twice"), "{text}");
     }
-    for module in ["text.wasm", "test/unsorted.wasm"] {
-        simulate(&[&prebuilt_module_path(module), "--seed", "1", "--minutes", "0.02"])
-            .assert_exit_code(0);
+    for (module, counts_twice) in [("text.wasm", true), ("test/unsorted.wasm", false)] {
+        let output = simulate(&[&prebuilt_module_path(module), "--seed", "1", "--minutes", "0.02"]);
+        assert_eq!(
+            output.assert_exit_code(0).text().contains("counts twice"),
+            counts_twice,
+            "{module}"
+        );
     }
     let module = prebuilt_module_path("lww.wasm");
     let arguments = [&module[..], "--seed", "1", "--minutes", "0.02", "--json"];

@@ -52,7 +52,7 @@ fn batched_operation(table: &str, context: &str, body: Value) -> Value {
 }
 
 #[test]
-fn clear_removes_what_a_delete_leaves() {
+fn delete_and_clear_remove_what_was_read() {
     let cluster = start(1, "n = 1");
     let client = cluster.client(0);
     for table in TYPES {
@@ -67,7 +67,8 @@ fn clear_removes_what_a_delete_leaves() {
         add(client, table, "pen");
 
         let warning = delete(&paid);
-        assert!(warning.starts_with("not_deleted") && warning.contains("clear"), "{warning}");
+        assert!(warning.starts_with("not_deleted") && warning.contains("remains"), "{warning}");
+        assert_eq!(client.get(&path).json_body(), view(table, &["pen"]));
         let request = json!({"delete": {"table": table, "partition_key": "ada", "context": paid}});
         let batch = send_one(client, "/v1/batch", request).json_body();
         assert_eq!(batch["answers"][0]["warning"], warning);
@@ -87,6 +88,85 @@ fn clear_removes_what_a_delete_leaves() {
         assert_eq!(client.apply_operation(&path, json!({"clear": true})), view(table, &[]));
         assert_eq!(delete(&read_context(client, table)), "");
     }
+}
+
+#[test]
+fn recreated_item_has_no_contents_that_a_replica_kept_from_before_the_delete() {
+    let cluster = start(2, "n = 2\nr = 1\nw = 1");
+    for table in TYPES {
+        add(cluster.client(0), table, "television");
+        read_converged_value(&cluster, &item_url(table, "ada"));
+    }
+    cluster.nodes[1].kill9();
+    TYPES.iter().for_each(|table| add(cluster.client(0), table, "pen"));
+    cluster.nodes[0].kill9();
+    cluster.nodes[1].start();
+    cluster.wait_for_peer_status(1, 0, false);
+    for table in TYPES {
+        wait_for_response(204, || cluster.client(1).delete(&item_url(table, "ada")));
+        add(cluster.client(1), table, "ink");
+    }
+    cluster.restart(0);
+    assert!(cluster.wait_healthy());
+    for table in TYPES {
+        let merged = read_converged_value(&cluster, &item_url(table, "ada"));
+        assert_eq!(merged, view(table, &["ink", "pen"]));
+    }
+}
+
+#[test]
+fn clear_of_a_cart_is_exact_or_has_a_warning() {
+    let cluster = start(1, "n = 1");
+    let (client, table) = (cluster.client(0), "or-cart");
+    for (later, is_exact) in [(7, true), (8, false)] {
+        client.apply_operation(&item_url(table, "ada"), json!({"set": "screw", "quantity": 0}));
+        client.apply_operation(&item_url(table, "ada"), json!({"add": "screw", "quantity": 100}));
+        let paid = read_context(client, table);
+        (0..later).for_each(|_| add(client, table, "screw"));
+        let response = client.send(clear(table, &paid));
+        assert_eq!(response.json_body() == json!({"screw": later}), is_exact);
+        assert_eq!(response.warnings().next().is_none(), is_exact);
+    }
+    let paid = read_context(client, table);
+    (0..8).for_each(|_| add(client, table, "screw"));
+    let batch =
+        send_one(client, "/v1/batch", batched_operation(table, &paid, json!({"clear": true})));
+    assert!(
+        batch.json_body()["answers"][0]["warning"].as_str().unwrap().starts_with("not_deleted")
+    );
+}
+
+#[test]
+fn clear_of_a_counter_subtracts_what_was_read_once() {
+    let cluster = Cluster::start(
+        3,
+        ClusterConfig::from_toml("[tables.likes]\nreconciler = \"pn-counter\"\n"),
+    );
+    let (client, path) = (cluster.client(0), item_url("likes", "ada"));
+    let add = |node: usize, amount: i64| {
+        let request =
+            Request::post(format!("{path}/operations"), json!({"add": amount}).to_string());
+        cluster
+            .client(node)
+            .send(with_header(request, "idempotency-key", &amount.to_string()))
+            .assert_status(200);
+    };
+    (0..3).for_each(|node| add(node, 100 << node));
+    let billed = read_context(client, "likes");
+    (0..3).for_each(|node| add(node, 1 << node));
+    for node in 0..2 {
+        let request =
+            with_header(clear("likes", &billed), "idempotency-key", &format!("clear-{node}"));
+        assert_eq!(cluster.client(node).send(request).json_body(), 7);
+    }
+
+    let billed = read_context(client, "likes");
+    client.apply_operation(&path, json!({"add": 10}));
+    client.send(clear("likes", &billed)).assert_error(400, "bad_operation");
+    assert_eq!(client.get(&path).json_body(), 17);
+    let delete = client.send(Request::delete(&path).context(&billed).expect("a valid header"));
+    assert!(delete.warnings().any(|warning| warning.contains("clear")));
+    assert_eq!(client.apply_operation(&path, json!({"clear": true})), 0);
 }
 
 #[test]

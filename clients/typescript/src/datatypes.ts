@@ -25,7 +25,7 @@ class DataType<T> {
     return (await this.table.get(key, options)).value ?? this.#empty();
   }
 
-  /** Deletes the item. A concurrent operation keeps all of its contents. */
+  /** Deletes the item. A concurrent operation keeps it, and all of a counter's value. */
   async delete(key: Key, options?: DeleteOptions): Promise<void> {
     await this.table.delete(key, options);
   }

@@ -16,9 +16,10 @@ use kinfold_reconcile::laws::{Samples, SamplesError};
 use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{Sandbox, SandboxError, SandboxLimits};
 use kinfold_simulation::faults::{FaultKind, FaultSet};
+use kinfold_simulation::module_simulation::duplicates::operation_counted_twice;
 use kinfold_simulation::module_simulation::ledger::MergeStats;
 use kinfold_simulation::module_simulation::module::{ModuleSetupError, load_module_under_test};
-use kinfold_simulation::module_simulation::report::{FailureReport, build_report};
+use kinfold_simulation::module_simulation::report::{FailureReport, build_report, format_value};
 use kinfold_simulation::module_simulation::{
     ALLOWED_FAULTS, ClusterPlan, ModuleUnderTest, RoundResult, run_round, shrink,
 };
@@ -333,10 +334,12 @@ fn report_convergence(
     let merge_stats = &totals.stats;
     let is_inconclusive = merge_stats.merge_count == 0 || merge_stats.pairs_compared == 0;
     let verdict = if is_inconclusive { "undecided" } else { "converges" };
+    let counted_twice =
+        operation_counted_twice(module_under_test).map(|operation| format_value(operation));
     if output.json {
         output.json(&json!({
             "verdict": verdict, "kind": kind(module_under_test), "digest": module_under_test.digest.to_string(),
-            "seed": seed, "figures": totals_to_json(totals),
+            "seed": seed, "figures": totals_to_json(totals), "counted_twice": counted_twice,
         }))?;
     }
     if is_inconclusive {
@@ -374,6 +377,15 @@ fn report_convergence(
         ),
     )?;
     line("replicas", "byte-identical after healing; every node returns the same value".to_owned())?;
+    if let Some(operation) = counted_twice {
+        line(
+            "retries",
+            format!(
+                "{operation} counts twice if two replicas apply it, which takes r=1, w=1 or two \
+                 faults; implement apply-once to deduplicate that too"
+            ),
+        )?;
+    }
     line("faults", format_fault_counts(&totals.faults))?;
     line("fuel", format!("at most {} of {fuel} for one call", merge_stats.max_fuel))
 }

@@ -57,14 +57,26 @@ pub fn needs_lookup(set: &SiblingSet, idempotency: IdempotencyRecord) -> bool {
     may_have_evicted_keys(set) && !idempotency.is_key_in(set.context())
 }
 
-/// Returns the keys of the siblings that so many keyed writes have followed that a replica without
-/// the sibling has evicted its key.
-pub fn keys_of_old_siblings(set: &SiblingSet) -> impl Iterator<Item = IdempotencyRecord> + '_ {
-    set.siblings().filter_map(|(_, version)| {
+/// Returns how many keys one set lacks of another that may have evicted some.
+pub fn key_gap(a: &SiblingSet, b: &SiblingSet) -> usize {
+    let gap = |ahead: &SiblingSet, behind: &SiblingSet| {
+        let keys = ahead.context().idempotency_keys();
+        let missing = keys.filter(|(key, _)| behind.context().max_counter(*key) == 0);
+        if may_have_evicted_keys(ahead) { missing.count() } else { 0 }
+    };
+    gap(a, b).max(gap(b, a))
+}
+
+/// Returns the key of each sibling that at least `min_newer_keys` keyed writes have followed.
+pub fn keys_of_siblings(
+    set: &SiblingSet,
+    min_newer_keys: usize,
+) -> impl Iterator<Item = IdempotencyRecord> {
+    set.siblings().filter_map(move |(_, version)| {
         let dot = version.idempotency_dot()?;
         let newer_keys =
             keys_in_context(set.context()).filter(|key| key.written_at_us > version.written_at_us);
-        (newer_keys.count() >= MAX_IDEMPOTENCY_KEYS)
+        (newer_keys.count() >= min_newer_keys)
             .then(|| IdempotencyRecord::from_hashes(dot.actor.epoch.0, dot.counter))
     })
 }

@@ -16,6 +16,11 @@ use crate::siblings::{SiblingSet, Version};
 /// The upper half of the node id in the dots of restored versions: "rest" in ASCII.
 const RESTORED_NODE_PREFIX: u64 = 0x7265_7374;
 
+/// Returns the node id in the dots that a restore mints.
+pub fn restoring_node(run_id: &str) -> NodeId {
+    NodeId(RESTORED_NODE_PREFIX << 32 | NodeId::from_name(run_id).0 >> 32)
+}
+
 /// Returns whether a restore has minted this actor's dots.
 pub fn is_restored(actor: Actor) -> bool {
     actor.node.0 >> 32 == RESTORED_NODE_PREFIX
@@ -27,7 +32,7 @@ pub fn rewrite_for_restore(set: &SiblingSet, run_id: &str) -> SiblingSet {
     // Derive the epoch from the state hash, so that different backups of an item get different
     // dots.
     let actor = Actor {
-        node: NodeId(RESTORED_NODE_PREFIX << 32 | NodeId::from_name(run_id).0 >> 32),
+        node: restoring_node(run_id),
         epoch: Epoch(u64::from_be_bytes(hash_prefix(&set.hash().0))),
     };
     let mut versions: Vec<(Dot, &Version)> =

@@ -8,7 +8,9 @@
 //! Guarantees: the result is the join of at least R replicas. A failed read never counts as an
 //! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
+use kinfold_causality::evicted_keys::{key_gap, keys_of_siblings};
 use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::message::ReadResponse;
@@ -66,6 +68,8 @@ pub struct QuorumRead {
     /// Cached hash of `joined_state`, since hashing costs more than joining equal states. Undefined
     /// while `joined_state` is empty.
     joined_hash: StateHash,
+    /// The largest [`key_gap`] between the states, or `None` if they are equal.
+    key_gap: Option<usize>,
     has_responded: bool,
     is_finished: bool,
 }
@@ -105,6 +109,7 @@ impl QuorumRead {
             n,
             joined_state: SiblingSet::new(),
             joined_hash: StateHash([0; 16]),
+            key_gap: None,
             has_responded: false,
             is_finished: false,
         };
@@ -140,10 +145,14 @@ impl QuorumRead {
         self.is_finished
     }
 
-    /// Returns whether replicas have returned different states.
-    pub fn has_joined_states(&self) -> bool {
-        let differs = |replica: &Replica| matches!(replica.status, ReplicaReadStatus::StateMerged(hash) if hash != self.joined_hash);
-        self.replicas.iter().any(differs)
+    /// Returns the keys of the siblings that may be duplicates, which a replica would have dropped
+    /// from the joined state if it had not evicted their keys.
+    pub fn suspect_keys(&self) -> impl Iterator<Item = IdempotencyRecord> {
+        // A stale attempt is new, but its replica is far behind. One from before an outage is old.
+        let min_newer_keys = self
+            .key_gap
+            .map(|gap| if gap >= MAX_IDEMPOTENCY_KEYS / 2 { 0 } else { MAX_IDEMPOTENCY_KEYS });
+        min_newer_keys.into_iter().flat_map(|count| keys_of_siblings(&self.joined_state, count))
     }
 
     /// Handles a replica's response.
@@ -200,8 +209,11 @@ impl QuorumRead {
                 if self.joined_state.is_empty() {
                     self.joined_state = set;
                     self.joined_hash = hash;
-                } else if hash != self.joined_hash && self.joined_state.sync(&set) {
-                    self.joined_hash = self.joined_state.hash();
+                } else if hash != self.joined_hash {
+                    self.key_gap = self.key_gap.max(Some(key_gap(&self.joined_state, &set)));
+                    if self.joined_state.sync(&set) {
+                        self.joined_hash = self.joined_state.hash();
+                    }
                 }
             }
             (ReadResponse::Hash { .. }, _) => {

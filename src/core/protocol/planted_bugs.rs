@@ -126,7 +126,7 @@ pub enum PlantedBug {
     OperationOvertakesPlainWrite,
     /// A delete that races with an operation keeps the contents that its client had read.
     TombstoneRemovesNothing,
-    /// A read does not look up the evicted keys of old siblings.
+    /// A read does not look up the evicted keys of siblings that may be duplicates.
     ReadIgnoresEvictedKeys,
     /// Evicted idempotency keys expire while a member is down.
     KeysExpireDuringOutage,

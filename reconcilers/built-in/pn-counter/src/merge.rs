@@ -405,6 +405,56 @@ mod tests {
         }
     }
 
+    /// Applies `{"add":delta}` with an id, as the operation of `actor` with this counter.
+    fn add_once(state: Option<&[u8]>, delta: i64, (actor, counter): (u8, u64), id: u64) -> Vec<u8> {
+        let operation = format!("{{\"add\":{delta}}}");
+        PnCounter::apply_once(&item(), state, operation.as_bytes(), &event(actor, counter), id)
+            .unwrap()
+    }
+
+    /// Clears the operations of actor 1 up to `read`, as the first operation of `actor`.
+    fn clear(state: &[u8], read: u64, actor: u8) -> Result<Vec<u8>, String> {
+        let counters = [read.to_be_bytes(); 2].concat();
+        let scope = [&b"\0clear\x01"[..], &event(1, 1).dot.actor, &counters].concat();
+        PnCounter::apply(&item(), Some(state), &scope, &event(actor, 1))
+    }
+
+    #[test]
+    fn concurrent_clears_subtract_each_addition_once() {
+        let mut state = None;
+        for counter in 1..=3 {
+            state =
+                Some(add_once(state.as_deref(), 10_i64.pow(counter as u32), (1, counter), counter));
+        }
+        let state = state.unwrap();
+        let (first, second) = (clear(&state, 1, 2).unwrap(), clear(&state, 2, 3).unwrap());
+        assert_eq!(view::<PnCounter>(&first), "1100");
+        assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&first, &second, &state])), "1000");
+    }
+
+    #[test]
+    fn clear_subtracts_a_duplicate_once() {
+        let state =
+            join::<PnCounter>(&[&add_once(None, 5, (1, 1), 7), &add_once(None, 5, (2, 1), 7)]);
+        let cleared =
+            PnCounter::apply(&item(), Some(&state), br#"{"clear":true}"#, &event(3, 1)).unwrap();
+        assert_eq!(view::<PnCounter>(&cleared), "0");
+        assert_eq!(view::<PnCounter>(&add(Some(&cleared), 1, 2, 2).unwrap()), "1");
+    }
+
+    #[test]
+    fn clear_is_rejected_unless_every_later_addition_has_a_record() {
+        let first = add_once(None, 100, (1, 1), 1);
+        let (mut keyed, mut unkeyed) = (first.clone(), first);
+        for counter in 2..=MAX_NAMES as u64 + 2 {
+            assert_eq!(view::<PnCounter>(&clear(&keyed, 1, 2).unwrap()), (counter - 2).to_string());
+            keyed = add_once(Some(&keyed), 1, (1, counter), counter);
+            unkeyed = add(Some(&unkeyed), 1, 1, counter).unwrap();
+            assert!(clear(&unkeyed, counter - 1, 2).is_err());
+        }
+        assert!(clear(&keyed, 1, 2).unwrap_err().contains("subtract the value"));
+    }
+
     #[test]
     fn rejects_malformed_states() {
         let good = add(None, 1, 1, 1).unwrap();

@@ -4,7 +4,6 @@
 
 use std::mem;
 
-use kinfold_causality::evicted_keys::keys_of_old_siblings;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -177,22 +176,21 @@ impl ReplicaRead {
         self.execute(io, envelope, actions)
     }
 
-    /// Returns whether the read must be repeated with more keys. If the replicas disagree, one may have
-    /// returned from an outage with a duplicate whose key the others have evicted.
-    fn add_suspect_keys(&mut self, io: &Io<'_>, set: &SiblingSet) -> bool {
-        if !self.quorum.as_ref().is_some_and(QuorumRead::has_joined_states)
-            || self.lookup.is_repeated
-            || !io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
-            || self.lookup.claims_keys
-            || is_planted(PlantedBug::ReadIgnoresEvictedKeys)
-        {
+    /// Returns whether the read must be repeated, to look up its [suspect keys](QuorumRead::suspect_keys).
+    fn add_suspect_keys(&mut self, io: &Io<'_>) -> bool {
+        let Lookup { keys, is_repeated: is_repeated @ false, claims_keys: false, .. } =
+            &mut self.lookup
+        else {
             return false;
+        };
+        let mut suspects = self.quorum.iter().flat_map(QuorumRead::suspect_keys).peekable();
+        *is_repeated = suspects.peek().is_some()
+            && io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
+            && !is_planted(PlantedBug::ReadIgnoresEvictedKeys);
+        if *is_repeated {
+            keys.extend(suspects.take(MAX_GROUP_SIZE - keys.len()));
         }
-        let keys = &mut self.lookup.keys;
-        let old_count = keys.len();
-        keys.extend(keys_of_old_siblings(set).take(MAX_GROUP_SIZE - old_count));
-        self.lookup.is_repeated = keys.len() > old_count;
-        self.lookup.is_repeated
+        *is_repeated
     }
 
     fn execute(
@@ -217,7 +215,7 @@ impl ReplicaRead {
                         is_rebuilding = true;
                     }
                 }
-                GetAction::Respond { set, .. } if self.add_suspect_keys(io, &set) => {
+                GetAction::Respond { .. } if self.add_suspect_keys(io) => {
                     envelope.cancel_rpcs(io);
                     let (lookup, trace) = (mem::take(&mut self.lookup), self.trace.take());
                     let (read, step) = ReplicaRead::start(io, envelope, lookup, trace);

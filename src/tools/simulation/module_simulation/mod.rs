@@ -17,6 +17,7 @@
 //! formats it, and [`module`] runs the module in the sandbox.
 
 pub mod derivation;
+pub mod duplicates;
 pub mod ledger;
 pub mod module;
 pub mod report;

@@ -269,6 +269,34 @@ fn operation_waits_for_a_delete_that_the_store_is_minting() {
     });
 }
 
+/// The other replicas have evicted the key, and have not yet stored the attempt and dropped it.
+#[test]
+fn read_does_not_return_a_stale_attempt_that_is_being_replicated() {
+    let read = || {
+        let mut sim =
+            item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[7].0.clone())]);
+        let put = |number: u64| item_cluster::put(&number.to_string());
+        sim.pause(2);
+        item_cluster::send(&mut sim, 2, TABLE, 0, put(0));
+        sim.cut_link(0, 2);
+        for number in 0..=24 {
+            item_cluster::execute(&mut sim, (0, TABLE), (number, put(number)), |request| request);
+        }
+        sim.restore_links();
+        (0..2).for_each(|node| sim.nodes[node].disk.is_stalled = true);
+        sim.resume(2);
+        sim.run(10);
+        item_cluster::text(item_cluster::execute(
+            &mut sim,
+            (2, TABLE),
+            (0, ItemOperation::Get { raw: false }),
+            |request| request,
+        ))
+    };
+    assert_eq!(read(), "24");
+    assert_eq!(with_bug(PlantedBug::ReadIgnoresEvictedKeys, read), "0");
+}
+
 #[test]
 fn retry_of_an_operation_succeeds_after_a_delete() {
     let mut sim =

@@ -14,6 +14,7 @@ use goldenscript::{Command, Context as ScriptContext, Runner};
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::id::NodeId;
+use kinfold_causality::restore::restoring_node;
 use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
@@ -39,11 +40,13 @@ impl TranscriptRunner {
     }
 
     fn node_name(node: NodeId) -> String {
-        let node_names = (0..10).map(|number| format!("n{number}"));
-        let restore_actor_names = ["first", "second"].map(|run| format!("restored by {run}"));
-        node_names
-            .chain(restore_actor_names)
-            .find(|name| NodeId::from_name(name) == node)
+        let nodes =
+            (0..10).map(|number| format!("n{number}")).map(|name| (NodeId::from_name(&name), name));
+        let restores =
+            ["first", "second"].map(|run| (restoring_node(run), format!("restored by {run}")));
+        nodes
+            .chain(restores)
+            .find_map(|(id, name)| (id == node).then_some(name))
             .unwrap_or_else(|| node.to_string())
     }
 
