@@ -140,6 +140,10 @@ impl Machine {
         now: Now,
         mut rng: RandomSource,
     ) -> (Self, Vec<Effect>) {
+        let mut coordinator = ItemCoordinator::default();
+        if persisted_membership.is_some() {
+            coordinator.key_claims().on_restart(now.monotonic_ms);
+        }
         let membership = Membership::new(identity, timing, persisted_membership, rng());
         let me = membership.local_member().node;
         // Start message ids at a random value, so that a late response to a request sent before the
@@ -156,7 +160,7 @@ impl Machine {
         let mut machine = Machine {
             node_state: NodeState::new(me, now, incarnation, first_id, rng),
             cluster: ClusterView::new(membership),
-            coordinator: ItemCoordinator::default(),
+            coordinator,
             scans: ScanCoordinator::default(),
             bucket_hashes: BucketHashQueries::default(),
             change_feed: ChangeFeedCoordinator::default(),

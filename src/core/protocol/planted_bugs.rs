@@ -113,13 +113,14 @@ pub enum PlantedBug {
     GroupIgnoresDeadlines,
     /// A request joins a group whose quorum read has begun.
     LateRequestSharesRead,
-    /// A coordinator stores keyed operations before another replica has them, whoever has claimed
-    /// their keys.
+    /// A coordinator stores keyed operations before another replica has them.
     OperationStoredLocallyFirst,
     /// A retry is applied although another coordinator has claimed its key.
     ContestedKeyApplied,
     /// A replica stores a proposal whose key another attempt has taken over.
     ProposalIgnoresClaims,
+    /// A restarted node reports keys as unclaimed, although it has lost its claims.
+    LostClaimsIgnored,
     /// A coordinator mints the dot of an unanswered proposal again.
     ProposedDotReused,
     /// An operation mints a dot while the store is minting one for a delete.

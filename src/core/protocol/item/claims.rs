@@ -2,14 +2,15 @@
 //!
 //! A coordinator's quorum read *claims* the operation's idempotency key on each replica, until the
 //! write arrives. Two read quorums intersect, so a second attempt finds either the first one's key
-//! or its claim. A claim makes the key *contested*: the attempt waits, and then *takes over* the key
-//! on every primary. A replica rejects a [proposal](super::group_commit::propose) for a key that
+//! or its claim. A claim makes the key *contested*: the attempt must then *take it over* on every
+//! primary, or wait. A replica rejects a [proposal](super::group_commit::propose) for a key that
 //! another attempt has claimed.
 //!
 //! Guarantees: a claim is not taken over while its write is being stored, or within [`lease_ms`].
 //! Only a faulty coordinator therefore loses one, and then all other replicas can respond.
 //!
-//! Limits: claims are kept in memory, so a replica's restart during a takeover is a second fault.
+//! Limits: claims are kept in memory. A node that has restarted therefore contests every key for
+//! [`RESTART_DOUBT_MS`].
 
 use std::collections::BTreeMap;
 
@@ -20,6 +21,7 @@ use kinfold_causality::idempotency::IdempotencyRecord;
 use super::envelope::WRITE_HEDGE_MS;
 use crate::io::Io;
 use crate::message::MessageId;
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The first format version whose reads can look up several idempotency keys.
 pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
@@ -28,6 +30,9 @@ pub(super) const PROPOSAL_MIN_VERSION: u32 = 9;
 /// Maximum number of claims, which take about 8 MB. Only those of failed, rejected and taken-over
 /// operations accumulate, and the oldest is dropped first.
 const MAX_CLAIMS: usize = 65_536;
+
+/// How long clients retry. Repair delivers an earlier attempt to the other replicas soon afterwards.
+const RESTART_DOUBT_MS: u64 = 30_000;
 
 /// Returns how long a healthy coordinator takes from its claim to its write.
 pub(crate) fn lease_ms(io: &Io<'_>, table: TableId, partition: Partition) -> u64 {
@@ -60,24 +65,37 @@ pub(crate) struct KeyClaims {
     by_key_hash: BTreeMap<u64, Claim>,
     key_hash_by_sequence: BTreeMap<u64, u64>,
     last_sequence: u64,
+    /// Until when a key may have had a claim in this node's previous process.
+    doubts_until_ms: u64,
 }
 
 impl KeyClaims {
+    /// Records that the node has lost its claims.
+    pub fn on_restart(&mut self, now_ms: u64) {
+        if !is_planted(PlantedBug::LostClaimsIgnored) {
+            self.doubts_until_ms = now_ms + RESTART_DOUBT_MS;
+        }
+    }
+
     /// Claims keys, and returns the hashes of the contested ones.
     pub fn claim(&mut self, new: Claimant, keys: &[IdempotencyRecord], lease_ms: u64) -> Vec<u64> {
-        let mut contested = Vec::new();
-        for key_hash in keys.iter().map(|key| key.key_hash()) {
-            let claim = self.get_or_insert(key_hash, new);
+        let has_restarted = new.at_ms < self.doubts_until_ms;
+        let is_contested = |key_hash: &u64| {
+            let claim = self.get_or_insert(*key_hash, new);
             let old = claim.claimant;
             let (is_own, is_leased) = (old.node == new.node, new.at_ms < old.at_ms + lease_ms);
-            if !claim.is_storing && new.takes_over && (is_own || !is_leased) {
-                claim.is_in_doubt &= is_own;
-                claim.claimant = new;
-            } else if claim.is_storing || claim.is_in_doubt || !is_own || !is_leased {
-                contested.push(key_hash);
+            if !new.takes_over {
+                let is_first_attempt = is_own && is_leased && !old.takes_over && !claim.is_in_doubt;
+                return has_restarted || claim.is_storing || !is_first_attempt;
             }
-        }
-        contested
+            if claim.is_storing || is_leased && !is_own {
+                return true;
+            }
+            claim.is_in_doubt &= is_own;
+            claim.claimant = new;
+            false
+        };
+        keys.iter().map(|key| key.key_hash()).filter(is_contested).collect()
     }
 
     fn get_or_insert(&mut self, key_hash: u64, claimant: Claimant) -> &mut Claim {

@@ -77,8 +77,6 @@ enum Work {
     Operations,
     /// Operations whose keys the read claims, and that are [proposed](propose).
     Proposal,
-    /// The same, for keys that another attempt has claimed.
-    Takeover,
 }
 
 /// The row that a group is building.
@@ -164,11 +162,12 @@ impl Group {
             keys.extend(member.change().idempotency);
         }
         let first = cx.requests.expect_write(members[0]);
-        let work = match (first.is_proposed(cx.io), first.is_contested()) {
-            (true, true) => Work::Takeover,
-            (true, false) => Work::Proposal,
-            _ if first.change().operation.is_operation() => Work::Operations,
-            _ => Work::Merge { started_at_us: cx.io.now.wall_us },
+        let work = if first.is_proposed(cx.io) {
+            Work::Proposal
+        } else if first.change().operation.is_operation() {
+            Work::Operations
+        } else {
+            Work::Merge { started_at_us: cx.io.now.wall_us }
         };
         let mut group = Box::new(Group {
             envelope,
@@ -187,7 +186,7 @@ impl Group {
             payload_bytes: 0,
         });
         if work == Work::Proposal {
-            group.claim_locally(cx, false);
+            group.contested_keys.extend(group.claim_locally(cx, &group.keys, false));
         }
         group.stage = match work {
             Work::Merge { .. } => group.read_for_merge(cx),
@@ -221,7 +220,9 @@ impl Group {
     pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
         self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
             (stage, Event::ReplicaRead { from, response, contested_keys }) => {
-                self.contested_keys.extend(contested_keys);
+                if matches!(stage, Stage::Reading { .. } | Stage::TakingOver(_)) {
+                    self.contested_keys.extend(contested_keys);
+                }
                 match stage {
                     Stage::TakingOver(takeover) => {
                         self.on_takeover_response(cx, takeover, from, response)
@@ -316,8 +317,7 @@ impl Group {
     ) -> Stage {
         match result {
             None => Stage::Reading { read, is_optional },
-            Some(Ok((set, _))) if self.work == Work::Takeover => self.take_over(cx, set),
-            Some(Ok((set, _))) => self.lock_and_load_row(cx, set),
+            Some(Ok((set, _))) => self.take_over(cx, set),
             Some(Err(_)) if is_optional && !self.envelope.is_past_deadline(cx.io) => {
                 self.abandon_read(cx)
             }
@@ -430,15 +430,11 @@ impl Group {
                 cx.requests.writes.get_mut(id).map_or(0, |member| member.on_submitted());
         }
         let mutation = self.mutation(cx.io, &mut draft);
-        if self.is_proposal() {
+        if self.work == Work::Proposal {
             self.propose(cx, draft, Box::new(plan), mutation)
         } else {
             self.store(cx, draft, Box::new(plan), mutation)
         }
-    }
-
-    fn is_proposal(&self) -> bool {
-        matches!(self.work, Work::Proposal | Work::Takeover)
     }
 
     fn store(
@@ -462,7 +458,7 @@ impl Group {
         if !self.is_contended
             && !self.is_starving
             && !self.has_abandoned_read
-            && !self.is_proposal()
+            && self.work != Work::Proposal
         {
             return Mutation::Replace { expected: base_row.set.hash(), row: draft.row.clone() };
         }

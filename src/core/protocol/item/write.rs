@@ -125,8 +125,6 @@ pub(super) struct Write {
     routing: Routing,
     /// Number of this write's groups that conflicted with another coordinator.
     conflict_count: u32,
-    /// Whether the write's next group must take over its key.
-    is_contested: bool,
     /// What this write adds to the in-flight bytes. Its group takes them over with the commit.
     payload_bytes: usize,
 }
@@ -142,7 +140,6 @@ impl Write {
             read: None,
             routing: Routing::default(),
             conflict_count: 0,
-            is_contested: false,
         })
     }
 

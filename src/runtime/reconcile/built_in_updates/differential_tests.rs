@@ -121,7 +121,9 @@ impl Pair {
             return self.call(|build| build.apply(state, operation));
         }
         self.call(|build| {
-            build.apply(state, operation).map(|state| (state.len(), self.reference.render(&state)))
+            build
+                .apply(state, operation)
+                .map(|state| (state.len(), self.reference.render(&state).ok()))
         })?;
         self.latest.apply(state, operation).ok()
     }

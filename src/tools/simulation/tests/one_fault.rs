@@ -76,6 +76,8 @@ fn crash(sim: &mut Simulation, clients: &mut Clients, node: usize) -> Result<(),
             sim.cut_link(node, peer);
         }
     }
+    let unsent_ms = sim.rng.below(20);
+    clients.run(sim, unsent_ms)?;
     let (events_until_crash, drops_packets) = (1 + sim.rng.below(40), sim.rng.below(2) == 0);
     sim.nodes[node].scheduled_crash =
         Some(ScheduledCrash { events_until_crash, drops_packets, tears_writes: false });
@@ -113,7 +115,9 @@ fn inject(sim: &mut Simulation, clients: &mut Clients, fault: Fault) -> Result<(
                 crash(sim, clients, node)?;
                 clients.run(sim, duration_ms / 4)?;
                 sim.start(node);
-                while !sim.is_stable() {
+                // A request that spans two crashes meets two faults.
+                let restarted_ms = sim.now_ms;
+                while !sim.is_stable() || clients.has_request_older_than(restarted_ms) {
                     clients.run(sim, 10)?;
                 }
             }
@@ -267,6 +271,43 @@ fn operation_waits_for_a_delete_that_the_store_is_minting() {
         sim.run(delay_ms);
         resume_disk(sim, 0);
     });
+}
+
+/// Only one replica learns of a group before its coordinator crashes. The retries find the
+/// coordinator running again, and that replica slower than the others.
+#[test]
+fn retry_after_a_restart_finds_an_attempt_on_the_slowest_replica() {
+    let is_exact = |delay_ms| {
+        let mut sim =
+            item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[4].0.clone())]);
+        let primaries = sim.preference_list(TABLE, KEY);
+        let [coordinator, holder, other] = [0, 1, 2]
+            .map(|rank| (0..3).find(|node| sim.node_id(*node) == primaries[rank]).unwrap());
+        let insert =
+            |element: u64| item_cluster::operation(&json!({"insert": element}).to_string());
+        sim.cut_link(coordinator, other);
+        for number in 0..3 {
+            item_cluster::send(&mut sim, coordinator, TABLE, number, insert(number));
+        }
+        sim.run(delay_ms);
+        sim.crash(coordinator);
+        sim.heal();
+        assert!(sim.run_until(10_000, Simulation::is_stable));
+        sim.nodes[holder].slowdown_factor = 20;
+        for number in 0..3 {
+            item_cluster::execute(
+                &mut sim,
+                (coordinator, TABLE),
+                (number, insert(number)),
+                |request| request,
+            );
+        }
+        item_cluster::final_value(&mut sim, TABLE).len() == "[0,1,2]".len()
+    };
+    assert!((0..24).all(is_exact));
+    assert!(
+        !(0..24).all(|delay_ms| with_bug(PlantedBug::LostClaimsIgnored, || is_exact(delay_ms)))
+    );
 }
 
 /// The other replicas have evicted the key, and have not yet stored the attempt and dropped it.

@@ -11,7 +11,6 @@ use crate::item::operations::{PlannedOperation, RunningOperation};
 use crate::item::validation::{self, Validation};
 use crate::item::write::Ack;
 use crate::message::{Rejection, Response};
-use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::write_validation::CheckStep;
 
 /// How long a group keeps starting module calls. It then commits what it has, so that slow
@@ -47,9 +46,7 @@ impl Group {
         }
         self.waiting.retain(|id| {
             let key = cx.requests.writes.get(id).and_then(|member| member.change().idempotency);
-            let is_contested = key.is_some_and(|key| self.contested_keys.contains(&key.key_hash()))
-                && !is_planted(PlantedBug::ContestedKeyApplied)
-                && !is_planted(PlantedBug::OperationStoredLocallyFirst);
+            let is_contested = key.is_some_and(|key| self.contested_keys.contains(&key.key_hash()));
             if is_contested {
                 cx.dismiss(*id, |write, io, _| write.back_off(io));
             }

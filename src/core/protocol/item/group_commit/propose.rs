@@ -11,6 +11,7 @@
 use std::mem;
 
 use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
@@ -75,6 +76,7 @@ impl Proposal {
 pub(super) struct Takeover {
     pending: Vec<NodeId>,
     has_failure: bool,
+    keys: Vec<IdempotencyRecord>,
     set: SiblingSet,
 }
 
@@ -106,30 +108,42 @@ impl Group {
         Claimant { node: io.me, id, at_ms: io.now.monotonic_ms, takes_over }
     }
 
-    pub(super) fn claim_locally(&mut self, cx: &mut GroupContext<'_, '_>, takes_over: bool) {
-        let lease_ms =
-            lease_ms(cx.io, self.envelope.target.table.id, self.envelope.target.partition);
+    /// Claims keys on this node, and returns the hashes of the contested ones.
+    pub(super) fn claim_locally(
+        &self,
+        cx: &mut GroupContext<'_, '_>,
+        keys: &[IdempotencyRecord],
+        takes_over: bool,
+    ) -> Vec<u64> {
+        let Target { ref table, partition, .. } = self.envelope.target;
         let claimant = self.claimant(cx.io, takes_over);
-        self.contested_keys.extend(cx.retries.key_claims.claim(claimant, &self.keys, lease_ms));
+        cx.retries.key_claims.claim(claimant, keys, lease_ms(cx.io, table.id, partition))
     }
 
-    /// Takes over the keys on every primary, because any of them may have accepted another attempt.
-    /// `set` is the result of the quorum read.
+    /// Takes over the contested keys that the quorum read has not found in `set`. Asks every primary,
+    /// because any of them may have accepted another attempt.
     pub(super) fn take_over(&mut self, cx: &mut GroupContext<'_, '_>, set: SiblingSet) -> Stage {
+        let contested =
+            self.keys.iter().filter(|key| self.contested_keys.contains(&key.key_hash()));
+        let keys = Vec::from_iter(contested.filter(|key| !key.is_key_in(set.context())).copied());
+        if keys.is_empty() || is_planted(PlantedBug::ContestedKeyApplied) {
+            self.contested_keys.clear();
+            return self.lock_and_load_row(cx, set);
+        }
         self.envelope.cancel_rpcs(cx.io);
-        self.claim_locally(cx, true);
+        self.contested_keys = self.claim_locally(cx, &keys, true).into_iter().collect();
         let target = self.envelope.target.clone();
         let [mut pending, _] = peers(cx.io, &target);
         pending.extend(acceptors(cx.io, &target));
         pending.sort_unstable();
         pending.dedup();
         for &node in &pending {
-            let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.clone());
+            let (partition, key, keys) = (target.partition, target.key.clone(), keys.clone());
             let message = |id| Message::TakeOver { id, partition, key, keys };
             self.envelope.send_rpc(cx.io, node, PendingRpc::Read, message);
         }
         self.envelope.set_timer(cx.io.now.monotonic_ms + WRITE_HEDGE_MS);
-        Stage::TakingOver(Box::new(Takeover { pending, has_failure: false, set }))
+        Stage::TakingOver(Box::new(Takeover { pending, has_failure: false, keys, set }))
     }
 
     pub(super) fn on_takeover_response(
@@ -159,8 +173,8 @@ impl Group {
         takeover: Takeover,
     ) -> Stage {
         let is_complete = takeover.pending.is_empty() && !takeover.has_failure;
-        if !is_complete && cx.retries.key_claims.is_in_doubt(&self.keys) {
-            self.contested_keys.extend(self.keys.iter().map(|key| key.key_hash()));
+        if !is_complete && cx.retries.key_claims.is_in_doubt(&takeover.keys) {
+            self.contested_keys.extend(takeover.keys.iter().map(|key| key.key_hash()));
         }
         self.lock_and_load_row(cx, takeover.set)
     }
@@ -180,7 +194,7 @@ impl Group {
         }
         self.proposal.key_hashes = claims.begin_write(draft.row.set.context());
         // While the local store fails, each proposal would add an actor to its item.
-        if !cx.retries.has_store_failed && !is_planted(PlantedBug::OperationStoredLocallyFirst) {
+        if !cx.retries.has_store_failed {
             self.proposal.pending = acceptors(cx.io, &self.envelope.target);
         }
         if self.proposal.pending.is_empty() {

@@ -13,6 +13,7 @@ use crate::item::envelope::{PendingRequestId, Target};
 use crate::item::operations::Operation;
 use crate::item::replication::{Plan, unknown_ring};
 use crate::message::{Rejection, Response};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
 /// coordinators. After that, the write or the operation's result is stored as a sibling.
@@ -52,11 +53,8 @@ impl Write {
             && self.change.idempotency.is_some()
             && target.r.min(target.w) > 1
             && !target.is_read_optional()
+            && !is_planted(PlantedBug::OperationStoredLocallyFirst)
             && io.cluster.membership.all_support_format(PROPOSAL_MIN_VERSION)
-    }
-
-    pub fn is_contested(&self) -> bool {
-        self.is_contested
     }
 
     /// Returns whether this is an operation that has conflicted so often that it is now stored beside
@@ -85,7 +83,6 @@ impl Write {
                 target.strict_quorum,
                 write.change.operation.is_operation(),
                 write.is_proposed(io),
-                write.is_contested,
             )
         };
         needs(self) == needs(other) && is_groupable(self) && is_groupable(other)
@@ -153,13 +150,13 @@ impl Write {
         self.routing.may_be_applied = true;
     }
 
-    /// Makes a former member wait for another attempt to finish, and then take over its key. The delay
+    /// Makes a former member wait for another attempt to finish, or to lose its lease. The delay
     /// is random, so that two such attempts do not block each other again.
     pub fn back_off(&mut self, io: &mut Io<'_>) -> Next {
         let Target { table, partition, .. } = &self.envelope.target;
         let lease_ms = lease_ms(io, table.id, *partition);
         self.envelope.set_timer(io.now.monotonic_ms + lease_ms + (io.rng)() % (lease_ms / 2));
-        (self.stage, self.is_contested) = (Stage::BackingOff, true);
+        self.stage = Stage::BackingOff;
         self.mark_possibly_applied();
         Next::Wait
     }

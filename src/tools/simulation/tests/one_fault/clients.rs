@@ -113,6 +113,13 @@ impl Clients {
         (0..sim.len()).find(|node| sim.node_id(*node) == primary).unwrap()
     }
 
+    pub fn has_request_older_than(&self, at_ms: u64) -> bool {
+        self.clients
+            .iter()
+            .flat_map(|client| &client.request)
+            .any(|request| request.started_ms < at_ms)
+    }
+
     pub fn limit_remaining_requests(&mut self, count: u64) {
         self.clients.iter_mut().for_each(|client| client.remaining_requests = count);
     }
