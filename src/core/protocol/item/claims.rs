@@ -19,7 +19,7 @@ use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 
 use super::envelope::WRITE_HEDGE_MS;
-use crate::io::Io;
+use crate::cluster::ClusterView;
 use crate::message::MessageId;
 use crate::planted_bugs::{PlantedBug, is_planted};
 
@@ -35,9 +35,9 @@ const MAX_CLAIMS: usize = 65_536;
 const RESTART_DOUBT_MS: u64 = 30_000;
 
 /// Returns how long a healthy coordinator takes from its claim to its write.
-pub(crate) fn lease_ms(io: &Io<'_>, table: TableId, partition: Partition) -> u64 {
-    let n = io.cluster.table(table).map_or(0, |table| table.replicas.read());
-    WRITE_HEDGE_MS + io.cluster.latency_allowance_ms(partition, n as usize)
+pub(crate) fn lease_ms(cluster: &ClusterView, table: TableId, partition: Partition) -> u64 {
+    let n = cluster.table(table).map_or(0, |table| table.replicas.read());
+    WRITE_HEDGE_MS + cluster.latency_allowance_ms(partition, n as usize)
 }
 
 /// A coordinator's request for keys.

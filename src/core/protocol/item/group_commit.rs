@@ -3,8 +3,9 @@
 //!
 //! A group consists of either operations, which it [applies](apply), or writes that need a [`merge`];
 //! an uncontended write is a group of one. The group holds the lock, and has the latest deadline of
-//! its *members*. It never retries: after a conflict, its members return to the front of the queue
-//! and form a new one. Each transition consumes the current [`Stage`] and returns the next.
+//! its *members*. Keyed operations are [proposed](propose) before the local commit. A group never
+//! retries: after a conflict, its members return to the front of the queue and form a new one.
+//! Each transition consumes the current [`Stage`] and returns the next.
 //!
 //! Guarantees: the members are fixed before the read begins, so each sees what its own read would
 //! have seen. Each keeps its own result, validation and idempotency key, and none is submitted to

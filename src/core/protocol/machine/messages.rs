@@ -195,7 +195,7 @@ impl Machine {
     ) {
         self.node_state.budget.on_client_request();
         let contested_keys = claimant.map_or_else(Vec::new, |claimant| {
-            let lease_ms = lease_ms(io!(self), key.table(), partition);
+            let lease_ms = lease_ms(&self.cluster, key.table(), partition);
             self.coordinator.key_claims().claim(claimant, keys, lease_ms)
         });
         let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };

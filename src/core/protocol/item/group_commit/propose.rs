@@ -117,7 +117,7 @@ impl Group {
     ) -> Vec<u64> {
         let Target { ref table, partition, .. } = self.envelope.target;
         let claimant = self.claimant(cx.io, takes_over);
-        cx.retries.key_claims.claim(claimant, keys, lease_ms(cx.io, table.id, partition))
+        cx.retries.key_claims.claim(claimant, keys, lease_ms(cx.io.cluster, table.id, partition))
     }
 
     /// Takes over the contested keys that the quorum read has not found in `set`. Asks every primary,

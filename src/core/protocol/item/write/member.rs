@@ -154,7 +154,7 @@ impl Write {
     /// is random, so that two such attempts do not block each other again.
     pub fn back_off(&mut self, io: &mut Io<'_>) -> Next {
         let Target { table, partition, .. } = &self.envelope.target;
-        let lease_ms = lease_ms(io, table.id, *partition);
+        let lease_ms = lease_ms(io.cluster, table.id, *partition);
         self.envelope.set_timer(io.now.monotonic_ms + lease_ms + (io.rng)() % (lease_ms / 2));
         self.stage = Stage::BackingOff;
         self.mark_possibly_applied();

@@ -153,7 +153,7 @@ impl Clients {
                 request.operation,
                 ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_)
             );
-            let patience_ms = HUNG_NODE_MS[usize::from(is_operation && !self.is_impatient)];
+            let hung_node_ms = HUNG_NODE_MS[usize::from(is_operation && !self.is_impatient)];
             let is_hung = !sim.is_up(node) || sim.nodes[node].paused_events.is_some();
             let is_reset = sim.nodes[node].started_ms > sent_ms
                 || !sim.is_up(node)
@@ -163,7 +163,7 @@ impl Clients {
                     error @ (Rejection::QuorumUnmet { .. } | Rejection::NotReady(_)),
                 )) => Some(error.to_string()),
                 Some(response) => return self.on_response(index, &request.operation, response),
-                None if is_reset || is_hung && sim.now_ms >= sent_ms + patience_ms => {
+                None if is_reset || is_hung && sim.now_ms >= sent_ms + hung_node_ms => {
                     Some("the node is down".to_owned())
                 }
                 None => (sim.now_ms > sent_ms + TIMEOUT_MS + 100).then(|| "no response".to_owned()),
