@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::StateHash;
 
 /// Identifies a change log by store incarnation (the log id in cursors) and database file.
 type ChangeLogId = (u64, u32);
@@ -28,6 +29,8 @@ pub(super) struct StoreAudit {
     /// Items whose change got an already used sequence number, because the change log's node
     /// restarted with a slow clock.
     items_with_reused_sequence: BTreeSet<ItemKey>,
+    /// The rows that a coordinator has proposed, and not submitted to its own store.
+    pub open_proposals: BTreeSet<(ItemKey, StateHash)>,
 }
 
 impl StoreAudit {

@@ -204,7 +204,13 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
             for node in 0..run.sim.len() {
                 merged_siblings.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
-            if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true }) {
+            // A proposal gets hints with its coordinator's commit. Without one, only anti-entropy
+            // delivers it, and no client was told that it is stored.
+            let lacks_hints = run.plan.settings.repair == NO_REPAIR
+                && run.sim.audit.open_proposals.iter().any(|(key, _)| *key == history.item_key);
+            if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true })
+                && !lacks_hints
+            {
                 // Expiry tombstones get no hints. Only anti-entropy delivers a missed one.
                 let may_have_expired =
                     history.writes.iter().any(|write| !write.is_definitely_live(run.sim.now_ms));

@@ -389,6 +389,10 @@ impl Simulation {
         if let Some(ledger) = &mut self.scenario.ledger {
             ledger.on_store_request(&request);
         }
+        if let StoreRequest::Update { key, mutation: Mutation::Join { planned, .. }, .. } = &request
+        {
+            self.audit.open_proposals.remove(&(key.clone(), planned.set.hash()));
+        }
         self.check_write_deadline(&request);
         self.record_slow_clock(node, &request);
         if let Some(storage) = self.nodes[node].disk.storage() {

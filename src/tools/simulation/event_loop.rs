@@ -198,6 +198,9 @@ impl Simulation {
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, address: &Address, message: Message) {
+        if let Message::Propose { key, set, .. } = &message {
+            self.audit.open_proposals.insert((key.clone(), set.hash()));
+        }
         let target = self.node_by_address.get(address).copied();
         let delay_max_ms = self.network.delay_max_ms;
         let delay_max_ms = delay_max_ms.unwrap_or(self.settings.delay_max_ms);

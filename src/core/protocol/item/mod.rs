@@ -8,9 +8,10 @@
 //! | [`Write`] | a put, delete, restore or operation, which it stores or forwards | nothing |
 //! | [`Group`] | the writes that share one commit of a locked item | its members, and the lock |
 //!
-//! Guarantees: each request gets exactly one response. A write that was stored anywhere is
+//! Guarantees: each request gets exactly one response. A write that its coordinator has stored is
 //! replicated regardless of that response, and every replica that does not acknowledge it gets a
-//! hint. No item data is cached between requests.
+//! hint. Anti-entropy spreads a proposal that only other replicas have stored. No item data is
+//! cached between requests.
 
 mod change;
 pub(crate) mod claims;
