@@ -207,7 +207,7 @@ fn every_table_is_exact_with_more_seeds() {
 
 /// Asserts that a seed fails with `bug`, with an error that contains `expected`, and passes without.
 #[track_caller]
-fn assert_finds(bug: impl Bug + std::fmt::Debug, table: usize, fault: Fault, expected: &str) {
+fn assert_finds(bug: impl Bug, table: usize, fault: Fault, expected: &str) {
     let table = &tables()[table];
     let is_found = |seed: &u64| {
         with_bug(bug, || run(*seed, table, fault)).is_err_and(|error| error.contains(expected))
