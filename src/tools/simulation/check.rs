@@ -205,7 +205,7 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
                 merged_siblings.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
             // A proposal gets hints with its coordinator's commit. Without one, only anti-entropy
-            // delivers it, and no client was told that it is stored.
+            // delivers it, and the write was never acknowledged.
             let lacks_hints = run.plan.settings.repair == NO_REPAIR
                 && run.sim.audit.open_proposals.iter().any(|(key, _)| *key == history.item_key);
             if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true })
