@@ -91,6 +91,25 @@ fn delete_and_clear_remove_what_was_read() {
 }
 
 #[test]
+fn delete_of_a_counter_warns_whenever_a_racing_addition_keeps_the_sum() {
+    let config = ClusterConfig::from_toml("[tables.likes]\nreconciler = \"pn-counter\"\n");
+    let cluster = Cluster::start(3, config);
+    for round in 0..60 {
+        let (path, client) = (item_url("likes", &round.to_string()), cluster.client(round % 3));
+        client.apply_operation(&path, json!({"add": 100}));
+        let billed = client.get(&path).context_token();
+        let delete = std::thread::scope(|scope| {
+            let other = cluster.client((round + 1) % 3);
+            scope.spawn(|| other.apply_operation(&path, json!({"add": 1})));
+            client.send(Request::delete(&path).context(&billed).expect("a valid header"))
+        });
+        let has_warning = delete.warnings().any(|warning| warning.starts_with("not_deleted"));
+        let sum = client.get(&format!("{path}?r=all"));
+        assert!(has_warning || sum.status == 404 || sum.json_body() == 1, "round {round}");
+    }
+}
+
+#[test]
 fn recreated_item_has_no_contents_that_a_replica_kept_from_before_the_delete() {
     let cluster = start(2, "n = 2\nr = 1\nw = 1");
     for table in TYPES {

@@ -29,7 +29,7 @@ use crate::access::{Caller, RequiredPermission};
 use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
-use crate::items::{clear, delete_warning};
+use crate::items::removal_warning::{self, Removal};
 use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
@@ -346,7 +346,7 @@ async fn execute_chunk(
     result.map(|result| result.expect("each request has a result")).collect()
 }
 
-/// Returns the warning of each executed clear and delete, the latter from concurrent reads.
+/// Returns the warning of each executed clear and delete, from concurrent reads.
 async fn removal_warnings(
     node: &Node,
     executed: &[&ValidatedEntry],
@@ -360,19 +360,14 @@ async fn removal_warnings(
         else {
             continue;
         };
-        match &item.operation {
-            ItemOperation::Delete { .. } => {
-                let quorum =
-                    QuorumOptions { r: item.r, w: item.w, strict: item.strict_quorum, timeout_ms };
-                let check =
-                    delete_warning::start_check(node, &entry.table, &entry.key, quorum, result);
-                checks.push((index, check));
-            }
-            ItemOperation::Edit(edit) => {
-                warnings[index] = clear::warning(&entry.table, &edit.client_context, result)
-            }
-            _ => {}
-        }
+        let removal = match &item.operation {
+            ItemOperation::Delete { .. } => Removal::Delete,
+            ItemOperation::Edit(edit) => Removal::Clear(&edit.client_context),
+            _ => continue,
+        };
+        let quorum = QuorumOptions { r: item.r, w: item.w, strict: item.strict_quorum, timeout_ms };
+        let item = (&*entry.table, &entry.key);
+        checks.push((index, removal_warning::start_check(node, item, quorum, removal, result)));
     }
     for (index, check) in checks {
         warnings[index] = check.await;
@@ -430,7 +425,9 @@ impl BatchUsage {
                     ItemOperation::Delete { .. } | ItemOperation::Restore { .. } => {
                         usage::for_write(0)
                     }
-                    ItemOperation::Get { .. } | ItemOperation::Explain => usage::SINGLE_READ,
+                    ItemOperation::Get { .. }
+                    | ItemOperation::GetAfterOperations
+                    | ItemOperation::Explain => usage::SINGLE_READ,
                 },
                 NodeRequest::Strict(item, _) => match &item.kind {
                     StrictRequestKind::Put { value, .. } => usage::for_write(value.len()),

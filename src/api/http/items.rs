@@ -6,9 +6,9 @@
 //! other methods.
 
 pub(super) mod clear;
-pub(super) mod delete_warning;
 pub(super) mod edits;
 mod endpoint;
+pub(super) mod removal_warning;
 mod unsupported_headers;
 
 use std::borrow::Cow;
@@ -32,6 +32,7 @@ use kinfold_protocol::message::{
     ItemOperation, ItemRequest, Response as NodeResponse, ValueResponse,
 };
 
+use self::removal_warning::Removal;
 use self::unsupported_headers::{reject_conditional_write, reject_preconditions};
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::etag::EntityTag;
@@ -414,8 +415,8 @@ async fn delete(
     }
     let item_op = ItemOperation::Delete { client_context };
     let result = target.submit_write(node, quorum, item_op, idempotency, None).await;
-    let warning =
-        delete_warning::start_check(node, &target.table, &target.key, quorum, &result).await;
+    let item = (&*target.table, &target.key);
+    let warning = removal_warning::start_check(node, item, quorum, Removal::Delete, &result).await;
     let response =
         to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
     Ok(index_warnings::attach(response, warning))
@@ -462,7 +463,13 @@ async fn apply_operation(
     let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
     let item_op = edits::build_operation(operation, client_context, omit_view);
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
-    let warning = cleared_read.and_then(|read| clear::warning(&target.table, &read, &result));
+    let warning = match &cleared_read {
+        Some(read) => {
+            let (item, removal) = ((&*target.table, &target.key), Removal::Clear(read));
+            Box::pin(removal_warning::start_check(node, item, quorum, removal, &result)).await
+        }
+        None => None,
+    };
     if !omit_view {
         let response =
             to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;

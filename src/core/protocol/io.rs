@@ -24,6 +24,7 @@ use crate::counters::Counters;
 use crate::data_loss::DataLossLog;
 use crate::effect::{DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError, StoreRequest};
 use crate::hint::DeliveredHint;
+use crate::item::DelayedRead;
 use crate::item::PendingRequestId;
 use crate::message::{Message, MessageId, Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -161,6 +162,8 @@ pub(super) enum InternalEvent {
     Loopback(Message),
     /// A queued request has acquired its item lock.
     Resume(PendingRequestId),
+    /// A local read must wait for the operations that this node has begun.
+    ReadAfterOperations(Box<DelayedRead>),
     /// A peer did not respond before the request's deadline.
     PeerTimedOut(NodeId),
     /// The store has new hints for these nodes.

@@ -404,6 +404,9 @@ impl Machine {
             InternalEvent::Resume(request_id) => {
                 self.coordinator.on_event(io!(self), request_id, Event::LockAcquired)
             }
+            InternalEvent::ReadAfterOperations(read) => {
+                self.coordinator.read_after_operations(io!(self), *read)
+            }
             InternalEvent::PeerTimedOut(node) => {
                 let now_ms = self.node_state.now.monotonic_ms;
                 self.cluster.membership.on_timeout(node, now_ms);

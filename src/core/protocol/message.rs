@@ -120,6 +120,10 @@ pub enum ItemOperation {
     },
     /// Edits a CRDT document, relative to the document state that the client last read.
     Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] DocumentEdit),
+    /// Reads the siblings from every live primary, once each has stored the operations that it has
+    /// begun. Every other operation will see the writes that were acknowledged before this request.
+    #[serde(skip)]
+    GetAfterOperations,
 }
 
 impl ItemOperation {
@@ -130,7 +134,10 @@ impl ItemOperation {
             ItemOperation::ApplyOperation { operation, .. } => operation.len(),
             ItemOperation::Edit(edit) => edit.body.len(),
             ItemOperation::Restore { set } => set.max_encoded_bytes(),
-            ItemOperation::Get { .. } | ItemOperation::Delete { .. } | ItemOperation::Explain => 0,
+            ItemOperation::Get { .. }
+            | ItemOperation::GetAfterOperations
+            | ItemOperation::Delete { .. }
+            | ItemOperation::Explain => 0,
         }
     }
 
@@ -141,7 +148,10 @@ impl ItemOperation {
 
     /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
-        matches!(self, ItemOperation::Get { .. } | ItemOperation::Explain)
+        matches!(
+            self,
+            ItemOperation::Get { .. } | ItemOperation::GetAfterOperations | ItemOperation::Explain
+        )
     }
 }
 
@@ -508,6 +518,15 @@ pub enum Message {
         set: Box<SiblingSet>,
         key_hashes: Vec<u64>,
     },
+    /// Like a `Read`, but waits until the replica has stored the operations on the item that it is
+    /// coordinating.
+    ReadAfterOperations {
+        #[serde(serialize_with = "format::only_since::<9, _, _>")]
+        id: MessageId,
+        partition: Partition,
+        key: ItemKey,
+        hash_only: bool,
+    },
 }
 
 impl Message {
@@ -518,6 +537,7 @@ impl Message {
             Message::Read { id, .. }
             | Message::GroupRead { id, .. }
             | Message::TakeOver { id, .. }
+            | Message::ReadAfterOperations { id, .. }
             | Message::Write { id, .. }
             | Message::Propose { id, .. }
             | Message::Forward { id, .. }

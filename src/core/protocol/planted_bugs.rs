@@ -119,6 +119,8 @@ pub enum PlantedBug {
     ContestedKeyApplied,
     /// A replica stores a proposal whose key another attempt has taken over.
     ProposalIgnoresClaims,
+    /// The read after a delete does not wait for an operation that will undo the delete.
+    RemovalCheckOvertakesOperation,
     /// A restarted node reports keys as unclaimed, although it has lost its claims.
     LostClaimsIgnored,
     /// A coordinator mints the dot of an unanswered proposal again.

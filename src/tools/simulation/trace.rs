@@ -61,6 +61,7 @@ impl Tracer {
         };
         match message {
             Message::Read { id, key, hash_only, .. }
+            | Message::ReadAfterOperations { id, key, hash_only, .. }
             | Message::GroupRead { id, key, hash_only, .. } => {
                 track_request(id, key);
                 let requested_data = if *hash_only { "the hash" } else { "the state" };
@@ -128,6 +129,7 @@ pub(super) fn describe_operation(operation: &ItemOperation) -> String {
     match operation {
         ItemOperation::Get { .. } => "a read".to_owned(),
         ItemOperation::Edit(edit) => format!("the edit {}", edit.body.escape_ascii()),
+        ItemOperation::GetAfterOperations => "a read after operations".to_owned(),
         ItemOperation::Explain => "an explained read".to_owned(),
         ItemOperation::Put { client_context, value, .. } => {
             format!("a write of {} over {client_context:?}", value.escape_ascii())

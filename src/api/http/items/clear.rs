@@ -3,12 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_causality::context::{ActorCounters, Context};
-use kinfold_causality::dot::Actor;
+use kinfold_causality::context::Context;
 use kinfold_causality::idempotency::is_idempotency_key;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
-use kinfold_protocol::message::{Response, ValueResponse};
 use kinfold_reconcile::built_in_updates::supports_clear;
 
 use crate::problem::Problem;
@@ -19,10 +17,6 @@ const CLEAR_MIN_VERSION: u32 = 8;
 const COUNTER_CLEAR_MIN_VERSION: u32 = 9;
 /// The number of each actor's latest additions of a product that an `or-cart` keeps separate.
 const CART_SEPARATE_ADDITIONS: u64 = 8;
-
-const NOT_CLEARED: &str = "not_deleted: if a product was added eight times since your read, the \
-    cart still has the quantity of it that you read; compare the cart with your read, and set that \
-    product's quantity";
 
 fn has_type(table: &Table, name: &str) -> bool {
     table.definition.reconciler.as_deref() == Some(name)
@@ -47,22 +41,25 @@ pub fn recognize(node: &Node, table: &Table, operation: &[u8]) -> Result<bool, P
     Ok(is_clear)
 }
 
-/// Returns a warning if a clear with the context `read` may have kept some of what was read. A cart
-/// sums an actor's older additions, so that its state stays bounded, and cannot split that sum.
-pub fn warning(table: &Table, read: &Context, result: &Response) -> Option<&'static str> {
-    let (Response::Value(ValueResponse { context, .. }) | Response::Written { context }) = result
-    else {
-        return None;
-    };
-    let may_have_summed = |(actor, counters): (Actor, &ActorCounters)| {
+/// Returns whether the table's type is a cart, which sums an actor's older additions so that its
+/// state stays bounded. A clear cannot split that sum.
+pub fn sums_additions(table: &Table) -> bool {
+    has_type(table, "or-cart") && is_supported(table)
+}
+
+/// Returns whether a cart may have summed an addition that was `read` with a later one. The other
+/// contexts are those of the clear's response, and of the item now.
+pub fn may_have_summed(read: &Context, cleared: &Context, current: &Context) -> bool {
+    let clear = cleared.iter().find(|(actor, counters)| {
+        !is_idempotency_key(*actor) && counters.newest_us == cleared.newest_us()
+    });
+    current.iter().any(|(actor, counters)| {
         let last_read = read.max_counter(actor);
-        let is_clear = counters.newest_us == context.newest_us();
+        let has_cleared = clear.is_some_and(|(coordinator, _)| coordinator == actor);
         let later =
-            counters.max_counter().saturating_sub(last_read).saturating_sub(is_clear.into());
+            counters.max_counter().saturating_sub(last_read).saturating_sub(has_cleared.into());
         !is_idempotency_key(actor) && last_read > 0 && later >= CART_SEPARATE_ADDITIONS
-    };
-    (has_type(table, "or-cart") && is_supported(table) && context.iter().any(may_have_summed))
-        .then_some(NOT_CLEARED)
+    })
 }
 
 /// Must accept every spelling that the modules accept, or they would clear without the context.

@@ -21,6 +21,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
             ItemOperation::Edit(edit) => edit.client_context.is_well_formed(),
             ItemOperation::Restore { set } => set.is_well_formed(),
             ItemOperation::Get { .. }
+            | ItemOperation::GetAfterOperations
             | ItemOperation::ApplyOperation { .. }
             | ItemOperation::Explain => true,
         },
@@ -39,6 +40,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
                 && !matches!(&**response, ReadResponse::State(set) if !set.is_well_formed())
         }
         Message::Read { .. }
+        | Message::ReadAfterOperations { .. }
         | Message::ReadResponse { .. }
         | Message::WriteResponse { .. }
         | Message::Probe { .. }

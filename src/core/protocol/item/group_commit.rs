@@ -204,6 +204,11 @@ impl Group {
         matches!(self.stage, Stage::Ended)
     }
 
+    /// Returns whether the group will not change the local row any more.
+    pub fn has_committed(&self) -> bool {
+        matches!(self.stage, Stage::Replicating(_) | Stage::Ended)
+    }
+
     /// Frees what a group that has ended has used, and passes on its lock.
     pub fn close(&self, cx: &mut GroupContext<'_, '_>) {
         assert!(

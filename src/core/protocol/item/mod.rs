@@ -16,6 +16,7 @@
 mod change;
 pub(crate) mod claims;
 mod deferred;
+mod delayed_reads;
 mod ended_actors;
 mod envelope;
 mod explain;
@@ -41,6 +42,8 @@ use kinfold_cluster::catalog::Table;
 use self::change::Change;
 use self::claims::KeyClaims;
 use self::deferred::DeferredRequest;
+pub(crate) use self::delayed_reads::DelayedRead;
+use self::delayed_reads::DelayedReads;
 pub(crate) use self::envelope::PendingRequestId;
 use self::envelope::{Envelope, Kind, Origin};
 pub(crate) use self::group_commit::propose::Verdict;
@@ -118,6 +121,7 @@ pub(super) struct ItemCoordinator {
     groups: PendingMap<PendingRequestId, Box<Group>>,
     /// Requests that wait until this node may serve clients.
     deferred_requests: VecDeque<DeferredRequest>,
+    delayed_reads: DelayedReads,
     received_forwards: ReceivedForwards,
     retries: RetryState,
 }
@@ -150,6 +154,17 @@ impl ItemCoordinator {
     /// Returns the idempotency keys that coordinators have claimed on this replica.
     pub fn key_claims(&mut self) -> &mut KeyClaims {
         &mut self.retries.key_claims
+    }
+
+    /// Reads a local row, once the operations on it that this node has begun are stored.
+    pub fn read_after_operations(&mut self, io: &mut Io<'_>, read: DelayedRead) {
+        let groups = self.groups.values().filter(|group| {
+            group.envelope().target.key == read.key
+                && !group.has_committed()
+                && !is_planted(PlantedBug::RemovalCheckOvertakesOperation)
+        });
+        let groups = groups.map(|group| group.envelope().id).collect();
+        self.delayed_reads.add(io, read, groups);
     }
 
     /// Resumes deferred requests, and fires due hedge and deadline timers.
@@ -313,6 +328,9 @@ impl ItemCoordinator {
                 let timer_ms = group.envelope().timer_ms;
                 group.on_event(cx, event);
                 cx.requests.move_timer(timer_ms, group.envelope());
+                if group.has_committed() {
+                    self.delayed_reads.on_committed(cx.io, id);
+                }
                 if group.has_ended() {
                     self.groups.remove(&id).expect("it was just found").close(cx);
                 }

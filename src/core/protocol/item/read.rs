@@ -5,6 +5,7 @@
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::Event;
+use super::claims::PROPOSAL_MIN_VERSION;
 use super::envelope::{Envelope, Origin, READ_HEDGE_MS, Target, Timeout, quorum_unmet};
 use super::rendering::{RenderStep, merged_response, render_item};
 use super::replica_read::{Lookup, ReadInput, ReadStep, ReplicaRead};
@@ -41,13 +42,15 @@ impl Read {
     ) -> Box<Self> {
         let form = match item.operation {
             ItemOperation::Get { raw: true } if item.reads_stored_state() => Form::StoredState,
-            ItemOperation::Get { raw: true } => Form::Siblings,
+            ItemOperation::Get { raw: true } | ItemOperation::GetAfterOperations => Form::Siblings,
             _ => Form::Value,
         };
         let trace = matches!(item.operation, ItemOperation::Explain).then(Box::default);
         let lookup = Lookup {
             needs_full_states: trace.is_some(),
             prefers_local: form == Form::StoredState,
+            awaits_operations: item.operation == ItemOperation::GetAfterOperations
+                && io.cluster.membership.all_support_format(PROPOSAL_MIN_VERSION),
             ..Lookup::default()
         };
         let (replicas, step) = ReplicaRead::start(io, &mut envelope, lookup, trace);

@@ -9,12 +9,13 @@ use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::claims::GROUP_READ_MIN_VERSION;
+use super::delayed_reads::DelayedRead;
 use super::envelope::{Envelope, PendingRequestId, Target};
 use super::explain::ReadTrace;
 use crate::cluster::read_quorum;
 use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
-use crate::io::{Io, Job, PendingRpc};
+use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{MAX_GROUP_SIZE, Message, MessageId, ReadResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Row;
@@ -30,6 +31,8 @@ pub(super) struct Lookup {
     pub needs_full_states: bool,
     /// Whether a complete local replica suffices for R = 1, so that no peer is asked.
     pub prefers_local: bool,
+    /// Whether every live primary must respond, [after its operations](super::delayed_reads).
+    pub awaits_operations: bool,
     /// Whether `keys` has those of the siblings that an earlier round has found.
     pub is_repeated: bool,
 }
@@ -41,10 +44,12 @@ impl Lookup {
         hash_only: bool,
     ) -> impl FnOnce(MessageId) -> Message + use<> {
         let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.clone());
-        let claims_keys = self.claims_keys;
+        let (claims_keys, awaits_operations) = (self.claims_keys, self.awaits_operations);
         let hash_only = hash_only && !self.needs_full_states;
         move |id| {
-            if claims_keys || keys.len() > 1 {
+            if awaits_operations {
+                Message::ReadAfterOperations { id, partition, key, hash_only }
+            } else if claims_keys || keys.len() > 1 {
                 Message::GroupRead { id, partition, key, hash_only, keys, claims_keys }
             } else {
                 Message::Read { id, partition, key, hash_only, idempotency: keys.first().copied() }
@@ -113,7 +118,11 @@ impl ReplicaRead {
         };
         let target = &envelope.target;
         let preference_list = ring.preference_list(target.partition);
-        let (n, r) = read_quorum(&target.table, preference_list, target.r);
+        let (n, mut r) = read_quorum(&target.table, preference_list, target.r);
+        if lookup.awaits_operations {
+            let is_live = |node: &&NodeId| **node == io.me || io.cluster.is_up(**node);
+            r = preference_list[..n].iter().filter(is_live).count().max(1);
+        }
         let is_local_only = lookup.prefers_local
             && r == 1
             && preference_list[..n].contains(&io.me)
@@ -125,7 +134,7 @@ impl ReplicaRead {
             &io.cluster.local_zone_first(preference_list, n),
             n,
             r,
-            target.strict_quorum,
+            target.strict_quorum || lookup.awaits_operations,
             io.me,
             |node| io.cluster.is_up(node),
         );
@@ -178,8 +187,13 @@ impl ReplicaRead {
 
     /// Returns whether the read must be repeated, to look up its [suspect keys](QuorumRead::suspect_keys).
     fn add_suspect_keys(&mut self, io: &Io<'_>) -> bool {
-        let Lookup { keys, is_repeated: is_repeated @ false, claims_keys: false, .. } =
-            &mut self.lookup
+        let Lookup {
+            keys,
+            is_repeated: is_repeated @ false,
+            claims_keys: false,
+            awaits_operations: false,
+            ..
+        } = &mut self.lookup
         else {
             return false;
         };
@@ -208,11 +222,16 @@ impl ReplicaRead {
                     if node != io.me {
                         let message = self.lookup.message(target, hash_only);
                         envelope.send_rpc(io, node, PendingRpc::Read, message);
-                    } else if io.cluster.has_complete_replica(target.key.table(), target.partition)
+                    } else if !io.cluster.has_complete_replica(target.key.table(), target.partition)
                     {
-                        read_local_row(io, envelope, &self.lookup.keys, Job::CoordinatorRead);
-                    } else {
                         is_rebuilding = true;
+                    } else if self.lookup.awaits_operations {
+                        let (job, key) = (Job::CoordinatorRead(envelope.id), target.key.clone());
+                        let read =
+                            DelayedRead { job, partition: target.partition, key, hash_only: false };
+                        io.queue_event(InternalEvent::ReadAfterOperations(Box::new(read)));
+                    } else {
+                        read_local_row(io, envelope, &self.lookup.keys, Job::CoordinatorRead);
                     }
                 }
                 GetAction::Respond { .. } if self.add_suspect_keys(io) => {

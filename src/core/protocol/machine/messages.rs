@@ -7,6 +7,7 @@ use kinfold_cluster::membership::GossipMessage;
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
+use crate::item::DelayedRead;
 use crate::item::claims::{Claimant, lease_ms};
 use crate::item::{Event, Verdict};
 use crate::message::{Message, MessageId, Rejection};
@@ -46,6 +47,12 @@ impl Machine {
             Message::TakeOver { id, partition, key, keys } => {
                 let claimant = Some(self.claimant(from, id, true));
                 self.on_group_read((from, id), claimant, (partition, key), &keys, false);
+            }
+            Message::ReadAfterOperations { id, partition, key, hash_only } => {
+                let contested_keys = Vec::new();
+                let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
+                let read = DelayedRead { job, partition, key, hash_only };
+                self.coordinator.read_after_operations(io!(self), read);
             }
             Message::ContestedReadResponse { id, response, key_hashes } => {
                 if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {

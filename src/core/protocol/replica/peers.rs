@@ -23,6 +23,7 @@ pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<
         Message::Read { id, partition, key, .. }
         | Message::GroupRead { id, partition, key, .. }
         | Message::TakeOver { id, partition, key, .. }
+        | Message::ReadAfterOperations { id, partition, key, .. }
             if !can_serve || !io.cluster.has_complete_replica(key.table(), *partition) =>
         {
             let response = Err(not_ready_rejection("the replica does not hold its data yet"));

@@ -8,6 +8,7 @@ mod clients;
 
 use kinfold_causality::evicted_keys::RETENTION_MS;
 use kinfold_causality::planted_bugs::{Bug, PlantedBug as CausalityBug, with_bug};
+use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_protocol::planted_bugs::PlantedBug;
 use serde_json::{Value, json};
@@ -336,6 +337,43 @@ fn read_does_not_return_a_stale_attempt_that_is_being_replicated() {
     };
     assert_eq!(read(), "24");
     assert_eq!(with_bug(PlantedBug::ReadIgnoresEvictedKeys, read), "0");
+}
+
+/// The operation's coordinator is slow, and the delete and its check go through another node.
+#[test]
+fn read_after_a_delete_finds_every_operation_that_undoes_it() {
+    let is_reported = |variant: u64| {
+        let mut sim = item_cluster::start(
+            variant,
+            item_cluster::settings(variant, 3),
+            &[(TABLE, tables()[0].0.clone())],
+        );
+        let Response::Value(read) =
+            item_cluster::execute(&mut sim, (0, TABLE), (0, add_one()), |request| request)
+        else {
+            panic!("the addition has failed");
+        };
+        sim.run(100);
+        sim.nodes[1].slowdown_factor = 1 + variant % 5 * 5;
+        let addition = sim.send_request(1, TABLE, KEY, |request| match variant % 2 {
+            0 => item_cluster::keyed(request, 1, add_one()),
+            _ => ItemRequest { operation: add_one(), ..request },
+        });
+        sim.run(variant / 2);
+        let delete = ItemOperation::Delete { client_context: Some(read.context) };
+        let [_, check] = [delete, ItemOperation::GetAfterOperations].map(|operation| {
+            item_cluster::execute(&mut sim, (0, TABLE), (2, operation), |request| request)
+        });
+        let has_kept_contents = matches!(
+            item_cluster::wait_for(&mut sim, addition),
+            Response::Value(sum) if sum.value == "2"
+        );
+        let is_kept = |set: &SiblingSet| set.siblings().any(|(_, version)| !version.is_tombstone());
+        !has_kept_contents || matches!(check, Response::Siblings { set, .. } if is_kept(&set))
+    };
+    assert!((0..40).all(is_reported));
+    let bug = PlantedBug::RemovalCheckOvertakesOperation;
+    assert!(!(0..40).all(|variant| with_bug(bug, || is_reported(variant))));
 }
 
 #[test]

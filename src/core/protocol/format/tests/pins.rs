@@ -183,13 +183,14 @@ fn group_commit_messages() -> [Message; 2] {
 }
 
 /// Returns the messages that make operations take effect once, which need format 9.
-fn proposal_messages() -> [Message; 2] {
+fn proposal_messages() -> [Message; 3] {
     let (id, partition, key) = (MessageId(1), Partition(2), ItemKey::new(TableId(3), b"key", None));
     let (keys, set) =
         (vec![IdempotencyRecord::from_hashes(4, 5)], Box::new(samples::sibling_set(b"value")));
     [
         Message::TakeOver { id, partition, key: key.clone(), keys },
-        Message::Propose { id, partition, key, set, key_hashes: vec![4] },
+        Message::Propose { id, partition, key: key.clone(), set, key_hashes: vec![4] },
+        Message::ReadAfterOperations { id, partition, key, hash_only: true },
     ]
 }
 
