@@ -253,6 +253,20 @@ def unacknowledged_data_loss(scenario):
     scenario.add("kinfold_data_loss", lambda minute: int(minute >= 60), instance="b", job="kinfold")
 
 
+@case(300, "DataMayBeLost instance=b")
+def possible_data_loss(scenario):
+    scenario.add(
+        "kinfold_data_loss_possible", lambda minute: int(minute >= 60), instance="b", job="kinfold"
+    )
+
+
+@case(90, "DiskUnhealthy instance=b")
+def disk_with_read_errors(scenario):
+    scenario.add(
+        "kinfold_disk_health", lambda minute: 2 * (minute >= 60), instance="b", job="kinfold"
+    )
+
+
 @case(90, "RowsWereDamaged instance=b")
 def corrupt_row_repaired(scenario):
     scenario.set("kinfold_trees_corrected_total", 1, instance="b")

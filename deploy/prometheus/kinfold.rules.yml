@@ -156,6 +156,20 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} lost the last copy of some data; see `kinfold cluster status`"
+      - alert: KinfoldDataMayBeLost
+        expr: "kinfold_data_loss_possible > 0"
+        for: 0m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} found that the latest writes may be lost; see `kinfold cluster status`"
+      - alert: KinfoldDiskUnhealthy
+        expr: "kinfold_disk_health > 0"
+        for: 2m
+        labels:
+          severity: page
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is full or has read errors; see `kinfold cluster status`"
       - alert: KinfoldRowsWereDamaged
         expr: "increase(kinfold_trees_corrected_total[1h]) > 0"
         for: 0m

@@ -153,6 +153,10 @@ pub async fn run(global_args: &GlobalArgs, args: BackupArgs) -> Result<(), CliEr
         run_blocking(move || kinfold_backup::run::run_backup(&plan, &sources, &mut on_progress))
             .await?;
     let elapsed_ms = stopwatch.elapsed_ns() / 1_000_000;
+    if report.items_unreadable > 0 {
+        let items = pluralize(report.items_unreadable, "item");
+        return Err(CliError::BackupIncomplete { file: file.display().to_string(), items });
+    }
     if let Some(path) = &args.metrics {
         let text = format_metrics(&file, report.finished_us / 1_000_000, report.items, elapsed_ms);
         write_atomically(path, &text)?;

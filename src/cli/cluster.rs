@@ -30,7 +30,11 @@ pub enum ClusterCommand {
     },
     /// Decommission the node at --endpoint; it can be stopped once it has transferred its data
     #[command(after_help = LEAVE_HELP)]
-    Leave,
+    Leave {
+        /// Stop a decommission that has not finished
+        #[arg(long)]
+        cancel: bool,
+    },
     /// Drain clients from the node at --endpoint before stopping it
     #[command(after_help = DRAIN_HELP)]
     Drain {
@@ -64,7 +68,8 @@ sends no access key and does not verify the certificate.";
 const LEAVE_HELP: &str = "\
 Specify exactly one node with --endpoint. The node serves requests until it has handed off all
 its data, and `kinfold cluster status` shows it as `leaving`. It then disappears from the list
-and logs that it may be stopped. You can then delete its data directory.";
+and logs that it may be stopped. You can then delete its data directory. The command fails if the
+data does not fit on the other nodes.";
 
 const DRAIN_HELP: &str = "\
 The node keeps its data and continues to serve requests. GET /readyz returns 503, so that load
@@ -73,8 +78,8 @@ Draining lasts until --end or a restart. With `stop_delay`, SIGTERM also drains 
 first.";
 
 const ACKNOWLEDGE_HELP: &str = "\
-This restores nothing, and the nodes forget which items they lost. Save the list first with
-`kinfold cluster status --json`, and restore those items from a backup.";
+This restores nothing. It prints the lost items and tables, and the nodes then forget them.
+Restore them from a backup, including any that the status had not listed yet.";
 
 const REMOVE_HELP: &str = "\
 Use this for a node that is permanently lost. Data with no other replica is lost. To
@@ -119,7 +124,7 @@ pub async fn run(global_args: &GlobalArgs, command: ClusterCommand) -> Result<()
             let response = expect_success(client.get(&path).await?)?.json()?;
             print_preference_list(&output, &response)
         }
-        ClusterCommand::Leave => leave(global_args, &output, &client).await,
+        ClusterCommand::Leave { cancel } => leave(global_args, &output, &client, cancel).await,
         ClusterCommand::Drain { end } => drain(global_args, &output, &client, end).await,
         ClusterCommand::AcknowledgeLoss => {
             let request = Request::post("/v1/cluster/acknowledge-loss", "");
@@ -175,12 +180,21 @@ async fn drain(
     })
 }
 
-async fn leave(global_args: &GlobalArgs, output: &Output, client: &Client) -> Result<(), CliError> {
+async fn leave(
+    global_args: &GlobalArgs,
+    output: &Output,
+    client: &Client,
+    cancel: bool,
+) -> Result<(), CliError> {
     require_one_node(global_args)?;
-    let request = Request::post("/v1/cluster/leave", "");
+    let path = "/v1/cluster/leave";
+    let request = if cancel { Request::delete(path) } else { Request::post(path, "") };
     let response: Value = expect_success(client.send(request).await?)?.json()?;
     if output.json {
         return output.json(&response);
+    }
+    if cancel {
+        return output.line(&format!("{} stays in the cluster", cell(&response["node"])));
     }
     output.line(&format!(
         "{} is leaving: it serves until its data is handed off, and logs when it may be stopped; \
@@ -198,12 +212,30 @@ fn print_acknowledgement(output: &Output, response: &Value) -> Result<(), CliErr
         return output.json(response);
     }
     let losses = array_field(response, "acknowledged");
-    let nodes: Vec<String> = losses.iter().map(|loss| cell(&loss["node"])).collect();
-    output.line(&if nodes.is_empty() {
-        "no reachable node reports data loss".to_owned()
-    } else {
-        format!("acknowledged the data loss on {}", nodes.join(", "))
-    })?;
+    if losses.is_empty() {
+        output.line("no reachable node reports data loss")?;
+    }
+    for loss in losses {
+        output.line(&format!("acknowledged the data loss on {}", cell(&loss["node"])))?;
+        let items = array_field(loss, "items");
+        for item in items {
+            let fields =
+                ["table", "partition_key", "partition_key_base64", "sort_key", "sort_key_base64"];
+            let parts = fields.iter().filter_map(|field| item.get(field)).map(cell);
+            output
+                .line(&format!("  item {}", escape_controls(&Vec::from_iter(parts).join("/"))))?;
+        }
+        let omitted = loss["count"].as_u64().unwrap_or(0).saturating_sub(items.len() as u64);
+        if omitted > 0 {
+            output.line(&format!("  {omitted} more items, which the node's log names"))?;
+        }
+        for table in array_field(loss, "tables") {
+            output.line(&format!("  unknown items of table {}", cell(table)))?;
+        }
+        if loss["unknown"] == true {
+            output.line("  unknown items of any table")?;
+        }
+    }
     for node in array_field(response, "unreachable_nodes") {
         let node = cell(node);
         logging::print_to_stderr(&format!(

@@ -86,6 +86,11 @@ pub enum CliError {
     )]
     ClustersDiffer { items: String },
     /// A config file differs from the cluster. The differences have already been printed.
+    #[error(
+        "the node's disk cannot read {items}; {file} has all other items, and any earlier versions \
+         of these. Restore it on a new disk"
+    )]
+    BackupIncomplete { file: String, items: String },
     #[error("{file} differs from the cluster; update it, or run `kinfold config apply {file}`")]
     ConfigDiffers { file: String },
     /// `replication verify` has printed problems other than items that differ.

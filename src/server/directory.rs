@@ -27,16 +27,23 @@ fn file_identity(path: &Path) -> std::io::Result<FileIdentity> {
     Ok((path.to_owned(), metadata.dev(), metadata.ino()))
 }
 
-/// Returns the identities of the data directory and of the database files in it.
+/// Returns the identities of a store's directory, and of the databases and WALs in it.
 fn identities(dir: &Path) -> std::io::Result<Vec<FileIdentity>> {
     let mut identities = vec![file_identity(dir)?];
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "db") {
+        if path.extension().is_some_and(|extension| extension == "db" || extension == "db-wal") {
             identities.push(file_identity(&path)?);
         }
     }
     Ok(identities)
+}
+
+/// Returns the same for the store of strict tables, which is created on first use. Returns none
+/// until it has its database and WAL.
+fn strict_identities(dir: &Path) -> Vec<FileIdentity> {
+    let identities = identities(&dir.join("strict")).ok();
+    identities.filter(|identities| identities.len() > 2).unwrap_or_default()
 }
 
 /// Returns the first path that was deleted or replaced, if any. A file that cannot be checked
@@ -52,18 +59,21 @@ fn first_lost_path(identities: &[FileIdentity]) -> Option<&Path> {
 /// Polls the data directory and returns the first path that is deleted or replaced. Returns `None`
 /// if the node stops first.
 pub async fn watch_data_dir(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
-    let result = host::spawn_blocking(move || identities(&dir)).await;
-    let Ok(Ok(identities)) = result else {
-        return None;
-    };
-    let identities = std::sync::Arc::new(identities);
+    let list = move || Ok::<_, std::io::Error>((identities(&dir)?, strict_identities(&dir), dir));
+    let (mut main, mut strict, mut dir) = host::spawn_blocking(list).await.ok()?.ok()?;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         node.upgrade()?;
-        let identities = identities.clone();
-        let result =
-            host::spawn_blocking(move || first_lost_path(&identities).map(Path::to_owned)).await;
-        if let Ok(Some(path)) = result {
+        let check = move || {
+            if strict.is_empty() {
+                strict = strict_identities(&dir);
+            }
+            let lost_path = first_lost_path(&main).or(first_lost_path(&strict)).map(Path::to_owned);
+            (lost_path, main, strict, dir)
+        };
+        let lost_path;
+        (lost_path, main, strict, dir) = host::spawn_blocking(check).await.ok()?;
+        if let Some(path) = lost_path {
             // Report the loss only if the node is still running: a node that is stopping may have
             // moved the files itself.
             let is_running = node.upgrade().is_some_and(|node| !node.readiness.is_shutting_down());

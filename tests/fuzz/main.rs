@@ -349,7 +349,8 @@ fn sample_membership_record() -> MembershipRecord {
         synced_fingerprint: 7,
         layout_read: 1,
         failing_repairs: 0,
-        is_disk_full: false,
+        disk: Default::default(),
+        has_hints: false,
         security_status: Default::default(),
     };
     let layout = RingLayout::bootstrap(8, 3, candidate(1));

@@ -2,7 +2,7 @@
 //!
 //! `cluster` runs the production server on simulated machines. `scenario` draws the config files, the
 //! clients and the faults from a seed. In every fifth seed, an `operator` follows the manual instead.
-//! One seed in 25 runs the `stream_procedures`.
+//! One seed in 25 runs the `stream_procedures`, and one has `disks` that stay full or bad.
 
 #![cfg(target_os = "linux")]
 
@@ -11,6 +11,7 @@ mod backups;
 mod client;
 mod cluster;
 mod config_files;
+mod disks;
 mod documents;
 mod dynamodb;
 mod eventual;
@@ -18,6 +19,7 @@ mod expiry;
 mod faults;
 mod items;
 mod lockstep;
+mod loss_reports;
 mod modules;
 mod operator;
 mod outdated_directories;
@@ -40,11 +42,17 @@ fn has_operator(seed: u64) -> bool {
     std::env::var("KINFOLD_ONLY").map_or(seed % 5 == 3, |only| only == "operator")
 }
 
+fn has_bad_disks(seed: u64) -> bool {
+    std::env::var("KINFOLD_ONLY").map_or(seed % 25 == 19, |only| only == "disks")
+}
+
 fn run_seed(seed: u64) -> u64 {
     if has_operator(seed) {
         cluster::simulate(seed, operator::run)
     } else if std::env::var("KINFOLD_ONLY").map_or(seed % 25 == 24, |only| only == "streams") {
         cluster::simulate(seed, stream_procedures::run)
+    } else if has_bad_disks(seed) {
+        cluster::simulate(seed, disks::run)
     } else {
         cluster::simulate(seed, scenario::run)
     }

@@ -36,7 +36,7 @@ struct Operator {
 pub async fn run(cluster: Cluster) {
     let site = Site::new(cluster, false);
     config_files::bootstrap(&site, site.choose(&[3, 3, 4])).await;
-    // With `w = 1`, the declared tables would report a loss after every new disk.
+    // With `w = 1`, the declared tables would report a possible loss after every new disk.
     for table in config_files::DECLARED_TABLES {
         site.expect_success(
             &Request::new("PATCH", format!("/v1/tables/{table}")).json(json!({"w": 2})),
@@ -78,7 +78,7 @@ impl Operator {
             Procedure::ReplaceEachMachine => {
                 for node in nodes {
                     cluster.crash(node, Crash::PowerLoss);
-                    self.forget(node);
+                    forget(&site, node);
                     let remove = Request::new("DELETE", format!("/v1/cluster/members/n{node}"));
                     site.wait_for_success(site.any_node(), &remove).await;
                     self.add_node();
@@ -89,7 +89,7 @@ impl Operator {
             Procedure::ScaleIn => {
                 self.add_node();
                 self.end_step().await;
-                self.decommission(node).await;
+                decommission(&site, node).await;
             }
             Procedure::ChangeN => {
                 let settings = json!({"n": site.choose(&[2, nodes.len()])});
@@ -143,31 +143,6 @@ impl Operator {
         );
     }
 
-    async fn decommission(&self, node: usize) {
-        self.site.wait_for_success(node, &Request::new("POST", "/v1/cluster/leave")).await;
-        eventually("the node has left", async || {
-            let response = self.site.send(node, &Request::get("/readyz")).await?;
-            // Operators wait for this text, as in the manual.
-            ensure!(response.to_string().contains("may be stopped"), "{response}");
-            Ok(())
-        })
-        .await;
-        self.site.cluster.stop(node).await;
-        self.forget(node);
-    }
-
-    /// Removes a node from the clients' endpoints, and from the seeds of the others.
-    fn forget(&self, node: usize) {
-        let site = &self.site;
-        site.remove_node(node);
-        let seeds = Vec::from_iter(site.nodes().into_iter().map(|node| site.cluster.address(node)));
-        for node in site.nodes() {
-            let mut file = config_files::read(site, node);
-            file["node"]["seeds"] = json!(seeds);
-            config_files::write(site, node, &file);
-        }
-    }
-
     /// Waits for a healthy status, checks what it promises, and adds items.
     async fn end_step(&mut self) {
         let site = &self.site;
@@ -195,6 +170,36 @@ impl Operator {
             }
             self.items.insert(key, value);
         }
+    }
+}
+
+/// Decommissions and stops a node.
+pub async fn decommission(site: &Site, node: usize) {
+    site.wait_for_success(node, &Request::new("POST", "/v1/cluster/leave")).await;
+    wait_until_left(site, node).await;
+}
+
+/// Waits until a node has been decommissioned, and stops it.
+pub async fn wait_until_left(site: &Site, node: usize) {
+    eventually("the node has left", async || {
+        let response = site.send(node, &Request::get("/readyz")).await?;
+        // Operators wait for this text, as in the manual.
+        ensure!(response.to_string().contains("may be stopped"), "{response}");
+        Ok(())
+    })
+    .await;
+    site.cluster.stop(node).await;
+    forget(site, node);
+}
+
+/// Removes a node from the clients' endpoints, and from the seeds of the others.
+fn forget(site: &Site, node: usize) {
+    site.remove_node(node);
+    let seeds = Vec::from_iter(site.nodes().into_iter().map(|node| site.cluster.address(node)));
+    for node in site.nodes() {
+        let mut file = config_files::read(site, node);
+        file["node"]["seeds"] = json!(seeds);
+        config_files::write(site, node, &file);
     }
 }
 

@@ -5,6 +5,9 @@
 //! (`sums=true`). POST reads the buckets or keys listed in its body. PUT stores items in a table
 //! that is being restored.
 //!
+//! With `Prefer: return=readable`, a page of items ends with a state hash record for a row that the
+//! cluster's only node cannot read, instead of failing.
+//!
 //! Guarantees: pages are read from a majority of the primaries, unless `r` overrides that. Reads
 //! are throttled as background work, unless `background=false`. PUT is idempotent. Backups and
 //! restores do not count against a table's rate limits ([`RateLimitScope::for_background_work`]).
@@ -19,12 +22,13 @@ use hyper::{Method, Response};
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::restore::rewrite_for_restore;
+use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action, Scope as AccessScope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::effect::{
-    BucketHashRequest, BucketHashes, ScanPage, ScanPageRequest, ScanPosition,
+    BucketHashRequest, BucketHashes, PageItem, ScanPage, ScanPageRequest, ScanPosition,
 };
 use kinfold_protocol::format::backup_stream::{
     self, BackupRecord, MEDIA_TYPE, PartitionHashes, strip_table_id,
@@ -38,6 +42,7 @@ use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::cursor::CursorScope;
 use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::items::prefers_return;
 use crate::limiter::{MAX_IN_FLIGHT_BYTES, RequestPermit};
 use crate::lookup_errors::no_such_table;
 use crate::problem::{ErrorCode, Problem};
@@ -276,7 +281,20 @@ async fn read_page(
         let largest_item_bytes = node.storage.max_large_item_bytes(table.id);
         permit.reserve_large_item(largest_item_bytes, &mut scan_request.timeout_ms).await?;
     }
-    let page = node.scans.scan_page(scan_request).await?;
+    let (mut page, unreadable_key) = if !hashes_only
+        && prefers_return(request.header_flags, &request.parts.headers, "readable")
+    {
+        node.scans.scan_readable_page(scan_request).await?
+    } else {
+        (node.scans.scan_page(scan_request).await?, None)
+    };
+    page.items.extend(unreadable_key.map(|key| PageItem {
+        key,
+        written_at_us: 0,
+        state_hash: StateHash::EMPTY,
+        response: NodeResponse::Absent { context: None },
+        is_expired: false,
+    }));
     let count = page.items.len();
     let document = encode_page(page, hashes_only, &scope).await;
     rate_limits.charge(node, usage::for_page(count, document.len()));

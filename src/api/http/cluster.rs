@@ -74,7 +74,8 @@ impl Endpoint {
           "type": "array", "items": {"type": "string"},
           "description": [
             "Present if repairs keep failing, `n` is changing, `w` cannot be met, a replication",
-            "has failed, or a reachable member has lost data, has a corrupt file or lacks its index."
+            "has failed, or a reachable member has lost data, has a full or failing disk or a corrupt",
+            "file, or lacks its index."
           ]
         },
         "data_loss": {
@@ -126,6 +127,7 @@ impl Endpoint {
                 "type": "string", "description": "The release that the member runs, like `0.2`"
               },
               "status": {"type": "string", "enum": ["joining", "up", "leaving", "removed"]},
+              "disk": {"type": "string", "enum": ["fine", "full", "read_errors"]},
               "up": {"type": "boolean"}, "zone": {"type": "string"},
               "weight": {"type": "number"}, "partitions": {"type": "integer"},
               "hints": {"type": "integer"}, "clock_offset_us": {"type": ["integer", "null"]},
@@ -192,7 +194,11 @@ impl Endpoint {
           "type": "array", "items": {"type": "string"},
           "description": "Tables that may have lost further items, whose keys are unknown."
         },
-        "unknown": {"type": "boolean", "description": "Whether any table may be affected."}
+        "unknown": {"type": "boolean", "description": "Whether any table may be affected."},
+        "certain": {
+          "type": "boolean",
+          "description": "False if replicas remain, which may lack only the latest writes."
+        }
       },
       "required": ["node", "count", "items", "tables", "unknown"]
     },
@@ -242,7 +248,8 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
-    let mut warnings = storage::warnings(node, request, &storage);
+    let mut warnings = storage::disk_warnings(&view.members);
+    warnings.extend(storage::warnings(node, request, &storage));
     warnings.extend(warnings::status_warnings(node, view.members.len()));
     warnings.extend(api.replicator.failure_warnings(node));
     if !warnings.is_empty() {
@@ -295,6 +302,7 @@ fn member_to_json(member: &MemberView) -> Value {
         "release": member.release,
         "status": member.status,
         "up": member.is_up,
+        "disk": member.disk.as_str(),
         "zone": member.zone.as_ref(),
         "weight": member.weight,
         "partitions": member.partition_count,
@@ -306,9 +314,9 @@ fn member_to_json(member: &MemberView) -> Value {
 }
 
 impl Endpoint {
-    /// Decommissions this node.
+    /// Starts or stops decommissioning this node.
     pub const LEAVE: Self = Endpoint {
-        methods: "POST",
+        methods: "POST, DELETE",
         category: EndpointCategory::Cluster,
         permission: RequiredPermission::Global(Action::Operate),
         metric_label: "cluster",
@@ -340,7 +348,24 @@ impl Endpoint {
         }
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "409": "`last_member`",
-      "503": "`not_ready`"
+      "503": "`not_ready`", "507": "`storage_full`"
+    }
+  },
+  "delete": {
+    "tags": ["cluster"], "operationId": "cancelLeave", "summary": "Cancel this node's decommission",
+    "responses": {
+      "200": {
+        "description": "The node stays, and fetches any data that it has handed off.",
+        "content": {
+          "application/json": {
+            "type": "object",
+            "properties": {"node": {"type": "string"}, "status": {"const": "up"}},
+            "required": ["node", "status"]
+          }
+        }
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`",
+      "507": "`storage_full`"
     }
   }
 }"#,
@@ -348,10 +373,17 @@ impl Endpoint {
     };
 }
 
-/// Handles `POST /v1/cluster/leave`. A 202 response means that decommissioning has durably started,
-/// not that it has finished.
+/// Handles `/v1/cluster/leave`. A 202 response means that decommissioning has started, not that it has
+/// finished.
 async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
+    if request.parts.method == Method::DELETE {
+        node.members.cancel_leave().await?;
+        audit::record_change(request, node.name(), &format!("members: {} stays", node.name()));
+        let document = json!({"node": node.name(), "status": "up"});
+        return Ok(crate::json_response(StatusCode::OK, &document));
+    }
+    storage::check_space_to_leave(node).await?;
     // Compute the warnings before this node's status changes to leaving.
     let warnings = warnings::decommission_warnings(node);
     node.members.leave().await?;

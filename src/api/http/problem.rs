@@ -329,6 +329,17 @@ impl Problem {
     }
 }
 
+impl Problem {
+    /// Like [`Problem::new`], and adds the remedy if a store has failed.
+    pub(crate) fn with_storage_remedy(code: ErrorCode, cause: &dyn std::fmt::Display) -> Self {
+        let remedy = match code {
+            ErrorCode::StorageFailed => "; retry, and check the disks that GET /v1/cluster names",
+            _ => "",
+        };
+        Problem::new(code, format_args!("{cause}{remedy}"))
+    }
+}
+
 impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
         let code = match &rejection {
@@ -350,7 +361,7 @@ impl From<Rejection> for Problem {
                 ErrorCode::StorageFailed
             }
         };
-        let problem = Problem::new(code, &rejection);
+        let problem = Problem::with_storage_remedy(code, &rejection);
         match &rejection {
             // Mark the write's outcome as unknown: some replicas may have stored the write, and a
             // commit that reported an I/O error may still have reached the disk.

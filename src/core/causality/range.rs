@@ -146,6 +146,13 @@ impl KeyRange {
         map.range::<[u8], _>((Bound::Included(self.start()), end))
     }
 
+    /// Returns the part of the range up to and including `key`.
+    #[must_use]
+    pub fn up_to(mut self, key: &ItemKey) -> Self {
+        self.clamp_end(successor(key).into());
+        self
+    }
+
     /// Returns the range that remains after scanning up to and including `key`.
     #[must_use]
     pub fn advance_past(mut self, key: &ItemKey, reverse: bool) -> Self {

@@ -137,6 +137,12 @@ impl Layout {
         next
     }
 
+    /// Returns this assignment with the version that follows `previous`.
+    #[must_use]
+    pub fn after(self, previous: &Layout) -> Layout {
+        Layout { version: previous.version + 1, ..self }
+    }
+
     /// Reorders each partition's replicas so that those of `base` keep their positions, and new ones
     /// fill the gaps. A table with fewer replicas than the layout then moves rows only to the new
     /// ones. Changes nothing if the number of replicas differs.

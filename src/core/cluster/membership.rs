@@ -69,7 +69,7 @@ pub use gossip::{DigestAck, GossipDelta, GossipDigest, GossipMessage, RequestedS
 use history::LayoutHistory;
 pub use history::MAX_LAYOUTS;
 pub use member::{
-    GossipTiming, HeartbeatState, MAX_MEMBERS, Member, MemberStatus, NodeIdentity,
+    DiskHealth, GossipTiming, HeartbeatState, MAX_MEMBERS, Member, MemberStatus, NodeIdentity,
     layout_fingerprint,
 };
 
@@ -173,6 +173,8 @@ pub struct Membership {
     /// The first gossip round that announces this node's departure. Cleared once a member responds
     /// to that round or a later one.
     leave_announcement_round: Option<u64>,
+    /// The revision that must be durable before this node stops leaving.
+    cancel_leave_after_revision: Option<u64>,
     catalog: Catalog,
     catalog_digest: CatalogDigest,
     data_sync: DataSync,
@@ -241,6 +243,7 @@ impl Membership {
             members,
             layout_history,
             leave_announcement_round: None,
+            cancel_leave_after_revision: None,
             data_sync: DataSync::new(&catalog),
             catalog,
             catalog_digest,
@@ -355,6 +358,7 @@ impl Membership {
             self.effects
                 .extend([MembershipEffect::MembersChanged, MembershipEffect::LayoutChanged]);
         }
+        self.finish_cancelled_leave(revision);
         self.announce_read_layout(revision);
         self.advance_layouts();
         self.take_effects()
@@ -364,7 +368,7 @@ impl Membership {
     pub fn to_record(&self) -> MembershipRecord {
         MembershipRecord {
             node: self.identity.node,
-            incarnation: self.local_member().incarnation,
+            incarnation: self.persisted_entry(self.local_member()).incarnation,
             cluster: self.cluster,
             members: self.members.values().map(|member| self.persisted_entry(member)).collect(),
             layouts: self.layouts(),
@@ -381,6 +385,9 @@ impl Membership {
             if !self.late_tables().is_empty() {
                 // The record does not say which tables are late, so a restart must distrust all.
                 entry.layout_synced = 0;
+            }
+            if self.cancel_leave_after_revision.is_some() {
+                entry.cancel_leave();
             }
         }
         entry
@@ -577,9 +584,24 @@ impl Membership {
         self.local_member_mut().failing_repairs = partition_count;
     }
 
-    /// Sets whether this node's disk is full. The next heartbeat reports it.
-    pub fn set_disk_full(&mut self, is_full: bool) {
-        self.local_member_mut().is_disk_full = is_full;
+    /// Sets whether this node holds hints. The next heartbeat reports it.
+    pub fn set_has_hints(&mut self, has_hints: bool) {
+        self.local_member_mut().has_hints = has_hints;
+    }
+
+    /// Updates the state of this node's disk, and gossips a change.
+    pub fn set_disk_health(&mut self, health: DiskHealth) {
+        let local_member = self.local_member_mut();
+        if local_member.disk != health {
+            local_member.disk = health;
+            local_member.heartbeat += 1;
+            self.gossip.schedule_urgent_round();
+        }
+    }
+
+    /// Returns the gossiped state of a member's disk.
+    pub fn disk_health(&self, node: NodeId) -> DiskHealth {
+        self.members.get(&node).map_or(DiskHealth::Fine, |member| member.disk)
     }
 
     /// Returns the other members, excluding removed ones.

@@ -24,6 +24,7 @@ use kinfold_cluster::layout::MAX_PARTITIONS;
 use serde::{Deserialize, Serialize};
 
 use crate::effect::PageItem;
+use crate::format;
 use crate::machine::{Machine, io};
 use crate::message::{MessageId, Rejection};
 use crate::rpc::PeerRpc;
@@ -170,6 +171,12 @@ pub struct ChangeBatch {
     pub position: ChangeLogPosition,
     /// Whether the batch includes the last committed change.
     pub done: bool,
+    /// The age of the oldest acknowledged write that the primary may lack, or 0 if it has all.
+    #[serde(
+        skip_serializing_if = "format::before::<9, _>",
+        deserialize_with = "format::since::<9, _, _>"
+    )]
+    pub replica_lag_ms: u64,
 }
 
 /// A request from the node that serves change feed consumers to a primary.
@@ -211,7 +218,8 @@ impl PeerRpc for ChangeLogRequest {
         match self {
             ChangeLogRequest::Read(request) => {
                 machine.node_state.budget.on_request();
-                machine.peer_requests.on_changes_request(io!(machine), sender, request);
+                let lag_ms = machine.missed_writes.lag_ms(io!(machine), &request);
+                machine.peer_requests.on_changes_request(io!(machine), sender, request, lag_ms);
             }
             ChangeLogRequest::Poll(table) => {
                 machine.change_log.on_poll(io!(machine), sender, table)
@@ -357,6 +365,8 @@ pub struct ChangeFeedPage {
     pub cursor: ChangeFeedCursor,
     /// Whether more changes are already available.
     pub has_more: bool,
+    /// The highest [`ChangeBatch::replica_lag_ms`] of the primaries that were read.
+    pub replica_lag_ms: u64,
 }
 
 impl ChangeFeedCursor {

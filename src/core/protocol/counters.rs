@@ -113,6 +113,10 @@ counters! {
             "Corrupt rows deleted because no other replica had them";
         Gauge has_data_loss, "kinfold_data_loss",
             "1 from when this node loses the last copy of some data until an operator acknowledges it";
+        Gauge has_possible_data_loss, "kinfold_data_loss_possible",
+            "Like kinfold_data_loss, if only as many replicas were lost as a write needs";
+        Gauge disk_health, "kinfold_disk_health",
+            "0 if the disk is fine, 1 if it is full, and 2 if it has read errors";
         Counter misplaced_rows_moved, "kinfold_strays_moved",
             "Misplaced rows handed off to their primaries and deleted locally";
         Counter tombstones_purged, "kinfold_tombstones_reaped",

@@ -1,21 +1,24 @@
-//! A node's record of the data that no replica has any more.
+//! A node's record of the data that no replica has any more, or that may have had no other copy.
 //!
 //! Guarantees: the record survives restarts, and only an operator's acknowledgement clears it. Its
 //! size is bounded, and the log names every lost item.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_cluster::membership::{MemberStatus, Membership};
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::{ClusterView, primaries, write_quorum};
 use crate::effect::{Effect, StoreRequest};
 use crate::format;
 use crate::io::{Io, Job};
 
 /// Name of the node's metadata record that holds its [`DataLoss`].
 pub const DATA_LOSS_RECORD: &str = "data-loss";
-/// The format version of that record.
+/// The format version of that record, and of one with only a possible loss. The record does not name it.
 const FORMAT_VERSION: u32 = 8;
+const POSSIBLE_LOSS_FORMAT_VERSION: u32 = 9;
 /// Maximum number of keys in the record: 300 kB with the longest.
 pub const MAX_LISTED_ITEMS: usize = 100;
 /// Delay after the record could not be written.
@@ -32,6 +35,12 @@ pub struct DataLoss {
     pub tables: BTreeSet<TableId>,
     /// Whether any table may be affected, including those that the node no longer knows.
     pub is_extent_unknown: bool,
+    /// Whether each partition still has a replica, which may have missed the latest writes.
+    #[serde(
+        skip_serializing_if = "format::before::<9, _>",
+        deserialize_with = "format::since::<9, _, _>"
+    )]
+    pub is_only_possible: bool,
 }
 
 impl DataLoss {
@@ -39,6 +48,34 @@ impl DataLoss {
     pub fn is_empty(&self) -> bool {
         *self == DataLoss::default()
     }
+}
+
+/// Returns whether a member was removed, or has yet to rebuild what its disk has lost.
+pub(crate) fn has_lost_replicas(membership: &Membership, node: NodeId) -> bool {
+    let member = membership.member(node);
+    member.is_some_and(|member| member.status == MemberStatus::Removed || member.layout_synced == 0)
+}
+
+/// Returns the eventual tables in which `node` and other lost replicas of a partition form a write
+/// quorum, so that they may have had the only copies of a write. A request can use a lower `w`.
+pub(crate) fn tables_at_risk(
+    cluster: &ClusterView,
+    node: NodeId,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> Vec<TableId> {
+    let Some(ring) = cluster.read_ring() else { return Vec::new() };
+    let max_lost_count = |factor| {
+        let replica_sets = (0..ring.layout().partitions())
+            .map(|partition| primaries(ring, Partition(partition), factor))
+            .filter(|replicas| replicas.contains(&node));
+        replica_sets.map(|replicas| replicas.iter().filter(|node| is_lost(**node)).count()).max()
+    };
+    let factors = cluster.replication_factors().iter();
+    let lost_counts = BTreeMap::from_iter(factors.map(|factor| (*factor, max_lost_count(*factor))));
+    let tables = cluster.eventual_tables().filter(|(table, factor)| {
+        cluster.table(*table).is_some_and(|table| lost_counts[factor] >= Some(write_quorum(table)))
+    });
+    tables.map(|(table, _)| table).collect()
 }
 
 /// Keeps a node's [`DataLoss`] in [`DATA_LOSS_RECORD`].
@@ -60,8 +97,11 @@ impl DataLossLog {
     /// Decodes the record at startup. An unreadable record still shows that something was lost.
     pub fn load(&mut self, record: &[u8]) {
         let unknown_loss = DataLoss { is_extent_unknown: true, ..DataLoss::default() };
-        let mut loss = format::decode(record, FORMAT_VERSION).unwrap_or(unknown_loss);
+        let mut loss = format::decode(record, POSSIBLE_LOSS_FORMAT_VERSION)
+            .or_else(|_| format::decode(record, FORMAT_VERSION))
+            .unwrap_or(unknown_loss);
         // A node without peers finishes its rebuild in the first tick, and reports its tables.
+        loss.is_only_possible &= self.loss.is_empty();
         loss.tables.append(&mut self.loss.tables);
         self.loss = loss;
     }
@@ -81,7 +121,7 @@ impl Io<'_> {
     /// Records that an item is about to be deleted because all of its copies are corrupt.
     pub(crate) fn report_lost_item(&mut self, key: ItemKey) {
         let item = format!("{key:?} of table {}", self.table_name(key.table()));
-        self.report_loss(format!("every copy of the item {item} is corrupt"), |loss| {
+        self.report_loss(format!("data loss: every copy of the item {item} is corrupt"), |loss| {
             // A restart can repeat the report.
             if !loss.items.contains(&key) {
                 loss.item_count += 1;
@@ -91,20 +131,32 @@ impl Io<'_> {
         });
     }
 
-    /// Records that these tables may have lost items whose keys are unknown.
+    /// Records that these tables have lost every replica of some items, whose keys are unknown.
     pub(crate) fn report_lost_tables(&mut self, tables: impl Iterator<Item = TableId>) {
-        let tables: Vec<TableId> = tables.collect();
+        self.report_tables(tables.collect(), "data loss: no complete replica is left of", false);
+    }
+
+    /// Records that these [tables](tables_at_risk) may have lost their latest writes.
+    pub(crate) fn report_possible_loss(&mut self, tables: Vec<TableId>) {
+        let is_only_possible =
+            self.data_loss.loss.is_empty() || self.data_loss.loss.is_only_possible;
+        let text = "possible data loss: lost replicas may have had the only copies of a write to";
+        self.report_tables(tables, text, is_only_possible);
+    }
+
+    fn report_tables(&mut self, tables: Vec<TableId>, text: &str, is_only_possible: bool) {
         if !tables.is_empty() {
             let names: Vec<String> = tables.iter().map(|table| self.table_name(*table)).collect();
-            let names = names.join(", ");
-            let text = format!("a lost replica of {names} may have had the only copy of a write");
-            self.report_loss(text, |loss| loss.tables.extend(tables));
+            self.report_loss(format!("{text} {}", names.join(", ")), |loss| {
+                loss.tables.extend(tables);
+                loss.is_only_possible = is_only_possible;
+            });
         }
     }
 
     /// Records that the node has lost items together with its catalog.
     pub(crate) fn report_unknown_loss(&mut self) {
-        let text = "the store has lost items and its list of tables".to_owned();
+        let text = "data loss: the store has lost items and its list of tables".to_owned();
         self.report_loss(text, |loss| loss.is_extent_unknown = true);
     }
 
@@ -124,10 +176,11 @@ impl Io<'_> {
     }
 
     fn report_loss(&mut self, cause: String, update: impl FnOnce(&mut DataLoss)) {
+        self.data_loss.loss.is_only_possible = false;
         update(&mut self.data_loss.loss);
         self.data_loss.has_unsaved_changes = true;
         self.save_data_loss();
-        let text = format!("data loss: {cause}; see `kinfold cluster status`");
+        let text = format!("{cause}; see `kinfold cluster status`");
         self.effects.push(Effect::ReportFault { text });
     }
 
@@ -137,8 +190,12 @@ impl Io<'_> {
         let log = &mut self.data_loss;
         if log.has_unsaved_changes && !log.is_writing && now_ms >= log.not_before_ms {
             (log.has_unsaved_changes, log.is_writing) = (false, true);
-            let bytes =
-                format::encode(&log.loss, FORMAT_VERSION).expect("no field is newer").into();
+            let version = if log.loss.is_only_possible {
+                POSSIBLE_LOSS_FORMAT_VERSION
+            } else {
+                FORMAT_VERSION
+            };
+            let bytes = format::encode(&log.loss, version).expect("no field is newer").into();
             self.store(Job::SaveDataLoss, StoreRequest::PutMeta { name: DATA_LOSS_RECORD, bytes });
         }
     }

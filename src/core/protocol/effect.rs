@@ -535,6 +535,14 @@ pub struct LeafChange {
     pub log_entry: Option<ChangeLogEntry>,
 }
 
+/// The reads that a store's disk has failed since the store was opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ReadErrors {
+    pub count: u64,
+    /// Whether a page keeps failing while others are readable. Its rows then read as corrupt.
+    pub has_bad_pages: bool,
+}
+
 /// A failed store request. Must never be treated as an absent row.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum StoreError {

@@ -17,8 +17,9 @@ pub const HINT_BATCH_SIZE: usize = 64;
 pub const HINT_INTERVAL_MS: u64 = 1_000;
 /// Time after which a batch of hints that the target has not fully acknowledged counts as failed.
 pub const HINT_TIMEOUT_MS: u64 = 10_000;
-/// Maximum backoff after repeated delivery failures.
-pub const HINT_BACKOFF_MAX_MS: u64 = 30_000;
+/// Maximum backoff after repeated delivery failures. A full disk counts as such for longer after
+/// each attempt, so its state does not change while it lacks writes.
+pub const HINT_BACKOFF_MAX_MS: u64 = 20_000;
 
 /// A hint that was delivered and can be deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]

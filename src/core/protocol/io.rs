@@ -16,16 +16,18 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_causality::time::Now;
+use kinfold_cluster::membership::DiskHealth;
 
 use crate::anti_entropy::{RootComparison, SyncTarget};
 use crate::changes::LogSyncPoint;
 use crate::cluster::ClusterView;
 use crate::counters::Counters;
 use crate::data_loss::DataLossLog;
-use crate::effect::{DueKind, Effect, JobId, ModuleRequest, RequestId, StoreError, StoreRequest};
+use crate::effect::{
+    DueKind, Effect, JobId, ModuleRequest, ReadErrors, RequestId, StoreError, StoreRequest,
+};
 use crate::hint::DeliveredHint;
-use crate::item::DelayedRead;
-use crate::item::PendingRequestId;
+use crate::item::{DelayedRead, PendingRequestId};
 use crate::message::{Message, MessageId, Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::RepairSettings;
@@ -197,6 +199,8 @@ pub(super) enum InternalEvent {
 /// How long the node keeps treating its disk as full after a write failed for lack of space. The
 /// delay gives peers time to resend the failed writes.
 const DISK_FULL_COOLDOWN_MS: u64 = 30_000;
+/// How long a failed read counts, unless it has found a bad page. Limits how often leaders move.
+const READ_ERROR_COOLDOWN_MS: u64 = 30_000;
 
 /// The mutable node-wide state that all components share.
 pub(super) struct NodeState {
@@ -213,6 +217,8 @@ pub(super) struct NodeState {
     pub is_draining: bool,
     /// When a write last failed because the disk was full.
     pub disk_full_at_ms: Option<u64>,
+    /// The store's latest report of failed reads, and when that last changed.
+    pub read_errors: (ReadErrors, u64),
     pub repair_settings: RepairSettings,
     /// The time budget that throttles background work.
     pub budget: BackgroundBudget,
@@ -240,6 +246,7 @@ impl NodeState {
             incarnation,
             is_draining: false,
             disk_full_at_ms: None,
+            read_errors: Default::default(),
             repair_settings: RepairSettings::default(),
             budget: BackgroundBudget::default(),
             counters: Counters::default(),
@@ -253,6 +260,24 @@ impl NodeState {
             jobs: PendingMap::new(),
             last_id: first_id,
         }
+    }
+
+    /// Returns the state of the disk. A full disk takes precedence, because placement depends on it.
+    pub fn disk_health(&self) -> DiskHealth {
+        if self.is_disk_full() {
+            DiskHealth::Full
+        } else if self.has_read_errors() {
+            DiskHealth::ReadErrors
+        } else {
+            DiskHealth::Fine
+        }
+    }
+
+    /// Returns whether rows that read as corrupt may be intact on the disk.
+    pub fn has_read_errors(&self) -> bool {
+        let (errors, changed_ms) = self.read_errors;
+        errors.has_bad_pages
+            || errors.count > 0 && self.now.monotonic_ms < changed_ms + READ_ERROR_COOLDOWN_MS
     }
 
     /// Returns whether a write recently failed because the disk was full. Other primaries resend

@@ -34,7 +34,8 @@ use kinfold_causality::time::Now;
 use kinfold_cluster::access::limits::{BucketId, Usage};
 use kinfold_cluster::detector::LivenessEvent;
 use kinfold_cluster::membership::{
-    GossipTiming, MemberStatus, Membership, MembershipEffect, MembershipRecord, NodeIdentity,
+    DiskHealth, GossipTiming, MemberStatus, Membership, MembershipEffect, MembershipRecord,
+    NodeIdentity,
 };
 
 use crate::cluster::ClusterView;
@@ -67,6 +68,7 @@ use crate::repair::hints::HintedHandoff;
 use crate::repair::idempotency_expiry::IdempotencyKeyExpiry;
 use crate::repair::ingest::{IngestQueue, RowSource};
 use crate::repair::misplaced::{self, MisplacedHandoff};
+use crate::repair::missed_writes::MissedWrites;
 pub use crate::repair::rebuild::TransferProgress;
 use crate::repair::rebuild::{Rebuild, RebuildProgress, RebuildStage};
 use crate::repair::rebuild_meter::RebuildMeter;
@@ -109,6 +111,7 @@ pub struct Machine {
     pub(super) corrupt_rows: CorruptRows,
     dropped_tables: DroppedTables,
     pub(super) anti_entropy: AntiEntropy,
+    pub(super) missed_writes: MissedWrites,
     rebuild: Rebuild,
     rebuild_meter: RebuildMeter,
     cursor_writer: CursorWriter,
@@ -171,6 +174,7 @@ impl Machine {
             corrupt_rows: CorruptRows::default(),
             dropped_tables: DroppedTables::default(),
             anti_entropy: AntiEntropy::default(),
+            missed_writes: MissedWrites::new(now.monotonic_ms),
             rebuild: Rebuild::default(),
             rebuild_meter: RebuildMeter::default(),
             cursor_writer: CursorWriter::default(),
@@ -240,6 +244,7 @@ impl Machine {
         self.node_state.now = now;
         if was_paused {
             self.coordinator.on_process_pause(io!(self));
+            self.missed_writes.suspect(now.monotonic_ms);
         }
         match input {
             Input::Client { request, item } => {
@@ -344,13 +349,19 @@ impl Machine {
         self.peer_requests.tick(io!(self));
         self.anti_entropy.tick(io!(self), &self.tree_loader.trees);
         self.cluster.membership.set_failing_repairs(self.anti_entropy.failing_partition_count());
-        self.cluster.membership.set_disk_full(self.node_state.is_disk_full());
+        self.cluster.membership.set_disk_health(self.node_state.disk_health());
+        self.cluster.membership.set_has_hints(self.hints.total_hint_count() > 0);
+        self.missed_writes.tick(io!(self), &self.tree_loader.trees);
         self.advance_rebuild();
         let (hints, cluster) = (&self.hints, &self.cluster);
+        // Hints make no progress if either disk is full, and a handoff is what frees space.
         let has_pending_hints = || {
-            let mut members = cluster.membership.members();
-            members
-                .any(|member| hints.hint_count_for(member.node) > 0 && cluster.is_up(member.node))
+            cluster.membership.local_member().disk == DiskHealth::Fine
+                && cluster.membership.members().any(|member| {
+                    hints.hint_count_for(member.node) > 0
+                        && cluster.is_up(member.node)
+                        && member.disk != DiskHealth::Full
+                })
         };
         self.misplaced_handoff.tick(io!(self), &self.tree_loader.trees, has_pending_hints);
         self.tombstone_gc.tick(io!(self));
@@ -375,8 +386,8 @@ impl Machine {
     fn record_progress(&mut self, now_ms: u64) {
         let (pulls, strict) = (&mut self.anti_entropy.pulls, &mut self.strict);
         pulls.remove_obsolete(&self.cluster);
-        let received_bytes = pulls.received_bytes + strict.snapshot_bytes_received();
-        self.rebuild_meter.update(now_ms, received_bytes, || {
+        let stored_bytes = self.ingest.stored_bytes + strict.snapshot_bytes_received();
+        self.rebuild_meter.update(now_ms, stored_bytes, || {
             let eventual_bytes = pulls.remaining_bytes(&self.tree_loader.trees);
             let parts = eventual_bytes.into_iter().chain(strict.remaining_snapshot_bytes());
             parts.reduce(u64::saturating_add)
@@ -449,6 +460,7 @@ impl Machine {
                 self.anti_entropy.send_roots(io!(self), trees, peer, &tree_ids, true);
             }
             InternalEvent::TreeSyncFinished(target, started_ms) => {
+                self.missed_writes.on_tree_sync_finished(target, started_ms);
                 self.rebuild.on_tree_sync_finished(io!(self), target, started_ms);
             }
             InternalEvent::RecordSyncPoints(peer_log_id, sync_points) => {
@@ -470,7 +482,10 @@ impl Machine {
                     self.node_state.effects.push(Effect::SendToSeed { address, message });
                 }
                 MembershipEffect::Persist { revision } => io!(self).persist_membership(revision),
-                MembershipEffect::LayoutChanged => self.cluster.on_layout_changed(),
+                MembershipEffect::LayoutChanged => {
+                    self.cluster.on_layout_changed();
+                    self.misplaced_handoff.on_layout_changed();
+                }
                 MembershipEffect::CatalogChanged => self.on_catalog_changed(),
                 MembershipEffect::MembersChanged => {
                     self.node_state.effects.push(Effect::MembersChanged)
@@ -564,9 +579,15 @@ impl Machine {
             member.status == MemberStatus::Removed || self.hints.hint_count_for(member.node) == 0
         });
         let trees = &self.tree_loader.trees;
-        let is_drained = all_hints_delivered
+        let is_empty = all_hints_delivered
             && trees.all_built()
-            && misplaced::count_misplaced_items(&self.cluster, trees) == 0
+            && misplaced::count_misplaced_items(&self.cluster, trees) == 0;
+        // A full or failing disk may be unable to delete the rows that it has handed off.
+        let is_copied = || {
+            membership.local_member().disk != DiskHealth::Fine
+                && self.misplaced_handoff.has_confirmed_all(&self.cluster, trees)
+        };
+        let is_drained = (is_empty || is_copied())
             && self.strict.may_leave()
             && self.node_state.data_loss.loss().is_empty();
         let gossip_effects = self.cluster.membership.try_finish_leaving(is_drained);

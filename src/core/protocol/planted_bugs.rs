@@ -119,6 +119,10 @@ pub enum PlantedBug {
     ContestedKeyApplied,
     /// A replica stores a proposal whose key another attempt has taken over.
     ProposalIgnoresClaims,
+    /// The end of one replica's change log counts as every acknowledged write.
+    LagOmitsMissedWrites,
+    /// A fallback counts towards a write quorum in place of a primary whose disk is full.
+    FullPrimaryReplaced,
     /// The read after a delete does not wait for an operation that will undo the delete.
     RemovalCheckOvertakesOperation,
     /// A restarted node reports keys as unclaimed, although it has lost its claims.

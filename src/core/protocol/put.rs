@@ -5,7 +5,8 @@
 //! the write, and each set needs its quorum (all of its nodes, for an older set that is smaller).
 //!
 //! If a primary is down, fails or exceeds the hedge delay, the next fallback stores the write with
-//! a hint. If no fallback is left, the coordinator stores the hint itself.
+//! a hint. If no fallback is left, the coordinator stores the hint itself. The fallback of a primary
+//! whose disk is full does not count towards the quorum, because reads still go to that primary.
 //!
 //! Guarantees: the write succeeds only when every replica set has its quorum of durable
 //! acknowledgements. Regardless of the outcome, each primary either acknowledges the write or has a
@@ -67,6 +68,8 @@ struct ReplicaWrite {
     primary: NodeId,
     /// The replica sets that this primary belongs to.
     replica_sets: ReplicaSetMask,
+    /// Those in which its fallback counts.
+    fallback_sets: ReplicaSetMask,
     status: ReplicaWriteStatus,
     /// The fallback that also got the write because the primary was slow.
     hedge_fallback: Option<NodeId>,
@@ -80,11 +83,13 @@ fn replica_writes_for(replica_sets: &[ReplicaSet]) -> Vec<ReplicaWrite> {
         for &primary in primaries {
             match replicas.iter_mut().find(|replica| replica.primary == primary) {
                 Some(replica) => {
-                    replica.replica_sets = replica.replica_sets.with_replica_set(set_index)
+                    replica.replica_sets = replica.replica_sets.with_replica_set(set_index);
+                    replica.fallback_sets = replica.replica_sets;
                 }
                 None => replicas.push(ReplicaWrite {
                     primary,
                     replica_sets: ReplicaSetMask::default().with_replica_set(set_index),
+                    fallback_sets: ReplicaSetMask::default().with_replica_set(set_index),
                     status: ReplicaWriteStatus::HintedLocally,
                     hedge_fallback: None,
                 }),
@@ -223,7 +228,7 @@ impl QuorumWrite {
     /// Makes an acknowledgement from the fallback `node` count towards the same quorums as one from
     /// the primary at `index`.
     fn assign_fallback(&mut self, node: NodeId, index: usize) {
-        self.active_fallbacks.push((node, self.replicas[index].replica_sets));
+        self.active_fallbacks.push((node, self.replicas[index].fallback_sets));
     }
 
     /// Starts replication once the local write is durable.
@@ -325,6 +330,15 @@ impl QuorumWrite {
         actions
     }
 
+    /// Handles a node that has no space for the write.
+    pub fn on_disk_full(&mut self, node: NodeId) -> Vec<PutAction> {
+        let primary = self.replicas.iter_mut().find(|replica| replica.primary == node);
+        if let Some(primary) = primary.filter(|_| !is_planted(PlantedBug::FullPrimaryReplaced)) {
+            primary.fallback_sets = ReplicaSetMask::default();
+        }
+        self.on_failure(node)
+    }
+
     /// Sends a failed replica write to the next fallback, or stores a local hint if none is left.
     fn fail_over(&mut self, index: usize, actions: &mut Vec<PutAction>) {
         let primary = self.replicas[index].primary;
@@ -341,7 +355,7 @@ impl QuorumWrite {
                 if !self.strict_quorum {
                     // The coordinator, which acknowledged first, is now this primary's fallback.
                     let (_, local_sets) = &mut self.acked_nodes[0];
-                    *local_sets = local_sets.union(self.replicas[index].replica_sets);
+                    *local_sets = local_sets.union(self.replicas[index].fallback_sets);
                 }
             }
         }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::data_loss::{DataLoss, MAX_LISTED_ITEMS};
 use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use crate::effect::RequestId;
+use crate::format;
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::replica::large_rows::MAX_OVERSIZED_ITEMS;
@@ -33,6 +34,12 @@ pub struct StorageReport {
     pub oversized_items: Vec<ItemKey>,
     /// The items on which their table's module failed during a read.
     pub unmerged_items: Vec<ItemKey>,
+    /// The space for new rows, if it is known.
+    #[serde(
+        skip_serializing_if = "format::before::<9, _>",
+        deserialize_with = "format::since::<9, _, _>"
+    )]
+    pub available_bytes: Option<u64>,
 }
 
 impl PeerRpc for StorageReportRequest {

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::random::Rng;
-use kinfold_cluster::membership::MemberStatus;
+use kinfold_cluster::membership::{DiskHealth, MemberStatus};
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::groups::{
@@ -471,6 +471,7 @@ impl StrictTables {
             }
             Err(StoreError::Full) => Err(StorageError::Full),
             Err(StoreError::Closed) => Err(StorageError::Closed),
+            Err(StoreError::Io(cause)) => Err(StorageError::Failed(cause)),
             Err(error) => Err(StorageError::Failed(error.to_string())),
         };
         self.page_reads.on_reply(io, job_id, &reply);
@@ -496,7 +497,9 @@ impl StrictTables {
     /// Ticks the Raft groups, at a lower rate while they are idle.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         self.check_readiness(io);
-        self.update_topology(io);
+        if io.now.monotonic_ms >= self.next_topology_update_ms {
+            self.update_topology(io);
+        }
         self.page_reads.tick(io);
         let Some(groups) = &self.groups else {
             return;
@@ -509,11 +512,10 @@ impl StrictTables {
         }
     }
 
-    /// Passes the peers' zones and network latencies to the Raft groups, and reports which peers
-    /// were removed, if an update is due.
-    fn update_topology(&mut self, io: &Io<'_>) {
-        let is_due = io.now.monotonic_ms >= self.next_topology_update_ms;
-        let Some(groups) = self.groups.as_mut().filter(|_| is_due) else {
+    /// Passes the nodes' zones, network latencies and disk states to the Raft groups, and reports which
+    /// peers were removed.
+    pub fn update_topology(&mut self, io: &Io<'_>) {
+        let Some(groups) = &mut self.groups else {
             return;
         };
         self.next_topology_update_ms = io.now.monotonic_ms + TOPOLOGY_INTERVAL_MS;
@@ -525,7 +527,15 @@ impl StrictTables {
             .map(|node| (node, membership.latency_allowance_ms(node)))
             .filter(|(node, allowance_ms)| *allowance_ms > 0 && membership.is_up(*node))
             .collect();
-        groups.set_topology(Topology { local_zone: local_zone.collect(), latency_allowances_ms });
+        let failing_peers = nodes().filter(|node| {
+            *node != io.me && membership.disk_health(*node) == DiskHealth::ReadErrors
+        });
+        let failing_disks = failing_peers.chain(io.has_read_errors().then_some(io.me)).collect();
+        groups.set_topology(Topology {
+            local_zone: local_zone.collect(),
+            latency_allowances_ms,
+            failing_disks,
+        });
         groups.remove_clock_readings(|node| membership.is_removed(node));
     }
 

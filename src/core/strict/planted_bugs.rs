@@ -134,6 +134,8 @@ pub enum PlantedBug {
     LostRowKept,
     /// A corrupt row is given up although a replica that may have it has not responded.
     RowGivenUpEarly,
+    /// A row on an unreadable page is deleted as if it were corrupt.
+    UnreadableRowGivenUp,
     /// A Raft group shrinks before a remaining member has verified its rows.
     GroupShrinksUnverified,
     /// A Raft member cannot free disk space until it has stored its pending writes.

@@ -219,6 +219,8 @@ impl Diagnostics {
     pub(crate) fn local_storage_report(&self, request: &StorageReportRequest) -> StorageReport {
         let report =
             self.driver.update_machine(|machine, now| machine.storage_report(now, request));
-        StorageReport { corrupt_files: self.store.stats().corrupt_files, ..report }
+        let stats = self.store.stats();
+        let available_bytes = if report.is_disk_full { Some(0) } else { stats.available_bytes() };
+        StorageReport { corrupt_files: stats.corrupt_files, available_bytes, ..report }
     }
 }

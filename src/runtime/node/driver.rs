@@ -145,6 +145,7 @@ impl Driver {
         let mut buffers = STEP_BUFFERS.take();
         // Read the clock under the lock, so that the state machine never sees time go backwards.
         let now = self.services.clock.now();
+        machine.set_read_errors(self.services.store.read_errors());
         machine.step_all(now, inputs, &mut buffers.effects);
         self.run_until_idle(machine, &mut buffers);
         if buffers.effects.capacity() <= MAX_REUSED_BUFFER_CAPACITY
@@ -182,6 +183,7 @@ impl Driver {
             // to avoid reading the clock again.
             machine = self.machine.lock();
             let now = machine.now();
+            machine.set_read_errors(self.services.store.read_errors());
             machine.step_all(now, inline_replies.drain(..), effects);
         }
     }

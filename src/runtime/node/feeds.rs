@@ -226,7 +226,7 @@ impl Feeds {
         let (changed_items, cursor, has_more) =
             self.long_poll_groups(table, request, &RequestKind::ReadChanges).await?;
         let items = page::latest_per_item(changed_items).into_iter().map(to_page_item).collect();
-        Ok(ChangeFeedPage { items, cursor, has_more })
+        Ok(ChangeFeedPage { items, cursor, has_more, replica_lag_ms: 0 })
     }
 
     /// Polls the Raft groups until there are changes or the wait time ends. Returns the changes,

@@ -1,6 +1,7 @@
 //! Admission checks, departures and removals of members.
 //!
-//! Guarantees: an acknowledged leave or removal is durable on this node and spreads by gossip.
+//! Guarantees: an acknowledged leave or removal spreads by gossip. It is durable on this node, except
+//! for a leave on a full disk.
 
 pub(crate) mod recovery;
 
@@ -9,8 +10,10 @@ use std::time::Duration;
 
 use kinfold_cluster::access::SecurityStatus;
 use kinfold_cluster::membership::admission::{PeerReport, StoredIdentity};
-use kinfold_cluster::membership::{MembershipFault, RemoveError};
+use kinfold_cluster::membership::{MemberStatus, MembershipFault, RemoveError};
+use kinfold_protocol::effect::StoreError;
 use kinfold_protocol::machine::Machine;
+use kinfold_protocol::message::Rejection;
 
 use crate::{AdminError, ClusterState, Driver, Readiness};
 
@@ -75,12 +78,32 @@ impl MemberAdmin {
     pub async fn leave(&self) -> Result<(), AdminError> {
         let _guard = self.admin_lock.lock().await;
         self.readiness.ensure_ready()?;
-        self.driver
-            .update_cluster_state(Machine::leave_cluster)
-            .await?
-            .map_err(AdminError::Leave)?;
+        let result = self.driver.update_machine(Machine::leave_cluster);
+        result.map_err(AdminError::Leave)?;
+        match self.driver.update_cluster_state(|_, _| ((), Vec::new())).await {
+            // Leaving is a remedy for a full disk. A restart then cancels it.
+            Ok(()) | Err(AdminError::Rejected(Rejection::Storage(StoreError::Full))) => {}
+            Err(error) => return Err(error),
+        }
         tracing::info!(node = %self.cluster.name(), "leaving the cluster");
         Ok(())
+    }
+
+    /// Stops decommissioning this node. Idempotent.
+    pub async fn cancel_leave(&self) -> Result<(), AdminError> {
+        let _guard = self.admin_lock.lock().await;
+        self.driver.update_cluster_state(Machine::cancel_leave).await?.map_err(AdminError::Leave)
+    }
+
+    /// Returns the members that would receive this node's data if it left, each with its share. Returns
+    /// none if the node is leaving already.
+    pub fn shares_after_leaving(&self) -> Vec<(Arc<str>, f64)> {
+        let machine = self.cluster.machine();
+        if machine.membership().local_member().status >= MemberStatus::Leaving {
+            return Vec::new();
+        }
+        let shares = machine.membership().shares_after_leaving().into_iter();
+        shares.map(|(member, share)| (member.name.clone(), share)).collect()
     }
 
     /// Removes a failed member, given its name or id, and returns its name.

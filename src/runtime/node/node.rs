@@ -72,7 +72,7 @@ impl Node {
         Arc::new_cyclic(|node: &Weak<Node>| {
             let driver = Driver::new(machine, services.clone(), node.clone());
             let requests = Requests::new(&driver, &cluster, &readiness);
-            let scans = Scans::new(&cluster, &requests);
+            let scans = Scans::new(&driver, &cluster, &requests);
             let feeds = Feeds::new(&cluster, &readiness, &requests, metrics);
             let indexes = Indexes::new(&cluster, &requests);
             let modules = Modules::new(&driver, &cluster, registry, module_runner);

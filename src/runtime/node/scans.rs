@@ -1,6 +1,7 @@
 //! Scans tables of either type.
 
 mod emptiness_check;
+mod readable;
 pub(crate) mod strict;
 
 use std::sync::Arc;
@@ -8,17 +9,26 @@ use std::sync::Arc;
 use kinfold_protocol::effect::{ScanPage, ScanPageRequest};
 use kinfold_protocol::message::Rejection;
 
-use crate::{ClusterState, Requests};
+use crate::{ClusterState, Driver, Requests};
 
 /// Reads the items of a table page by page.
 pub struct Scans {
+    driver: Arc<Driver>,
     cluster: Arc<ClusterState>,
     requests: Arc<Requests>,
 }
 
 impl Scans {
-    pub(crate) fn new(cluster: &Arc<ClusterState>, requests: &Arc<Requests>) -> Arc<Self> {
-        Arc::new(Scans { cluster: cluster.clone(), requests: requests.clone() })
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        cluster: &Arc<ClusterState>,
+        requests: &Arc<Requests>,
+    ) -> Arc<Self> {
+        Arc::new(Scans {
+            driver: driver.clone(),
+            cluster: cluster.clone(),
+            requests: requests.clone(),
+        })
     }
 
     /// Scans one page of an eventual or strict table.

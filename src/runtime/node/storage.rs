@@ -64,6 +64,11 @@ impl Storage {
         self.driver.lock().set_repair_settings(settings);
     }
 
+    /// Returns the disk space that a copy of this node's data would take.
+    pub fn used_bytes(&self) -> u64 {
+        self.store.used_bytes()
+    }
+
     /// Returns whether the disk is too full even for deletions.
     pub(crate) fn has_full_disk(&self) -> bool {
         let stats = self.store.stats();

@@ -30,7 +30,7 @@ pub mod startup;
 mod strict;
 
 use kinfold_causality::id::{ItemKey, TableId};
-use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::effect::{ReadErrors, StoreError, StoreReply, StoreRequest};
 pub use kinfold_protocol::format::row;
 use kinfold_strict::storage::StoredNode;
 
@@ -98,6 +98,17 @@ pub trait Store: Send + Sync + 'static {
     /// Loads the persisted Raft state of strict tables. Blocks, so use it only at startup.
     fn load_strict_state(&self) -> Result<StoredNode, StoreError>;
 
+    /// Returns the reads that the disk has failed. It includes those behind every reply so far. Cheap to
+    /// call.
+    fn read_errors(&self) -> ReadErrors {
+        ReadErrors::default()
+    }
+
+    /// Returns the disk space that a copy of the store's contents would take. Blocks briefly.
+    fn used_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the store's counters, queue depths and sizes.
     fn stats(&self) -> StoreStats;
 
@@ -142,6 +153,15 @@ pub struct StoreStats {
     pub unindexed_rows: u64,
     /// Total size of the WAL files.
     pub wal_bytes: u64,
+}
+
+impl StoreStats {
+    /// Returns the space for new rows, or `None` if the size of the disk is unknown.
+    pub fn available_bytes(&self) -> Option<u64> {
+        let reserve_bytes = sqlite::reserve_bytes(self.disk_size_bytes);
+        let free_bytes = self.disk_free_bytes + self.reusable_bytes;
+        (self.disk_size_bytes > 0).then(|| free_bytes.saturating_sub(reserve_bytes))
+    }
 }
 
 #[cfg(test)]

@@ -37,10 +37,20 @@ impl<S: Store> StoredState for S {
 
 /// A failed read that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to load {subject}")]
+#[error("failed to load {subject}; nothing was changed. {}", remedy(source))]
 pub struct RecoveryError {
     subject: &'static str,
     pub source: StoreError,
+}
+
+fn remedy(error: &StoreError) -> &'static str {
+    match error {
+        StoreError::Corrupt(_) => {
+            "Restore the data directory from a disk snapshot. Otherwise move it aside, start with an \
+             empty one, and restore a backup unless other nodes have the data. The cause"
+        }
+        _ => "Check the disk, then start again. The cause",
+    }
 }
 
 /// What the config and the admission check have decided about a starting node.

@@ -48,6 +48,7 @@ pub fn fetch_checksums(
                     segment: (segment + 1, segment_count),
                     read_quorum: table.read_quorum,
                     hashes_only: false,
+                    skips_unreadable: false,
                     buckets: None,
                 };
                 let mut segment_checksums = BTreeMap::new();

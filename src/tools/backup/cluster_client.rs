@@ -14,6 +14,7 @@ use kinfold_base::logging;
 use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::siblings::StateHash;
+use kinfold_client::http::HeaderName;
 use kinfold_client::path::segment;
 use kinfold_client::{Call, Client, ClientError, Reply, Request};
 use kinfold_cluster::catalog::settings::DELETION_PROTECTION_SETTING;
@@ -94,6 +95,8 @@ pub struct SegmentRequest<'a> {
     pub read_quorum: u32,
     /// Whether to return only keys and state hashes, without values.
     pub hashes_only: bool,
+    /// Whether a row that the only node cannot read is listed by its key, instead of failing the scan.
+    pub skips_unreadable: bool,
     /// The total number of hash buckets and the buckets to read, or `None` for all. If set, the
     /// segment must be a single partition.
     pub buckets: Option<(u32, Arc<BTreeSet<u32>>)>,
@@ -336,6 +339,9 @@ impl ClusterClient {
         }
         if segment_request.hashes_only {
             request = request.query("states", "true");
+        }
+        if segment_request.skips_unreadable {
+            request = request.header(HeaderName::from_static("prefer"), "return=readable")?;
         }
         if let Some(cursor) = cursor {
             request = request.query("cursor", cursor);

@@ -218,7 +218,7 @@ impl<'a> ClusterTable<'a> {
         let key_scan = key_scan_request(&cluster, table, info.definition.n, (1, 1));
         Ok(ClusterTable {
             client,
-            request: SegmentRequest { hashes_only: false, ..key_scan },
+            request: SegmentRequest { hashes_only: false, skips_unreadable: false, ..key_scan },
             clock: ClusterClock::from_offsets(cluster.clock_skew_us.into_iter().collect()),
         })
     }

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kinfold_base::clock::Stopwatch;
@@ -80,6 +80,8 @@ pub struct BackupReport {
     /// Number of items created or changed since the previous backup run.
     pub items_changed: u64,
     pub items_deleted: u64,
+    /// Number of items that the run lacks, because the only node has read errors.
+    pub items_unreadable: u64,
     pub tables: Vec<String>,
     /// Tables that the cluster no longer has.
     pub dropped_tables: Vec<String>,
@@ -194,7 +196,7 @@ fn run_once(
         &load_checksums(&staging_file)?,
         &staging_file,
     )?;
-    let items_read =
+    let (items_read, items_unreadable) =
         run_scan_jobs(plan, &cluster, &jobs, cluster_clients, &staging_file, on_progress)?;
     let bucket_check = BucketCheck {
         cluster: &cluster,
@@ -244,6 +246,7 @@ fn run_once(
     )?;
     report.tables = tables.into_iter().map(|table| table.info.name).collect();
     report.items_read = items_read;
+    report.items_unreadable = items_unreadable;
     report.resumed = *resumed;
     Ok(report)
 }
@@ -382,6 +385,7 @@ fn fetch_table_id(
         segment: (1, cluster.partitions),
         read_quorum,
         hashes_only: false,
+        skips_unreadable: false,
         buckets: None,
     };
     let checksums = cluster_client.partition_checksums(&request)?;
@@ -504,7 +508,8 @@ fn plan_scan_jobs<'t>(
     Ok(jobs)
 }
 
-/// Runs all scan jobs, with one thread per connection, and returns the number of items read.
+/// Runs all scan jobs, with one thread per connection, and returns the numbers of items that were
+/// read and unreadable.
 fn run_scan_jobs(
     plan: &BackupPlan,
     cluster: &ClusterInfo,
@@ -512,19 +517,22 @@ fn run_scan_jobs(
     cluster_clients: &[ClusterClient],
     staging_file: &BackupFile<'_>,
     on_progress: ProgressCallback<'_>,
-) -> Result<u64, BackupError> {
+) -> Result<(u64, u64), BackupError> {
+    let unreadable_count = &AtomicU64::new(0);
     let backup_path = plan.file.exists().then_some(plan.file.as_path());
     let next_job_index = &AtomicUsize::new(0);
     let (diff_sender, mut receiver) = mpsc::channel(MAX_QUEUED_PAGES);
     let scan = move |index: usize| {
         let cluster_client = &cluster_clients[index];
-        let scanner = SegmentScanner { cluster_client, cluster, backup_path, diff_sender };
+        let scanner =
+            SegmentScanner { cluster_client, cluster, backup_path, unreadable_count, diff_sender };
         scanner.run_jobs(jobs, next_job_index);
     };
     // After an error, dropping the receiver stops the workers.
     let page_diffs = std::iter::from_fn(move || cluster_clients[0].block_on(receiver.recv()));
-    host::with_workers(cluster_clients, scan, || stage_diffs(staging_file, page_diffs, on_progress))
-        .0
+    let stage = || stage_diffs(staging_file, page_diffs, on_progress);
+    let items_read = host::with_workers(cluster_clients, scan, stage).0?;
+    Ok((items_read, unreadable_count.load(Ordering::Relaxed)))
 }
 
 /// Returns a scan job for the unread part of a table segment, or `None` if the segment has been

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use kinfold_causality::id::{ItemKey, RingPosition, TableId};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -130,6 +130,8 @@ pub struct SegmentScanner<'a> {
     pub cluster: &'a ClusterInfo,
     /// Path of the existing backup file, or `None` on the first run.
     pub backup_path: Option<&'a Path>,
+    /// Counts the items that the cluster's only node cannot read. The file keeps their old versions.
+    pub unreadable_count: &'a AtomicU64,
     /// Closed when the backup is aborted.
     pub diff_sender: Sender<Result<PageDiff, BackupError>>,
 }
@@ -169,6 +171,7 @@ impl SegmentScanner<'_> {
             segment: job.segment,
             read_quorum: table.read_quorum,
             hashes_only: false,
+            skips_unreadable: true,
             buckets: job.buckets.clone(),
         };
         let (mut cursor, mut last_key) = (job.cursor.clone(), job.last_key.clone());
@@ -190,6 +193,11 @@ impl SegmentScanner<'_> {
                 items_read: records.len() as u64,
                 bytes,
             };
+            let unreadable_key = records.iter().find_map(|record| match record {
+                BackupRecord::ItemHash(key, _) => Some((self.partition_of(name, key), key.clone())),
+                _ => None,
+            });
+            self.unreadable_count.fetch_add(unreadable_key.is_some().into(), Ordering::Relaxed);
             let cluster_items: Vec<(u32, ItemKey, StateHash, SiblingSet)> = records
                 .into_iter()
                 .filter_map(|record| match record {
@@ -199,8 +207,9 @@ impl SegmentScanner<'_> {
                     _ => None,
                 })
                 .collect();
-            let page_last_key =
-                cluster_items.last().map(|(partition, key, ..)| (*partition, key.clone()));
+            let page_last_key = (unreadable_key.clone()).or_else(|| {
+                cluster_items.last().map(|(partition, key, ..)| (*partition, key.clone()))
+            });
             let is_last_page = next_cursor.is_none();
             let index_entries = match backup_file {
                 Some(backup_file) if is_last_page || page_last_key.is_some() => {
@@ -210,6 +219,8 @@ impl SegmentScanner<'_> {
                 _ => Vec::new(),
             };
             diff_page(table, cluster_items, index_entries, &mut diff);
+            diff.deleted_items
+                .retain(|(.., key)| unreadable_key.as_ref().is_none_or(|(_, other)| other != key));
             last_key = page_last_key.or(last_key);
             diff.last_key.clone_from(&last_key);
             self.send(Ok(diff));

@@ -32,6 +32,7 @@ pub fn key_scan_request<'a>(
         segment,
         read_quorum: majority_quorum(n, cluster),
         hashes_only: true,
+        skips_unreadable: false,
         buckets: None,
     }
 }

@@ -77,9 +77,17 @@ impl Disk {
         self.with(|fs| fs.faults.inject(fault, after_calls, count));
     }
 
-    /// Ends all injected faults, except a halt that has already happened.
+    /// Makes reads of the page at `offset` of a file fail with `EIO`, until it is overwritten.
+    pub fn add_bad_page(&self, path: &Path, offset: u64) {
+        self.with(|fs| fs.add_bad_page(&self.path.join(path), offset as usize));
+    }
+
+    /// Ends all injected faults and bad pages, except a halt that has already happened.
     pub fn heal(&self) {
-        self.with(|fs| fs.faults.heal());
+        self.with(|fs| {
+            fs.faults.heal();
+            fs.bad_pages.clear();
+        });
     }
 
     /// Sets the free space, which then follows the files' sizes. `None` makes it ample.

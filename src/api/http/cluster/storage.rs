@@ -10,13 +10,15 @@ use hyper::StatusCode;
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
-use kinfold_node::Node;
+use kinfold_cluster::membership::DiskHealth;
+use kinfold_node::{MemberView, Node};
 use kinfold_protocol::data_loss::DataLoss;
 use kinfold_protocol::storage_reports::{StorageReport, StorageReportRequest};
 use serde_json::{Value, json};
 
 use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{ApiRequest, ApiResult};
 
@@ -96,6 +98,50 @@ fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", and ")
 }
 
+/// Names the live members whose disks are full or fail reads, and the changes that those delay.
+pub(super) fn disk_warnings(members: &[MemberView]) -> Vec<String> {
+    let remedy = if members.iter().any(|member| member.status == "leaving") {
+        "a decommission waits for it: add a node, or run `kinfold cluster leave --cancel`"
+    } else {
+        "free disk space, or add a node"
+    };
+    let warning = |MemberView { node, disk, status, .. }: &MemberView| match disk {
+        DiskHealth::Fine => None,
+        DiskHealth::Full if *status == "leaving" => Some(format!("the disk of {node} is full")),
+        DiskHealth::Full => {
+            Some(format!("the disk of {node} is full, so its replicas miss writes; {remedy}"))
+        }
+        DiskHealth::ReadErrors => Some(format!(
+            "the disk of {node} has read errors, so items without another replica are unavailable \
+             and cannot be moved; replace the disk, and back up a single node first"
+        )),
+    };
+    members.iter().filter(|member| member.is_up).filter_map(warning).collect()
+}
+
+/// Fails if a member is known to lack the space for its share of this node's data.
+pub(super) async fn check_space_to_leave(node: &Node) -> Result<(), Problem> {
+    let query = StorageReportRequest { acknowledge: false };
+    let (reports, _) = node.diagnostics.storage_reports(query, super::REPORT_TIMEOUT).await;
+    let used_bytes = node.storage.used_bytes();
+    for (name, share) in node.members.shares_after_leaving() {
+        let needed_bytes = (used_bytes as f64 * share) as u64;
+        let available_bytes = reports.get(&name).and_then(|report| report.available_bytes);
+        if let Some(available_bytes) = available_bytes.filter(|bytes| *bytes < needed_bytes) {
+            return Err(Problem::new(
+                ErrorCode::StorageFull,
+                format_args!(
+                    "{name} would receive about {} MiB of this node's data, but has space for {} \
+                     MiB; nothing was changed. Add a node first",
+                    needed_bytes.div_ceil(1 << 20),
+                    available_bytes >> 20
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Describes each member's lost data, corrupt files, oversized or unmerged items and missing index.
 pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -107,8 +153,17 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
             is_disk_full,
             oversized_items,
             unmerged_items,
+            available_bytes: _,
         } = report;
-        if !loss.is_empty() {
+        if loss.is_only_possible {
+            let tables = NamedLoss::new(node, request, loss).tables;
+            warnings.push(format!(
+                "possible data loss on {name}: as many replicas were lost as a write needs, so the \
+                 latest writes may be missing ({}); compare the tables with your records or a \
+                 backup, then run `kinfold cluster acknowledge-loss`",
+                list_names(tables.iter().map(ToString::to_string), loss.tables.len() as u64)
+            ));
+        } else if !loss.is_empty() {
             warnings.push(format!(
                 "data loss on {name}: {}; restore them from a backup, then run `kinfold cluster \
                  acknowledge-loss`",
@@ -171,6 +226,7 @@ pub(super) fn losses_to_json(
             "items": items,
             "tables": named.tables,
             "unknown": loss.is_extent_unknown,
+            "certain": !loss.is_only_possible,
         })
     });
     entries.collect()

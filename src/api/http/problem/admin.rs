@@ -46,7 +46,8 @@ impl From<AdminError> for Problem {
             AdminError::Leave(LeaveError::LastMember) => ErrorCode::LastMember,
             AdminError::Remove(RemoveError::UnknownNode) => ErrorCode::NoSuchMember,
             AdminError::Remove(RemoveError::NodeIsUp { .. }) => ErrorCode::MemberIsUp,
-            AdminError::Leave(LeaveError::NoCluster)
+            AdminError::Leave(LeaveError::CancellationPending) => ErrorCode::StorageFull,
+            AdminError::Leave(LeaveError::NoCluster | LeaveError::HasLeft)
             | AdminError::Remove(RemoveError::NoCluster) => ErrorCode::NotReady,
             AdminError::Rejected(rejection) => return Problem::from(rejection.clone()),
         };

@@ -11,6 +11,7 @@
 use kinfold_causality::id::NodeId;
 
 use super::{LeaveError, Member, MemberStatus, Membership, MembershipEffect, RemoveError};
+use crate::layout::Layout;
 
 impl Membership {
     /// Starts decommissioning this node. Idempotent.
@@ -23,6 +24,9 @@ impl Membership {
     fn start_leaving(&mut self) -> Result<(), LeaveError> {
         if self.cluster().is_none() || !self.can_participate() {
             return Err(LeaveError::NoCluster);
+        }
+        if self.cancel_leave_after_revision.is_some() {
+            return Err(LeaveError::CancellationPending);
         }
         if self.local_member().status >= MemberStatus::Leaving {
             return Ok(());
@@ -37,6 +41,65 @@ impl Membership {
         local_member.heartbeat += 1;
         self.on_members_changed();
         Ok(())
+    }
+
+    /// Stops decommissioning this node, once the membership record is durable. Idempotent.
+    pub fn cancel_leave(&mut self) -> (Result<(), LeaveError>, Vec<MembershipEffect>) {
+        let status = self.local_member().status;
+        if status == MemberStatus::Leaving {
+            // Peers must not see an incarnation that the disk lacks, or it would count as outdated.
+            self.revision += 1;
+            self.cancel_leave_after_revision.get_or_insert(self.revision);
+        }
+        let result =
+            if status == MemberStatus::Removed { Err(LeaveError::HasLeft) } else { Ok(()) };
+        (result, self.take_effects())
+    }
+
+    pub(super) fn finish_cancelled_leave(&mut self, durable_revision: u64) {
+        let is_durable = |revision: &mut u64| durable_revision >= *revision;
+        if self.cancel_leave_after_revision.take_if(is_durable).is_some()
+            && self.local_member().status == MemberStatus::Leaving
+        {
+            self.local_member_mut().cancel_leave();
+            self.on_members_changed();
+        }
+    }
+
+    /// Handles a `Persist` effect for which the disk had no space. A leaving node continues without
+    /// it: after a restart, it serves nothing until gossip has brought it the current layouts.
+    pub fn on_persist_rejected(&mut self, revision: u64) -> Vec<MembershipEffect> {
+        if self.local_member().status == MemberStatus::Leaving {
+            self.announce_read_layout(revision);
+            self.advance_layouts();
+        }
+        self.take_effects()
+    }
+
+    /// Returns the members that would receive this node's data if it left, each with its share.
+    pub fn shares_after_leaving(&self) -> Vec<(&Member, f64)> {
+        let (Some(current), Some(newest)) = (self.read_layout(), self.layout()) else {
+            return Vec::new();
+        };
+        let me = self.identity.node;
+        let mut candidates = self.placement_candidates();
+        candidates.retain(|candidate| candidate.node != me);
+        let next = newest.next(&candidates);
+        let replica_counts = self.catalog.tables().map(|(_, table)| table.n as usize);
+        let n = replica_counts.max().unwrap_or_default();
+        let holds = |layout: &Layout, node, partition| {
+            layout.replica_nodes(partition).take(n).any(|other| other == node)
+        };
+        let own = Vec::from_iter(current.partitions_of(me).filter(|p| holds(current, me, *p)));
+        let share = |node| {
+            let gained =
+                own.iter().filter(|p| holds(&next, node, **p) && !holds(current, node, **p));
+            gained.count() as f64 / own.len().max(1) as f64
+        };
+        self.peers()
+            .map(|peer| (peer, share(peer.node)))
+            .filter(|(_, share)| *share > 0.0)
+            .collect()
     }
 
     /// Immediately marks a dead member as removed.
@@ -74,6 +137,7 @@ impl Membership {
     /// - No data is left to hand off (`is_drained`).
     pub fn try_finish_leaving(&mut self, is_drained: bool) -> Vec<MembershipEffect> {
         if self.local_member().status == MemberStatus::Leaving
+            && self.cancel_leave_after_revision.is_none()
             && is_drained
             && self.is_handoff_complete()
         {

@@ -134,7 +134,7 @@ pub enum NotReadyReason {
     Fault(MembershipFault),
 }
 
-/// The reason why this node cannot be decommissioned.
+/// The reason why this node cannot start or stop leaving.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LeaveError {
     #[error(
@@ -142,6 +142,10 @@ pub enum LeaveError {
          stop it instead, or let another node join first"
     )]
     LastMember,
+    #[error("this node has already left; to add it again, start it with an empty data directory")]
+    HasLeft,
+    #[error("this node has yet to store the cancellation of its leave; free disk space, and retry")]
+    CancellationPending,
     #[error("this node is in no cluster")]
     NoCluster,
 }

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::Address;
 use crate::access::SecurityStatus;
@@ -44,6 +44,36 @@ impl MemberStatus {
     }
 }
 
+/// The state of a member's disk. Format 8 encodes the first two as a boolean.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum DiskHealth {
+    #[default]
+    Fine,
+    /// A write recently failed for lack of space, so the member's replicas lack writes.
+    Full,
+    /// The disk has an unreadable page, or a read recently failed.
+    ReadErrors,
+}
+
+impl DiskHealth {
+    /// Returns the name used in the HTTP API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            DiskHealth::Fine => "fine",
+            DiskHealth::Full => "full",
+            DiskHealth::ReadErrors => "read_errors",
+        }
+    }
+
+    fn serialize_if_known<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            DiskHealth::ReadErrors if format::before::<9, _>(self) => &DiskHealth::Fine,
+            health => health,
+        }
+        .serialize(serializer)
+    }
+}
+
 /// An entry of the member list. Only the member itself updates it, except that any node can set
 /// `Removed` at an operator's request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -53,8 +83,8 @@ pub struct Member {
     /// The incarnation at which the node joined with an empty data directory. Constant for the
     /// lifetime of that directory.
     pub join_incarnation: u64,
-    /// Incremented at each start of the node. Name, address, weight, zone and wire version are
-    /// constant within an incarnation.
+    /// Incremented at each start of the node, and when it cancels a leave. Name, address, weight,
+    /// zone and wire version are constant within an incarnation.
     pub incarnation: u64,
     pub status: MemberStatus,
     pub address: Address,
@@ -85,12 +115,18 @@ pub struct Member {
         deserialize_with = "format::since::<7, _, _>"
     )]
     pub failing_repairs: u32,
-    /// Whether a write recently failed on the member for lack of space.
     #[serde(
         skip_serializing_if = "format::before::<8, _>",
+        serialize_with = "DiskHealth::serialize_if_known",
         deserialize_with = "format::since::<8, _, _>"
     )]
-    pub is_disk_full: bool,
+    pub disk: DiskHealth,
+    /// Whether the member holds writes that another replica has missed.
+    #[serde(
+        skip_serializing_if = "format::before::<9, _>",
+        deserialize_with = "format::since::<9, _, _>"
+    )]
+    pub has_hints: bool,
 }
 
 /// The sort key for merging two entries of a member: (join incarnation, removed, incarnation,
@@ -133,8 +169,15 @@ impl Member {
             layout_read: persisted_entry.map_or(0, |entry| entry.layout_read),
             security_status: SecurityStatus::default(),
             failing_repairs: 0,
-            is_disk_full: false,
+            disk: DiskHealth::Fine,
+            has_hints: false,
         }
+    }
+
+    /// Returns a leaving member to `Up`. Within an incarnation, the status could only advance.
+    pub(super) fn cancel_leave(&mut self) {
+        self.incarnation += 1;
+        self.status = MemberStatus::Up;
     }
 
     /// Returns the sort key that decides which of two entries for a member is newer.
@@ -174,7 +217,8 @@ impl Member {
             layout_read: self.layout_read,
             security_status: self.security_status,
             failing_repairs: self.failing_repairs,
-            is_disk_full: self.is_disk_full,
+            disk: self.disk,
+            has_hints: self.has_hints,
         }
     }
 
@@ -188,7 +232,8 @@ impl Member {
         self.layout_read = state.layout_read;
         self.security_status = state.security_status;
         self.failing_repairs = state.failing_repairs;
-        self.is_disk_full = state.is_disk_full;
+        self.disk = state.disk;
+        self.has_hints = state.has_hints;
     }
 }
 
@@ -217,12 +262,18 @@ pub struct HeartbeatState {
         deserialize_with = "format::since::<7, _, _>"
     )]
     pub failing_repairs: u32,
-    /// Whether a write recently failed on the member for lack of space.
     #[serde(
         skip_serializing_if = "format::before::<8, _>",
+        serialize_with = "DiskHealth::serialize_if_known",
         deserialize_with = "format::since::<8, _, _>"
     )]
-    pub is_disk_full: bool,
+    pub disk: DiskHealth,
+    /// Whether the member holds writes that another replica has missed.
+    #[serde(
+        skip_serializing_if = "format::before::<9, _>",
+        deserialize_with = "format::since::<9, _, _>"
+    )]
+    pub has_hints: bool,
 }
 
 impl HeartbeatState {

@@ -11,8 +11,11 @@
 //! A new layout normally reorders the replicas of a partition, which moves rows between them for a
 //! table with fewer replicas. A full node could not store those rows, and would block the join that
 //! is meant to relieve it. While a disk is full, replicas therefore keep their positions.
+//!
+//! A layout normally derives from the newest one, so that transfers in progress stay useful. If a
+//! disk is full or a leave was cancelled, it derives from the read layout, which abandons them.
 
-use super::{Member, MemberStatus, Membership};
+use super::{DiskHealth, Member, MemberStatus, Membership};
 use crate::layout::{Layout, PlacementCandidate};
 
 /// Number of gossip rounds for which the member list must be stable before a layout is proposed.
@@ -38,6 +41,8 @@ struct ProposalInputs {
     may_propose: bool,
     /// The version of the layout in which replicas must keep their positions, if any.
     fixed_positions: Option<u64>,
+    /// The version of the layout from which the proposal derives.
+    origin: u64,
 }
 
 impl ProposalDebouncer {
@@ -74,7 +79,14 @@ impl Membership {
         }
         let candidates = self.placement_candidates();
         let base = self.layout_with_fixed_positions();
+        let is_restored = |layout: &Layout| {
+            layout.nodes().iter().eq(candidates.iter().map(|candidate| &candidate.node))
+        };
+        let origin = (self.read_layout())
+            .filter(|layout| self.has_full_disk() || is_restored(layout))
+            .unwrap_or(&newest_entry.layout);
         let proposal_inputs = ProposalInputs {
+            origin: origin.version(),
             candidates,
             newest_layout: newest_entry.id,
             may_propose,
@@ -83,7 +95,7 @@ impl Membership {
         if self.proposal_debouncer.last_inputs.as_ref() == Some(&proposal_inputs) {
             return;
         }
-        let mut next_layout = newest_entry.layout.next(&proposal_inputs.candidates);
+        let mut next_layout = origin.next(&proposal_inputs.candidates).after(&newest_entry.layout);
         let is_unchanged = match base {
             Some(base) => {
                 next_layout = next_layout.with_positions_of(base);
@@ -105,11 +117,16 @@ impl Membership {
         }
     }
 
+    /// Returns whether the disk of a member that stays in the cluster is full.
+    fn has_full_disk(&self) -> bool {
+        let mut members = self.members.values();
+        members.any(|member| member.disk == DiskHealth::Full && member.status == MemberStatus::Up)
+    }
+
     /// Returns the read layout if reordering its replicas could assign rows to a full disk.
     fn layout_with_fixed_positions(&self) -> Option<&Layout> {
-        let is_full = |member: &Member| member.is_disk_full && member.status == MemberStatus::Up;
         self.read_layout().filter(|layout| {
-            self.members.values().any(is_full)
+            self.has_full_disk()
                 && self.catalog().tables().any(|(_, table)| table.n < layout.replicas())
         })
     }
@@ -133,7 +150,7 @@ impl Membership {
     /// Returns the members eligible to hold data. A member that has joined stays eligible while it
     /// is down, because a crash is not a departure. A joining member must be up or already in the
     /// layout.
-    fn placement_candidates(&self) -> Vec<PlacementCandidate> {
+    pub(super) fn placement_candidates(&self) -> Vec<PlacementCandidate> {
         let layout_nodes = self.layout().map_or(&[][..], |layout| layout.nodes());
         let is_eligible = |member: &&Member| match member.status {
             MemberStatus::Up => true,

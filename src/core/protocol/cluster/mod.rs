@@ -19,7 +19,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
 use kinfold_cluster::layout::Layout;
-use kinfold_cluster::membership::{MemberStatus, Membership, SyncGoal};
+use kinfold_cluster::membership::{DiskHealth, MemberStatus, Membership, SyncGoal};
 use kinfold_cluster::ring::Ring;
 
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -37,14 +37,9 @@ pub(super) fn primaries(
     ring.primaries(partition, replication_factor as usize)
 }
 
-/// Returns how many nodes of `preference_list` are the primaries of a table's reads, and the quorum
-/// among them that corresponds to `r`.
-pub(super) fn read_quorum(table: &Table, preference_list: &[NodeId], r: u32) -> (usize, usize) {
-    let count = table.replicas.read();
-    let n = (count as usize).min(preference_list.len());
-    let r = table.replicas.quorum_among(count, r) as usize;
-    // The old `n` may have been too high for this cluster.
-    (n, if table.replicas.is_copying() { r.min(n) } else { r })
+/// Returns the number of replicas that acknowledge a table's writes by default.
+pub(super) fn write_quorum(Table { definition, .. }: &Table) -> usize {
+    definition.w.resolve(definition.n).unwrap_or(definition.n) as usize
 }
 
 /// The first format version in which nodes pass operation ids to modules for deduplication.
@@ -208,6 +203,27 @@ impl ClusterView {
         self.membership.is_up(node)
     }
 
+    /// Returns how many nodes of `preference_list` are the primaries of a table's reads, and the quorum
+    /// among them that corresponds to `r`.
+    ///
+    /// A full primary misses writes for as long as it is full. It therefore counts only in a quorum
+    /// that intersects every write quorum, or if no other primary is up.
+    pub fn read_quorum(&self, table: &Table, preference_list: &[NodeId], r: u32) -> (usize, usize) {
+        let count = table.replicas.read();
+        let n = (count as usize).min(preference_list.len());
+        let r = table.replicas.quorum_among(count, r) as usize;
+        // The old `n` may have been too high for this cluster.
+        let r = if table.replicas.is_copying() { r.min(n) } else { r };
+        let intersecting = (n + 1).saturating_sub(write_quorum(table));
+        if r >= intersecting {
+            return (n, r);
+        }
+        let live_nodes = || preference_list[..n].iter().filter(|node| self.is_up(**node));
+        let is_full = |node: &&NodeId| self.membership.disk_health(**node) == DiskHealth::Full;
+        let raised = r + live_nodes().filter(is_full).count();
+        (n, raised.min(intersecting).min(live_nodes().count()).max(r))
+    }
+
     /// Reorders the `n` primaries of a preference list so that those in this node's zone come
     /// first. Returns the list unchanged if this node is a primary, since it uses its own replica.
     pub fn local_zone_first<'a>(
@@ -276,8 +292,8 @@ impl ClusterView {
             || self.incomplete_partitions.as_ref().is_some_and(is_rebuilt)
     }
 
-    /// Returns the number of partitions with a replica that is down, removed, or has data left to
-    /// fetch, or with fewer replicas than the members could hold. While a table's `n` changes, that
+    /// Returns the number of partitions with a replica that is down, removed, full, or has data left
+    /// to fetch, or with fewer replicas than the members could hold. While a table's `n` changes, that
     /// is every partition. It is at least the number whose repair keeps failing on any one member.
     pub fn under_replicated_partition_count(&self) -> u64 {
         let Some((ring, newest_ring)) = self.read_ring().zip(self.ring()) else {
@@ -293,8 +309,11 @@ impl ClusterView {
         let possible_count = replica_count.min(members().count());
         let is_under_replicated = |partition: &Partition| {
             let replicas = ring.primaries(*partition, replica_count);
-            let healthy_count =
-                replicas.iter().filter(|node| membership.is_up_and_fully_synced(**node)).count();
+            let is_healthy = |node: &&NodeId| {
+                membership.is_up_and_fully_synced(**node)
+                    && membership.disk_health(**node) != DiskHealth::Full
+            };
+            let healthy_count = replicas.iter().filter(is_healthy).count();
             membership.is_n_changing()
                 || healthy_count < possible_count
                 || healthy_count < replicas.len() && !is_planted(PlantedBug::RemovedReplicaIgnored)

@@ -124,7 +124,8 @@ fn heartbeat() -> HeartbeatState {
         synced_fingerprint: u32::MAX,
         layout_read: 1,
         failing_repairs: 0,
-        is_disk_full: false,
+        disk: Default::default(),
+        has_hints: false,
         security_status: SecurityStatus {
             mode: AuthMode::Enforce,
             secret_fingerprints: [u32::MAX, 0, 0, 0],
@@ -163,7 +164,8 @@ fn member(name: &str, status: MemberStatus) -> Member {
         synced_fingerprint: 7,
         layout_read: 1,
         failing_repairs: 0,
-        is_disk_full: false,
+        disk: Default::default(),
+        has_hints: false,
         security_status: SecurityStatus::default(),
     }
 }

@@ -267,8 +267,8 @@ impl Group {
                 self.abandon_commit(cx);
                 self.dismiss_all(cx, Write::on_conflict)
             }
-            (Stage::Replicating(replication), Event::ReplicaWrite { from, is_stored }) => {
-                self.step_replication(cx, replication, on_replica(from, is_stored))
+            (Stage::Replicating(replication), Event::ReplicaWrite { from, outcome }) => {
+                self.step_replication(cx, replication, on_replica(from, outcome))
             }
             (stage, Event::Timer) => self.on_timer(cx, stage),
             (

@@ -49,6 +49,7 @@ use self::envelope::{Envelope, Kind, Origin};
 pub(crate) use self::group_commit::propose::Verdict;
 use self::group_commit::{Group, GroupContext, RetryState};
 use self::read::Read;
+pub(crate) use self::replication::WriteOutcome;
 use self::requests::Requests;
 use self::write::forward::ReceivedForwards;
 use self::write::{Next, Write};
@@ -83,7 +84,7 @@ pub(crate) enum Event {
     /// [claimed](claims) the keys whose hashes are `contested_keys`.
     ReplicaRead { from: NodeId, response: Option<ReadResponse>, contested_keys: Vec<u64> },
     /// A replica has acknowledged a write, or failed.
-    ReplicaWrite { from: NodeId, is_stored: bool },
+    ReplicaWrite { from: NodeId, outcome: WriteOutcome },
     /// A replica has responded to a proposal, or failed.
     Verdict { from: NodeId, verdict: Verdict },
     /// Another coordinator has responded to a forwarded write.

@@ -12,7 +12,6 @@ use super::claims::GROUP_READ_MIN_VERSION;
 use super::delayed_reads::DelayedRead;
 use super::envelope::{Envelope, PendingRequestId, Target};
 use super::explain::ReadTrace;
-use crate::cluster::read_quorum;
 use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
@@ -118,7 +117,7 @@ impl ReplicaRead {
         };
         let target = &envelope.target;
         let preference_list = ring.preference_list(target.partition);
-        let (n, mut r) = read_quorum(&target.table, preference_list, target.r);
+        let (n, mut r) = io.cluster.read_quorum(&target.table, preference_list, target.r);
         if lookup.awaits_operations {
             let is_live = |node: &&NodeId| **node == io.me || io.cluster.is_up(**node);
             r = preference_list[..n].iter().filter(is_live).count().max(1);

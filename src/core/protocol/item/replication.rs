@@ -8,7 +8,7 @@ use kinfold_causality::siblings::SiblingSet;
 use super::envelope::{Envelope, Target};
 use crate::effect::{StoreError, StoreRequest};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
-use crate::message::Message;
+use crate::message::{Message, Rejection};
 use crate::put::{PutAction, QuorumWrite, ReplicaSet};
 use crate::replica::Mutation;
 
@@ -137,10 +137,33 @@ impl Replication {
     }
 }
 
+/// A replica's response to a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WriteOutcome {
+    Stored,
+    DiskFull,
+    /// The replica has rejected the write for another reason, or has not responded.
+    Failed,
+}
+
+impl From<Result<(), Rejection>> for WriteOutcome {
+    fn from(response: Result<(), Rejection>) -> Self {
+        match response {
+            Ok(()) => WriteOutcome::Stored,
+            Err(Rejection::Storage(StoreError::Full)) => WriteOutcome::DiskFull,
+            Err(_) => WriteOutcome::Failed,
+        }
+    }
+}
+
 /// Returns the transition for a replica's acknowledgement or failure.
 pub(super) fn on_replica(
     node: NodeId,
-    is_stored: bool,
+    outcome: WriteOutcome,
 ) -> impl FnOnce(&mut QuorumWrite) -> Vec<PutAction> {
-    move |quorum| if is_stored { quorum.on_ack(node) } else { quorum.on_failure(node) }
+    move |quorum| match outcome {
+        WriteOutcome::Stored => quorum.on_ack(node),
+        WriteOutcome::DiskFull => quorum.on_disk_full(node),
+        WriteOutcome::Failed => quorum.on_failure(node),
+    }
 }

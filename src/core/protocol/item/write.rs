@@ -246,8 +246,8 @@ impl Write {
             }
             Event::LocalWrite(Ok(outcome)) => self.on_local_write(io, outcome),
             Event::LocalWrite(Err(error)) => self.fail(io, shared, error),
-            Event::ReplicaWrite { from, is_stored } => {
-                let is_replicating = self.step_replication(io, on_replica(from, is_stored));
+            Event::ReplicaWrite { from, outcome } => {
+                let is_replicating = self.step_replication(io, on_replica(from, outcome));
                 assert!(is_replicating, "only a stored write is sent to replicas");
                 Next::Wait
             }

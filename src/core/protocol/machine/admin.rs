@@ -20,6 +20,7 @@ use super::{
     RepairSettings, Tables, TransferProgress, io, misplaced,
 };
 use crate::cluster::{ReadinessError, primaries};
+use crate::data_loss::{has_lost_replicas, tables_at_risk};
 use crate::format::record::{RecordError, read_membership};
 use crate::jobs::JobStatus;
 use crate::strict_tables::StrictStatusQuery;
@@ -114,6 +115,11 @@ impl Machine {
         report
     }
 
+    /// Returns whether this node's disk fails reads.
+    pub fn has_read_errors(&self) -> bool {
+        self.node_state.has_read_errors()
+    }
+
     /// Returns whether the module is ready to run on this node.
     pub fn is_module_loaded(&self, digest: kinfold_cluster::catalog::Digest) -> bool {
         self.modules.is_loaded(digest)
@@ -143,7 +149,12 @@ impl Machine {
     /// Returns the bytes that a rebuild has copied to this node and has yet to copy, or `None` if no
     /// rebuild is in progress.
     pub fn rebuild_status(&self) -> Option<JobStatus> {
-        self.rebuild_meter.status().cloned()
+        let mut status = self.rebuild_meter.status().cloned()?;
+        if self.node_state.is_disk_full() {
+            status.remaining_seconds = None;
+            status.last_error = Some("the disk is full".to_owned());
+        }
+        Some(status)
     }
 
     /// Returns the node's Merkle trees.
@@ -168,11 +179,14 @@ impl Machine {
         });
         let now_ms = self.node_state.now.monotonic_ms;
         let comparison_age_ms = now_ms.saturating_sub(self.node_state.counters.last_compared_ms);
+        let loss = self.node_state.data_loss.loss();
         Counters {
             expiry_backlog: expiry_backlog as u64,
             failing_repairs: self.anti_entropy.failing_partition_count().into(),
             partitions_without_trees: self.trees().unbuilt_count() as u64,
-            has_data_loss: u64::from(!self.node_state.data_loss.loss().is_empty()),
+            has_data_loss: u64::from(!loss.is_empty() && !loss.is_only_possible),
+            has_possible_data_loss: u64::from(loss.is_only_possible),
+            disk_health: self.node_state.disk_health() as u64,
             expiry_lag_s: lag_us / 1_000_000,
             hints_held: self.hints.total_hint_count(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,
@@ -378,13 +392,27 @@ impl Machine {
         self.update_membership(now, Membership::leave)
     }
 
+    /// Stops decommissioning this node. The runtime must persist the change before responding.
+    pub fn cancel_leave(&mut self, now: Now) -> (Result<(), LeaveError>, Vec<Effect>) {
+        self.update_membership(now, Membership::cancel_leave)
+    }
+
     /// Removes a dead member. The runtime must persist the change before responding.
     pub fn remove_member(
         &mut self,
         now: Now,
         node: NodeId,
     ) -> (Result<(), RemoveError>, Vec<Effect>) {
-        self.update_membership(now, |membership| membership.remove(node))
+        let membership = &self.cluster.membership;
+        let is_lost = |other| other == node || has_lost_replicas(membership, other);
+        let tables = tables_at_risk(&self.cluster, node, is_lost);
+        let is_new = !membership.is_removed(node);
+        let (result, mut effects) = self.update_membership(now, |members| members.remove(node));
+        if result.is_ok() && is_new {
+            io!(self).report_possible_loss(tables);
+            effects.append(&mut self.node_state.effects);
+        }
+        (result, effects)
     }
 
     fn update_membership<T>(

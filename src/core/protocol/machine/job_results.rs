@@ -108,6 +108,9 @@ impl Machine {
                 );
             }
             Job::IngestRows(batch_id) => {
+                if let Ok(StoreReply::UpdatedMany(changes, _)) = &reply {
+                    self.ingest.count_changed_rows(batch_id, changes.len());
+                }
                 let error = reply.map_or_else(Some, StoreReply::into_payload);
                 self.ingest.on_stored(io!(self), batch_id, error)
             }
@@ -129,6 +132,10 @@ impl Machine {
                 let gossip_effects = self.cluster.membership.on_persisted(revision, now_ms);
                 self.execute_gossip_effects(gossip_effects);
                 self.with_publisher(|publisher, ctx| publisher.on_durable(ctx, revision));
+            }
+            Job::PersistMembership { revision } if matches!(reply, Err(StoreError::Full)) => {
+                let gossip_effects = self.cluster.membership.on_persist_rejected(revision);
+                self.execute_gossip_effects(gossip_effects);
             }
             Job::SetChangeRetention => {
                 if let Some(position) =
@@ -163,6 +170,7 @@ impl Machine {
         self.note_due_times(change.partition, table, change.due_times);
         if change.new_hash.is_some() {
             self.dropped_tables.on_row_stored(table);
+            self.misplaced_handoff.on_row_stored(change.partition, table);
         }
         if change.replaced_corrupt_row {
             self.node_state.counters.trees_corrected += 1;

@@ -7,8 +7,8 @@ use kinfold_cluster::membership::GossipMessage;
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
-use crate::item::DelayedRead;
 use crate::item::claims::{Claimant, lease_ms};
+use crate::item::{DelayedRead, WriteOutcome};
 use crate::item::{Event, Verdict};
 use crate::message::{Message, MessageId, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -102,7 +102,7 @@ impl Machine {
             },
             Message::WriteResponse { id, response } => match self.take_pending_rpc(from, id) {
                 Some(PendingRpc::Write(request_id)) => {
-                    let event = Event::ReplicaWrite { from, is_stored: response.is_ok() };
+                    let event = Event::ReplicaWrite { from, outcome: response.into() };
                     self.coordinator.on_event(io!(self), request_id, event);
                 }
                 Some(PendingRpc::Proposal(group)) => {
@@ -254,7 +254,7 @@ impl Machine {
                 self.coordinator.on_event(
                     io!(self),
                     request_id,
-                    Event::ReplicaWrite { from: node, is_stored: false },
+                    Event::ReplicaWrite { from: node, outcome: WriteOutcome::Failed },
                 );
             }
             PendingRpc::Proposal(group) => {

@@ -4,6 +4,7 @@ use kinfold_causality::id::Partition;
 use kinfold_causality::time::Now;
 
 use super::{Effect, Machine, io};
+use crate::effect::ReadErrors;
 use crate::storage_reports::{StorageReport, StorageReportRequest};
 
 impl Machine {
@@ -11,6 +12,16 @@ impl Machine {
     /// the first [`Machine::step`].
     pub fn load_data_loss(&mut self, record: &[u8]) {
         self.node_state.data_loss.load(record);
+    }
+
+    /// Updates the store's failed reads. Call it before a step with the store's results, so that an
+    /// unreadable row is not taken for a lost one.
+    #[inline]
+    pub fn set_read_errors(&mut self, errors: ReadErrors) {
+        if errors != self.node_state.read_errors.0 {
+            self.node_state.read_errors = (errors, self.node_state.now.monotonic_ms);
+            self.strict.update_topology(io!(self));
+        }
     }
 
     /// Returns whether every loss that was reported so far is durably recorded.
@@ -41,7 +52,7 @@ impl Machine {
         std::mem::take(&mut self.node_state.effects)
     }
 
-    /// Serves a request for the state of the storage. The runtime adds the count of corrupt files.
+    /// Serves a request for the state of the storage. The runtime adds the store's statistics.
     pub fn storage_report(
         &mut self,
         now: Now,
@@ -67,6 +78,7 @@ impl Machine {
             is_disk_full: self.node_state.is_disk_full(),
             oversized_items: io!(self).oversized_items(),
             unmerged_items,
+            available_bytes: None,
         };
         (report, std::mem::take(&mut self.node_state.effects))
     }

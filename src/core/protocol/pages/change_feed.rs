@@ -87,6 +87,7 @@ struct FeedConsumer {
     nodes_past_retention: BTreeSet<NodeId>,
     rows: Vec<ChangedRow>,
     page_bytes: usize,
+    replica_lag_ms: u64,
     stage: ConsumerStage,
     /// The cluster time and the partition layout version at which the current change log fetch
     /// started.
@@ -174,6 +175,7 @@ impl ChangeFeedCoordinator {
             nodes_past_retention: BTreeSet::new(),
             rows: Vec::new(),
             page_bytes: 0,
+            replica_lag_ms: 0,
             stage: ConsumerStage::LongPolling,
             fetch_start_point: current_point,
             started_ms: now_ms,
@@ -345,6 +347,7 @@ impl ChangeFeedCoordinator {
                 items,
                 has_more: consumer.sources.iter().any(|source| !source.is_fully_read),
                 cursor: consumer.cursor(),
+                replica_lag_ms: consumer.replica_lag_ms,
             };
             self.finish_request(io, consumer_id, Ok(changes));
         }
@@ -498,6 +501,7 @@ impl FeedConsumer {
     /// Adds a fetched batch of changes to the page. Only the consumer's own fetch shows that the
     /// consumer is caught up, because a shared fetch may have started before this request.
     fn add_batch(&mut self, batch: ChangeBatch, is_own_fetch: bool) {
+        self.replica_lag_ms = self.replica_lag_ms.max(batch.replica_lag_ms);
         for row in batch.rows {
             self.page_bytes += row.set.max_encoded_bytes();
             self.rows.push(row);

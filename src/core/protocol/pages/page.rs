@@ -141,11 +141,8 @@ impl ScanCoordinator {
             return self.render_page(io, page_id, None);
         }
         let preference_list = ring.preference_list(pending_page.position.partition);
-        let (replication_factor, read_quorum) = crate::cluster::read_quorum(
-            &pending_page.table,
-            preference_list,
-            pending_page.params.r,
-        );
+        let (replication_factor, read_quorum) =
+            io.cluster.read_quorum(&pending_page.table, preference_list, pending_page.params.r);
         let strict_quorum = pending_page.params.strict_quorum;
         let is_up = |node| io.cluster.is_up(node);
         let range_read = QuorumRangeRead::new(

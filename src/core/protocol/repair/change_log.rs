@@ -179,6 +179,7 @@ impl ChangeLog {
     pub fn on_poll(&self, io: &mut Io<'_>, sender: (NodeId, MessageId), table: TableId) {
         let change_count = self.change_counts.get(&table).copied().unwrap_or_default();
         let response = Ok(ChangeBatch {
+            replica_lag_ms: 0,
             rows: Vec::new(),
             position: ChangeLogPosition {
                 log_id: io.incarnation,

@@ -6,7 +6,8 @@
 //!
 //! Guarantees:
 //!
-//! - A row is given up only after every other primary has responded that it has no intact copy.
+//! - A row is given up only after every other primary has responded that it has no intact copy, and
+//!   never while the disk has read errors, because the row may then be intact.
 //! - Its key is durably recorded as [lost](crate::data_loss) before it is deleted.
 //! - One row is repaired at a time, and a row that must wait does not block the others.
 
@@ -220,7 +221,9 @@ impl CorruptRows {
     pub fn on_store_reply(&mut self, io: &mut Io<'_>, reply: StoreResult) {
         let row = self.current_row();
         match (self.stage.take(), reply) {
-            (Some(Stage::Verifying), Err(StoreError::Corrupt(_))) => {
+            (Some(Stage::Verifying), Err(StoreError::Corrupt(_)))
+                if !io.has_read_errors() || is_planted(PlantedBug::UnreadableRowGivenUp) =>
+            {
                 if self.rows.insert(row.clone(), true) != Some(true) {
                     io.counters.rows_unrecoverable += 1;
                     io.report_lost_item(row.1);

@@ -86,6 +86,8 @@ pub(crate) struct IngestQueue {
     step_started_ms: u64,
     /// What the current step writes to each store file.
     step_loads: BTreeMap<u32, Load>,
+    /// The size of the rows that have changed the store since startup.
+    pub stored_bytes: u64,
 }
 
 fn budget_task(io: &Io<'_>) -> BackgroundTask {
@@ -221,6 +223,12 @@ impl IngestQueue {
         self.in_flight.insert(id, Batch { source, partition, received_ms, row_count, bytes });
         io.store(Job::IngestRows(id), StoreRequest::UpdateMany { partition, rows });
         true
+    }
+
+    /// Records how many rows of a batch in flight were new to the store.
+    pub fn count_changed_rows(&mut self, batch_id: u64, row_count: usize) {
+        let batch = &self.in_flight[&batch_id];
+        self.stored_bytes += batch.bytes * row_count as u64 / batch.row_count as u64;
     }
 
     /// Handles the result of writing a batch, and reports it to the session or peer request that

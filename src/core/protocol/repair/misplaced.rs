@@ -30,7 +30,7 @@ use crate::anti_entropy::{
     MAX_LEAVES_PER_MESSAGE, RESPONSE_TIMEOUT_MS,
 };
 use crate::cluster::{ClusterView, primaries};
-use crate::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{MerkleLeaf, StoreError, StoreReply, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{Message, ReadResponse, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -66,6 +66,8 @@ struct PartitionHandoff {
     cursor: Option<ItemKey>,
     /// Whether the current batch of misplaced items is the table's last in the partition.
     is_last_batch: bool,
+    /// Whether every row of the table up to the cursor was, or is being, offered to the primaries.
+    is_exhaustive: bool,
     items: Vec<(ItemKey, StateHash)>,
     /// Keys of the items that are missing or outdated on the primary being contacted.
     missing_keys: Vec<ItemKey>,
@@ -87,6 +89,7 @@ impl PartitionHandoff {
             pending_primaries: VecDeque::new(),
             cursor: ItemKey::before_table(table),
             is_last_batch: false,
+            is_exhaustive: true,
             items: Vec::new(),
             missing_keys: Vec::new(),
             pushed_keys: Vec::new(),
@@ -192,6 +195,8 @@ pub(crate) struct MisplacedHandoff {
     pass_requests: Option<PassRequests>,
     /// The trees that have had their pass in the current round.
     passed_trees: BTreeSet<TreeId>,
+    /// The tables whose rows the primaries have all confirmed, whether or not they were deleted.
+    confirmed: BTreeSet<(Partition, TableId, ReplicationFactor)>,
 }
 
 impl MisplacedHandoff {
@@ -205,6 +210,29 @@ impl MisplacedHandoff {
     pub fn is_deleting_rows(&self) -> bool {
         !self.pending_deletions.is_empty()
             || self.pass_requests.as_ref().is_some_and(|requests| requests.is_deletion)
+    }
+
+    /// Returns whether the primaries have every misplaced row that this node still stores.
+    pub fn has_confirmed_all(&self, cluster: &ClusterView, trees: &MerkleTrees) -> bool {
+        trees.partitions().all(|partition| trees.is_built(partition) || trees.is_blocked(partition))
+            && handoff_candidates(cluster, trees).is_subset(&self.confirmed)
+    }
+
+    /// Records that a row was written, which the primaries have not confirmed.
+    pub fn on_row_stored(&mut self, partition: Partition, table: TableId) {
+        let factors = (partition, table, 0)..=(partition, table, ReplicationFactor::MAX);
+        if !self.confirmed.is_empty() {
+            self.confirmed.extract_if(factors, |_| true).for_each(drop);
+        }
+        if let Some(handoff) = &mut self.handoff {
+            handoff.is_exhaustive &= (handoff.partition, handoff.table) != (partition, table);
+        }
+    }
+
+    /// Forgets which rows the primaries have confirmed, because they may be other nodes now.
+    pub fn on_layout_changed(&mut self) {
+        self.confirmed.clear();
+        self.handoff.iter_mut().for_each(|handoff| handoff.is_exhaustive = false);
     }
 
     /// Returns whether no handoff is in progress.
@@ -301,6 +329,7 @@ impl MisplacedHandoff {
                     pending_primaries,
                     items,
                     is_last_batch: true,
+                    is_exhaustive: false,
                     ..handoff
                 });
                 self.query_next_primary(io);
@@ -419,6 +448,10 @@ impl MisplacedHandoff {
                 io.counters.misplaced_rows_moved += deleted_rows.len() as u64;
                 self.finish_batch(io);
             }
+            // A full disk or a bad page can prevent a deletion. The other rows still need a handoff.
+            (HandoffStage::DeleteRows, Err(StoreError::Full | StoreError::Corrupt(_))) => {
+                self.finish_batch(io)
+            }
             (_, _) => self.end_handoff(io),
         }
     }
@@ -441,6 +474,7 @@ impl MisplacedHandoff {
         if leaves.iter().any(|leaf| leaf.hash.is_none()) {
             // Have the corrupt row repaired or deleted, because it cannot be handed off.
             io.queue_event(InternalEvent::ReloadTrees(handoff.partition));
+            handoff.is_exhaustive = false;
         }
         handoff.items =
             leaves.into_iter().filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash))).collect();
@@ -487,7 +521,7 @@ impl MisplacedHandoff {
         for key in io.remove_oversized_rows(primary, &mut rows) {
             // Exclude the row from the batch, so that it is not deleted.
             handoff.items.retain(|(other_key, _)| *other_key != key);
-            self.has_oversized_row = true;
+            (self.has_oversized_row, handoff.is_exhaustive) = (true, false);
             request_primary_state(io, primary, partition, key);
         }
         handoff.pushed_keys = rows.iter().map(|(key, _)| key.clone()).collect();
@@ -500,7 +534,9 @@ impl MisplacedHandoff {
 
     /// Continues with the next batch or table.
     fn finish_batch(&mut self, io: &mut Io<'_>) {
-        if self.handoff.take_if(|handoff| handoff.is_last_batch).is_some() {
+        if let Some(handoff) = self.handoff.take_if(|handoff| handoff.is_last_batch) {
+            let table = (handoff.partition, handoff.table, handoff.replication_factor);
+            self.confirmed.extend(handoff.is_exhaustive.then_some(table));
             self.not_before_ms = io.now.monotonic_ms;
             self.advance_pass(io);
         } else {
@@ -599,6 +635,7 @@ impl MisplacedHandoff {
                 let kept_keys: BTreeSet<ItemKey> =
                     handoff.pushed_keys.drain(..).chain(handoff.missing_keys.drain(..)).collect();
                 handoff.items.retain(|(key, _)| !kept_keys.contains(key));
+                handoff.is_exhaustive = false;
                 self.on_primary_confirmed(io);
             }
             _ => self.end_handoff(io),

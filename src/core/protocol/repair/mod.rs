@@ -33,6 +33,7 @@ pub(super) mod hints;
 pub(super) mod idempotency_expiry;
 pub(super) mod ingest;
 pub(super) mod misplaced;
+pub(super) mod missed_writes;
 pub(super) mod pulls;
 pub(super) mod rebuild;
 pub(super) mod rebuild_meter;

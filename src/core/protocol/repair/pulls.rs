@@ -48,7 +48,7 @@ pub(crate) struct Pulls {
     unfinished: BTreeMap<TreeId, Pull>,
     /// The rows and bytes that pulls have received since startup.
     received_rows: u64,
-    pub received_bytes: u64,
+    received_bytes: u64,
 }
 
 fn local_item_count(trees: &MerkleTrees, (partition, replication_factor): TreeId) -> u64 {

@@ -10,25 +10,28 @@
 //! - A node counts as fully synced only when those sessions have completed, between equal catalogs.
 //! - A synced node also has the uploaded modules that its peers could supply.
 //! - Reads wait for a primary that is down only if no complete replica has supplied the data.
-//! - A table is reported as [lost](crate::data_loss) if every replica of a partition was lost. If
-//!   the table has `w = 1`, the loss of this node's replica suffices.
+//! - A table is reported as [lost](crate::data_loss) if every replica of a partition was lost, and
+//!   as possibly lost if `w` of them were lost before this node had synced with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::id::{NodeId, Partition, TableId};
-use kinfold_cluster::membership::{MemberStatus, SyncGoal};
+use kinfold_cluster::membership::{MemberStatus, Membership, SyncGoal};
 use kinfold_cluster::planted_bugs::PlantedBug as ClusterBug;
 use kinfold_cluster::ring::Ring;
 
 use crate::anti_entropy::SyncTarget;
 use crate::cluster::modules::ModuleTracker;
 use crate::cluster::{ClusterView, primaries};
+use crate::data_loss::{has_lost_replicas, tables_at_risk};
 use crate::io::{InternalEvent, Io};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Delay before retrying a failed rebuild of a partition from the same peer.
 const RETRY_DELAY_MS: u64 = 500;
+/// The same while this node's disk is full, because each attempt fetches rows that it cannot store.
+const FULL_DISK_RETRY_DELAY_MS: u64 = 5_000;
 
 /// The rebuild of one partition and replication factor from one peer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -86,39 +89,60 @@ struct LayoutSync {
 
 impl LayoutSync {
     /// Reports the tables of the trees that no complete replica has supplied, because this node has lost
-    /// its own or all others were removed. Also reports the tables with `w = 1` of which this node has
-    /// lost a replica, because even a complete peer can lack their writes. Call it once fetching has
-    /// ended.
+    /// its own or all others were removed. Call it once fetching has ended.
     fn report_lost_tables(&mut self, io: &mut Io<'_>) {
         let (cluster, needed_trees) = (io.cluster, std::mem::take(&mut self.needed_trees));
         let (membership, Some(ring)) = (&cluster.membership, cluster.read_ring()) else {
             return;
         };
         let has_lost_data = membership.local_member().layout_synced == 0;
-        let (mut damaged_factors, mut lost_factors) = (BTreeSet::new(), BTreeSet::new());
+        let mut lost_factors = BTreeSet::new();
         for tree @ (partition, factor) in needed_trees {
             let replicas = primaries(ring, partition, factor);
             let is_own_replica_lost = has_lost_data && replicas.contains(&io.me);
             let are_all_removed = replicas.iter().all(|node| membership.is_removed(*node));
-            if is_own_replica_lost {
-                damaged_factors.insert(factor);
-            }
             if (is_own_replica_lost || are_all_removed) && !self.intact_trees.contains(&tree) {
                 lost_factors.insert(factor);
             }
         }
 
-        let tables = cluster.eventual_tables().filter(|(table, factor)| {
-            lost_factors.contains(factor)
-                || damaged_factors.contains(factor) && has_write_quorum_of_one(cluster, *table)
-        });
+        let tables = cluster.eventual_tables().filter(|(_, factor)| lost_factors.contains(factor));
         io.report_lost_tables(tables.map(|(table, _)| table));
+    }
+}
+
+/// The nodes whose replicas were lost together with this node's own.
+#[derive(Default)]
+struct JointLoss {
+    nodes: BTreeSet<NodeId>,
+    /// Each member's join incarnation when the rebuild began. A new disk changes it.
+    join_incarnations: BTreeMap<NodeId, u64>,
+    reported_tables: BTreeSet<TableId>,
+}
+
+impl JointLoss {
+    fn update(&mut self, membership: &Membership) {
+        for member in membership.members() {
+            let first =
+                self.join_incarnations.entry(member.node).or_insert(member.join_incarnation);
+            if *first != member.join_incarnation || has_lost_replicas(membership, member.node) {
+                self.nodes.insert(member.node);
+            }
+        }
+    }
+
+    fn report(&mut self, io: &mut Io<'_>) {
+        let mut tables = tables_at_risk(io.cluster, io.me, |node| self.nodes.contains(&node));
+        tables.retain(|table| self.reported_tables.insert(*table));
+        io.report_possible_loss(tables);
     }
 }
 
 /// This node's outstanding rebuild tasks.
 #[derive(Default)]
 pub(crate) struct Rebuild {
+    /// Set from the loss of this node's replicas until they have synced with all others.
+    joint_loss: Option<JointLoss>,
     layout_sync: Option<LayoutSync>,
     tasks: BTreeMap<SyncTarget, RebuildTask>,
     /// Number of rebuild tasks originally planned per source peer, for progress reporting.
@@ -158,12 +182,6 @@ fn has_lost_items(cluster: &ClusterView, peer: NodeId) -> bool {
     member.is_some_and(|member| member.layout_synced == 0 && member.synced_fingerprint == 0)
 }
 
-/// Returns whether a table's definition has `w = 1`. A request can override that.
-fn has_write_quorum_of_one(cluster: &ClusterView, table: TableId) -> bool {
-    let definition = cluster.table(table).map(|table| &table.definition);
-    definition.is_some_and(|definition| definition.w.resolve(definition.n) == Some(1))
-}
-
 impl Rebuild {
     /// Returns, for each source peer, the progress of fetching the partitions assigned to this
     /// node.
@@ -193,7 +211,9 @@ impl Rebuild {
         };
         let attempt_started_ms = task.attempt_started_ms.take();
         let Some(started_ms) = started_ms else {
-            task.not_before_ms = io.now.monotonic_ms + RETRY_DELAY_MS;
+            let delay_ms =
+                if io.is_disk_full() { FULL_DISK_RETRY_DELAY_MS } else { RETRY_DELAY_MS };
+            task.not_before_ms = io.now.monotonic_ms + delay_ms;
             return;
         };
         if attempt_started_ms.is_none_or(|attempt_started_ms| started_ms < attempt_started_ms) {
@@ -235,6 +255,13 @@ impl Rebuild {
             self.layout_sync = self.plan_layout_sync(io);
         }
         self.tasks.retain(|sync_target, _| !cluster.membership.is_removed(sync_target.peer));
+        let has_lost_own_replicas = || {
+            has_lost_replicas(&cluster.membership, io.me)
+                && cluster.read_ring().is_some_and(|ring| ring.layout().nodes().contains(&io.me))
+        };
+        if self.joint_loss.is_some() || self.layout_sync.is_some() && has_lost_own_replicas() {
+            self.joint_loss.get_or_insert_default().update(&cluster.membership);
+        }
         self.start_comparisons(io, trees);
         self.update_progress(io, modules)
     }
@@ -334,6 +361,7 @@ impl Rebuild {
                 && is_planted(PlantedBug::RebuildForgetsDownSource);
         if is_complete {
             layout_sync.report_lost_tables(io);
+            self.joint_loss.take().iter_mut().for_each(|loss| loss.report(io));
             let (goal, stage) = (layout_sync.goal, RebuildStage::Complete);
             self.end_layout_sync();
             return Some(RebuildProgress { goal, incomplete_partitions: BTreeSet::new(), stage });
@@ -355,6 +383,7 @@ impl Rebuild {
             && has_modules()
         {
             layout_sync.report_lost_tables(io);
+            self.joint_loss.iter_mut().for_each(|loss| loss.report(io));
             layout_sync.stage = RebuildStage::Readable;
         }
         Some(RebuildProgress {

@@ -26,7 +26,7 @@ pub(crate) struct RebuildMeter {
 }
 
 impl RebuildMeter {
-    /// Updates the status from the bytes received since startup. `remaining_bytes` returns `None` once
+    /// Updates the status from the bytes stored since startup. `remaining_bytes` returns `None` once
     /// nothing is left to copy.
     pub fn update(
         &mut self,

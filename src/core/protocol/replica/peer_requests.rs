@@ -108,7 +108,9 @@ enum PendingOperation {
         /// The background task whose I/O budget pays for the scan, or `None` for a foreground scan.
         background_task: Option<BackgroundTask>,
     },
-    ReadChanges,
+    ReadChanges {
+        replica_lag_ms: u64,
+    },
 }
 
 impl PendingOperation {
@@ -131,7 +133,7 @@ impl PendingOperation {
             PendingOperation::StorePushedRows { .. }
             | PendingOperation::FindMissingItems { .. }
             | PendingOperation::LegacyScan { .. }
-            | PendingOperation::ReadChanges => None,
+            | PendingOperation::ReadChanges { .. } => None,
         }
     }
 }
@@ -451,10 +453,10 @@ impl PeerRequestHandler {
                 let response = scans::scan_response(io, partition, reply);
                 return scans::send_scan_response(io, sender, response);
             }
-            (PendingOperation::ReadChanges, reply) => {
+            (PendingOperation::ReadChanges { replica_lag_ms }, reply) => {
                 self.pending_scans -= 1;
                 let reply = reply.map(StoreReply::into_payload);
-                return changes::respond_with_changes(io, sender, reply);
+                return changes::respond_with_changes(io, sender, reply, replica_lag_ms);
             }
             (operation, Err(error)) => {
                 if let PendingOperation::CompareBucketChildren { partition, .. } = operation {

@@ -137,5 +137,9 @@ pub(crate) fn on_write_finished(
 /// anti-entropy replace the row.
 fn rejection_for(io: &mut Io<'_>, partition: Partition, error: StoreError) -> Rejection {
     io.reload_trees_if_corrupt(partition, &error);
-    error.into()
+    match error {
+        // A peer must not conclude that this node has no intact copy.
+        StoreError::Corrupt(text) if io.has_read_errors() => StoreError::Io(text).into(),
+        error => error.into(),
+    }
 }

@@ -361,7 +361,9 @@ impl Puller {
         position: Position,
         backlog_us: Option<u64>,
     ) {
-        self.poll_interval_us = if backlog_us.is_some() || position.scan.is_some() {
+        // A backlog without items consists of writes that the source's replica has yet to fetch.
+        let has_more = backlog_us.is_some() && !items.is_empty();
+        self.poll_interval_us = if has_more || position.scan.is_some() {
             0
         } else if items.is_empty() {
             (self.poll_interval_us * 2).clamp(MIN_POLL_INTERVAL_US, MAX_POLL_INTERVAL_US)
@@ -459,8 +461,10 @@ impl Puller {
         {
             let (page, checkpoint) = (first.remove(), &mut self.checkpoint);
             checkpoint.position = Some(page.position);
-            // The previous time may be later, but from a clock that was ahead.
-            checkpoint.applied_until_us = page.applied_until_us;
+            // What was applied stays applied, unless its time is from a clock that was ahead.
+            let previous_us =
+                Some(checkpoint.applied_until_us).filter(|us| *us <= page.requested_us);
+            checkpoint.applied_until_us = page.applied_until_us.max(previous_us.unwrap_or(0));
             checkpoint.purge_before_us = page.purge_before_us.unwrap_or(checkpoint.purge_before_us);
             self.applied_pages += 1;
             self.applied_items += page.item_count as u64;

@@ -293,6 +293,11 @@ pub(crate) struct GroupContext {
 }
 
 impl GroupContext {
+    /// Returns whether this node's disk has read errors, so that its corrupt rows may be intact.
+    pub fn has_read_errors(&self) -> bool {
+        self.topology.failing_disks.contains(&self.me.node)
+    }
+
     pub fn new(me: Member, now: Now, mut rng: Box<dyn FnMut() -> u64 + Send>) -> Self {
         GroupContext {
             me,

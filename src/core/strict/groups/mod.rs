@@ -327,8 +327,10 @@ impl RaftGroups {
         (self.scrub.cursor, self.audit.cursor) = (cursors.scrub, cursors.audit);
     }
 
-    /// Updates the zones and network latencies of this node's peers.
+    /// Updates the zones, network latencies and disk states of the nodes.
     pub fn set_topology(&mut self, topology: Topology) {
+        self.ctx.needs_membership_check |=
+            topology.failing_disks != self.ctx.topology.failing_disks;
         self.ctx.topology = topology;
     }
 

@@ -11,6 +11,8 @@ pub struct Topology {
     pub local_zone: BTreeSet<NodeId>,
     /// The time to add to a timeout for the network latency to each distant peer.
     pub latency_allowances_ms: BTreeMap<NodeId, u64>,
+    /// The nodes whose disks have read errors. They lead a group only if no other voter can.
+    pub failing_disks: BTreeSet<NodeId>,
 }
 
 impl Topology {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition, RingPosition};
 use kinfold_cluster::access::SecurityStatus;
+use kinfold_cluster::membership::DiskHealth;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::format::release_name;
 
@@ -49,6 +50,7 @@ pub struct MemberView {
     /// The membership status: `joining`, `up`, `leaving` or `removed`.
     pub status: &'static str,
     pub is_up: bool,
+    pub disk: DiskHealth,
     pub zone: Arc<str>,
     pub weight: f64,
     pub partition_count: u64,
@@ -127,6 +129,7 @@ impl ClusterState {
                 release: release_name(member.wire_version),
                 status: member.status.as_str(),
                 is_up: machine.is_up(member.node),
+                disk: member.disk,
                 zone: member.zone.clone(),
                 weight: f64::from(member.weight_milli) / 1000.0,
                 partition_count: layout

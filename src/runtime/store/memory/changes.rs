@@ -242,7 +242,12 @@ impl StoreSnapshot {
                 if rows.len() >= request.limit as usize || total_bytes >= max_bytes {
                     let position = position(cursor_sequences);
                     let done = false;
-                    return StoreReply::Changes(Some(ChangeBatch { rows, position, done }));
+                    return StoreReply::Changes(Some(ChangeBatch {
+                        rows,
+                        position,
+                        done,
+                        replica_lag_ms: 0,
+                    }));
                 }
                 *cursor = *sequence;
                 if !request.partitions.contains(*partition) {
@@ -268,6 +273,7 @@ impl StoreSnapshot {
             }
         }
         StoreReply::Changes(Some(ChangeBatch {
+            replica_lag_ms: 0,
             rows,
             position: position(cursor_sequences),
             done: true,

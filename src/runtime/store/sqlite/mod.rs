@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
-use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use kinfold_protocol::effect::{ReadErrors, StoreError, StoreReply, StoreRequest, StoreResult};
 use kinfold_protocol::replica::Row;
 use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
 
@@ -76,6 +76,7 @@ use self::write_path::change_log;
 use self::write_path::checkpoints::Checkpointer;
 use self::write_path::commit_latency::CommitLatencyHistogram;
 use self::write_path::disk_reserve::DiskSpaceMonitor;
+pub(crate) use self::write_path::disk_reserve::reserve_bytes;
 use self::write_path::write_op::{DeliveredHint, WriteOp};
 use self::write_path::writer::{OrderedRead, Writer, WriterContext, WriterJob, WriterRequest};
 use crate::leaf_index::LeafIndex;
@@ -277,8 +278,11 @@ impl SqliteStore {
             key_check: KeyCheck::default(),
             dir_lock: Mutex::new(Some(dir_lock)),
         });
-        for (file, reason) in corrupt_files {
-            shared.schedule_integrity_check(file, &reason);
+        for (file, corruption) in corrupt_files {
+            shared.schedule_integrity_check(file, &corruption.reason);
+            if corruption.has_bad_pages {
+                shared.record_bad_page(file);
+            }
         }
         let executor = Arc::new(QueryExecutor::open(dir, shared.clone())?);
         let inline_readers = Arc::new(InlineReaders::open(dir, file_count, shared.clone())?);
@@ -579,6 +583,19 @@ impl Store for SqliteStore {
 
     fn load_strict_state(&self) -> Result<StoredNode, StoreError> {
         self.strict_store.stored_node()
+    }
+
+    fn read_errors(&self) -> ReadErrors {
+        let main = self.shared.read_errors();
+        let strict = self.strict_store.get().map(|store| store.shared.read_errors());
+        strict.map_or(main, |strict| ReadErrors {
+            count: main.count + strict.count,
+            has_bad_pages: main.has_bad_pages || strict.has_bad_pages,
+        })
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.measure_used_bytes() + self.strict_store.get().map_or(0, |store| store.used_bytes())
     }
 
     fn stats(&self) -> StoreStats {

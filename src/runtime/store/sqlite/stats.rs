@@ -7,6 +7,19 @@ use super::files::{file, system};
 use crate::StoreStats;
 
 impl SqliteStore {
+    /// Returns the size of the pages in use, including those that are only in a WAL. A file that cannot
+    /// be read counts as empty.
+    pub(super) fn measure_used_bytes(&self) -> u64 {
+        let used_pages = |index| {
+            let path = file::path(&self.data_dir, index);
+            let connection = file::open_reader(&path, file::READER_CACHE_KIB).ok()?;
+            let sql =
+                "SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count";
+            connection.query_row(sql, [], |row| row.get::<_, u32>(0)).ok().map(u64::from)
+        };
+        (0..self.shared.file_count).filter_map(used_pages).sum::<u64>() * file::PAGE_BYTES
+    }
+
     /// Returns the current statistics, including those of the nested store for strict tables.
     pub(super) fn collect_stats(&self) -> StoreStats {
         let shared = &self.shared;

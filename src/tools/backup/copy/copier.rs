@@ -394,6 +394,7 @@ impl<'a> ItemCopier<'a> {
                 segment: (*segment_number, segment_count),
                 read_quorum,
                 hashes_only,
+                skips_unreadable: false,
                 buckets: None,
             };
             let mut cursor = None;

@@ -16,6 +16,8 @@ pub enum Fault {
     /// Writes fail with `ENOSPC`, even overwrites, as on a copy-on-write file system. The reported
     /// free space does not change.
     Full,
+    /// The same with `EDQUOT`.
+    Quota,
     /// Calls of any kind fail with `EIO`.
     AnyError,
     /// The disk halts, once, just before a call of any kind.
@@ -43,7 +45,7 @@ impl Fault {
                 matches!(call, Call::Write | Call::Truncate | Call::ChangeDirectory)
             }
             Fault::FsyncError => call == Call::Fsync,
-            Fault::Full => call == Call::Write,
+            Fault::Full | Fault::Quota => call == Call::Write,
             Fault::AnyError | Fault::Halt => true,
         }
     }
@@ -99,7 +101,11 @@ impl Faults {
             }
             injection.calls_to_fail -= 1;
             self.is_halted |= injection.fault == Fault::Halt;
-            errno = Some(if injection.fault == Fault::Full { libc::ENOSPC } else { libc::EIO });
+            errno = Some(match injection.fault {
+                Fault::Full => libc::ENOSPC,
+                Fault::Quota => libc::EDQUOT,
+                _ => libc::EIO,
+            });
         }
         errno.map_or(Ok(()), |errno| Err(self.fail(errno)))
     }

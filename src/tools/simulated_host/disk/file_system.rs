@@ -2,7 +2,7 @@
 //! and updates the model.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
@@ -13,7 +13,7 @@ use kinfold_base::clock::SeededRng;
 
 use super::Crash;
 use super::faults::{Call, Faults};
-use super::inode::{Inode, SECTOR_BYTES, below};
+use super::inode::{Inode, PAGE_BYTES, SECTOR_BYTES, below};
 use super::namespace::{Entry, Namespace, Operation, SharedInode};
 
 /// The smallest reported size of a disk. The store derives its reserve from the size.
@@ -39,6 +39,8 @@ pub struct FileSystem {
     pub faults: Faults,
     pub namespace: Namespace,
     pub cache_miss_percent: u64,
+    /// The unreadable pages, by file id and page number.
+    pub bad_pages: BTreeSet<(usize, usize)>,
     root: PathBuf,
     rng: SeededRng,
     descriptors: BTreeMap<RawFd, OpenFile>,
@@ -53,6 +55,7 @@ impl FileSystem {
             faults: Faults::default(),
             namespace: Namespace::default(),
             cache_miss_percent: 0,
+            bad_pages: BTreeSet::new(),
             root,
             rng: SeededRng::from_seed(seed),
             descriptors: BTreeMap::new(),
@@ -108,7 +111,18 @@ impl FileSystem {
 
     /// Returns the error of a read, if any.
     pub fn check_read(&mut self, fd: RawFd, offset: usize, length: usize) -> io::Result<()> {
-        self.faults.check(Call::Read, &[self.id(fd), offset, length])
+        let id = self.id(fd);
+        self.faults.check(Call::Read, &[id, offset, length])?;
+        let pages = (id, offset / PAGE_BYTES)..(id, (offset + length).div_ceil(PAGE_BYTES));
+        if !self.faults.is_suspended && self.bad_pages.range(pages).next().is_some() {
+            return Err(self.faults.fail(libc::EIO));
+        }
+        Ok(())
+    }
+
+    pub fn add_bad_page(&mut self, path: &Path, offset: usize) {
+        let id = self.namespace.file(path).expect("the file exists").borrow().id;
+        self.bad_pages.insert((id, offset / PAGE_BYTES));
     }
 
     /// Returns `EAGAIN` if a read that must not block misses the cache.
@@ -151,6 +165,8 @@ impl FileSystem {
 
         let count = real(&bytes[..end.saturating_sub(offset)])?;
         inode.borrow_mut().record_write(offset, &bytes[..count]);
+        let (id, pages) = (inode.borrow().id, offset.div_ceil(PAGE_BYTES)..end / PAGE_BYTES);
+        self.bad_pages.retain(|(file, page)| *file != id || !pages.contains(page));
         result.map(|()| count)
     }
 

@@ -27,6 +27,7 @@ pub fn messages(id: MessageId) -> Vec<Message> {
         .into(),
     };
     let response = ChangeBatch {
+        replica_lag_ms: 0,
         rows: vec![ChangedRow {
             key: key(),
             state: sibling_set(b"value").hash(),

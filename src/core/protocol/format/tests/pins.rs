@@ -134,12 +134,14 @@ fn storage_messages() -> [Message; 3] {
         items: vec![ItemKey::new(TableId(3), b"key", None)],
         tables: [TableId(4)].into(),
         is_extent_unknown: true,
+        is_only_possible: false,
     };
     let report = StorageReport {
         loss,
         corrupt_files: 5,
         partitions_without_index: 6,
         is_disk_full: true,
+        available_bytes: None,
         unmerged_items: vec![ItemKey::new(TableId(4), b"key", None)],
         oversized_items: vec![ItemKey::new(TableId(3), b"key", None)],
     };

@@ -132,6 +132,10 @@ impl Write {
             io.cluster.local_zone_first(preference_list, n)
         };
         let (eligible_nodes, reachable_nodes) = candidates(io, target, &preference_list);
+        // Reads still go to a full primary, and would miss a write that a fallback took in its place.
+        let is_full = routing.has_met_full_disk || routing.local_error == Some(StoreError::Full);
+        let may_fall_back = !is_full || is_planted(PlantedBug::FullPrimaryReplaced);
+        let eligible_nodes = if may_fall_back { eligible_nodes } else { &reachable_nodes };
         let is_local_coordinator = if needs_single_coordinator && routing.forwarded_to.is_empty() {
             reachable_nodes.first() == Some(&io.me)
         } else {

@@ -32,6 +32,7 @@ impl PeerRequestHandler {
         io: &mut Io<'_>,
         sender: RequestSender,
         query: changes::ChangeLogRead,
+        replica_lag_ms: u64,
     ) {
         let table = io.cluster.table(query.table);
         let has_change_feed = table.is_some_and(|table| table.definition.changes.is_some());
@@ -63,7 +64,7 @@ impl PeerRequestHandler {
             params: query,
             max_bytes: MAX_RESPONSE_BYTES,
         };
-        self.submit_to_store(io, sender, PendingOperation::ReadChanges, request);
+        self.submit_to_store(io, sender, PendingOperation::ReadChanges { replica_lag_ms }, request);
     }
 }
 
@@ -72,9 +73,11 @@ pub(super) fn respond_with_changes(
     io: &mut Io<'_>,
     sender: RequestSender,
     store_reply: StoreResult<Option<ChangeBatch>>,
+    replica_lag_ms: u64,
 ) {
     let response = match store_reply {
-        Ok(batch) => batch.ok_or(Rejection::CursorExpired),
+        Ok(Some(batch)) => Ok(ChangeBatch { replica_lag_ms, ..batch }),
+        Ok(None) => Err(Rejection::CursorExpired),
         Err(error) => Err(Rejection::from(error)),
     };
     send_response(io, sender, response);

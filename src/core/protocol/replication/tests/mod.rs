@@ -93,7 +93,12 @@ impl Cluster {
         // Like the real feed, return an item that changed twice only once.
         let keys: BTreeSet<&ItemKey> = self.log[start..end].iter().collect();
         let items = keys.into_iter().map(|key| self.page_item(key)).collect();
-        ChangeFeedPage { items, cursor: cursor(end), has_more: end < self.log.len() }
+        ChangeFeedPage {
+            items,
+            cursor: cursor(end),
+            has_more: end < self.log.len(),
+            replica_lag_ms: 0,
+        }
     }
 
     fn serve(&mut self, request: SourceRequest) -> SourceResponse {

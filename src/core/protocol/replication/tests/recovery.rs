@@ -82,7 +82,7 @@ fn backlog_is_not_understated_after_the_sources_clock_is_set_back() {
     let mut cursor = cursor(0);
     cursor.sources[0].caught_up.at_us = 2 * HOUR_US;
     let position = Position { cursor: cursor.clone(), scan: None, rescan: None };
-    let page = ChangeFeedPage { items: Vec::new(), cursor, has_more: true };
+    let page = ChangeFeedPage { items: Vec::new(), cursor, has_more: true, replica_lag_ms: 0 };
     let (mut export, mut step) =
         Export::start(Cluster::new().site, SourceRequest::List(Some(position)), HOUR_US);
     while let ExportStep::ReadChanges(_) = step {

@@ -8,7 +8,7 @@
 //!
 //! A leader transfers leadership to the layout's preferred leader once that member has caught up.
 //! This rebalances the load after a rolling restart. [`leader_load`](super::leader_load) overrides
-//! that for busy groups.
+//! that for busy groups. A node whose disk has read errors is never preferred.
 //!
 //! A new member reads every row as it fetches its snapshot. A group that only shrinks has no such
 //! check, so a remaining member must lead it and verify its own rows before a live replica is removed.
@@ -278,7 +278,9 @@ impl PlacementState {
             else {
                 continue;
             };
-            if ctx.leader_load.holds(partition, target_member.node, now_ms) {
+            if ctx.leader_load.holds(partition, target_member.node, now_ms)
+                && !ctx.has_read_errors()
+            {
                 continue;
             }
             let has_pending_change = pending_changes.iter().any(|(other, _)| *other == partition);
@@ -312,17 +314,25 @@ impl PlacementState {
         bootstrap: &Bootstrap,
         partition: Partition,
     ) -> Option<Member> {
-        let preferred = *primaries(bootstrap, partition).first()?;
-        let is_available = preferred != ctx.me.node && !ctx.down_nodes.contains(&preferred);
         let voters = &groups.running.get(&partition)?.core.raft.members().voters;
+        let must_move = ctx.has_read_errors();
+        let is_live_voter = |node: &NodeId| {
+            !ctx.down_nodes.contains(node) && voters.iter().any(|voter| voter.node == *node)
+        };
+        let preferred = *primaries(bootstrap, partition).iter().find(|node| {
+            !ctx.topology.failing_disks.contains(node) && (!must_move || is_live_voter(node))
+        })?;
+        let is_available = preferred != ctx.me.node && !ctx.down_nodes.contains(&preferred);
         let target_member = *voters.iter().find(|voter| voter.node == preferred)?;
         let up_since_ms = self.up_since.get(&preferred).copied();
         let is_cooling_down = self.last_transfers.get(&partition).is_some_and(|(node, at_ms)| {
             let has_restarted = up_since_ms.is_some_and(|up_since_ms| up_since_ms > *at_ms);
             *node == preferred && !has_restarted && ctx.now_ms() < at_ms + TRANSFER_COOLDOWN_MS
         });
-        (is_available && !is_cooling_down && self.has_current_store_id(&target_member))
-            .then_some(target_member)
+        (is_available
+            && (must_move || !is_cooling_down)
+            && self.has_current_store_id(&target_member))
+        .then_some(target_member)
     }
 
     /// Advances a Raft group towards its target membership. Returns true if this node acted, in

@@ -145,6 +145,7 @@ fn plan_transfers(
         let followers = raft.members().voters.iter().filter(|member| {
             raft.can_transfer_to(**member)
                 && !ctx.down_nodes.contains(&member.node)
+                && !ctx.topology.failing_disks.contains(&member.node)
                 && !ctx.full_disks.is_peer_full(member.node, now_ms)
         });
         let follower_rates = followers.filter_map(|member| {

@@ -45,7 +45,12 @@ use status_check::{StatusChecks, StatusEnv};
 impl RaftGroups {
     /// Returns true if no group depends on this node, so that it can be decommissioned.
     pub fn may_leave(&self) -> bool {
-        let has_groups = !self.groups.running.is_empty() || !self.groups.dormant.is_empty();
+        // A full disk may be unable to record that this node has left a group.
+        let has_left = |group| {
+            self.ctx.departed_groups.contains(group) && self.ctx.full_disks.is_local_disk_full()
+        };
+        let has_groups =
+            !self.groups.running.keys().all(has_left) || !self.groups.dormant.is_empty();
         let awaits_recovery =
             self.recovery.cloned_groups().next().is_some() || self.recovery.is_resetting();
         !has_groups && !awaits_recovery && !self.layout.is_joining()

@@ -13,6 +13,7 @@
 //!
 //! Guarantees: a repair never replaces an item with an older version or resurrects a deleted one. A
 //! corrupt row is never treated as absent, and is given up only after every member has responded.
+//! It is kept while a member's disk has read errors, because that copy may be intact.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -131,7 +132,7 @@ impl RowRepair {
     }
 
     /// Returns whether the row awaits repair, and no other member has a copy of it.
-    fn is_lost(&self, core: &GroupCore, me: NodeId, key: &ItemKey) -> bool {
+    fn is_lost(&self, core: &GroupCore, ctx: &GroupContext, key: &ItemKey) -> bool {
         let responses = self.peers_without_copy.as_ref().filter(|(other, _)| other == key);
         let has_no_copy = |node| {
             responses.is_some_and(|(_, peers)| {
@@ -139,7 +140,8 @@ impl RowRepair {
             })
         };
         self.corrupt_keys.contains_key(key)
-            && core.nodes().all(|node| node == me || has_no_copy(node))
+            && core.nodes().all(|node| node == ctx.me.node || has_no_copy(node))
+            && (!ctx.has_read_errors() || is_planted(PlantedBug::UnreadableRowGivenUp))
             && !is_planted(PlantedBug::LostRowKept)
     }
 
@@ -346,8 +348,8 @@ impl RowRepairer {
         }
         let source = core.choose_source_replica(ctx, repair.fetch_attempts);
         let first_key = repair.corrupt_keys.keys().next();
-        let is_lost = core.raft.can_serve()
-            && first_key.is_some_and(|key| repair.is_lost(core, ctx.me.node, key));
+        let is_lost =
+            core.raft.can_serve() && first_key.is_some_and(|key| repair.is_lost(core, ctx, key));
         let cannot_repair =
             source.is_none() && !is_lost || now_ms >= repair.last_progress_ms + MAX_REPAIR_WAIT_MS;
         if cannot_repair && !repair.corrupt_keys.is_empty() {
@@ -398,7 +400,7 @@ impl RowRepairer {
         reply: &StorageResult,
     ) -> bool {
         let repair = self.repair.as_mut();
-        let Some(repair) = repair.filter(|repair| repair.is_lost(core, ctx.me.node, key)) else {
+        let Some(repair) = repair.filter(|repair| repair.is_lost(core, ctx, key)) else {
             return false;
         };
         if repair.step == RepairStep::Idle && reply.is_ok() {
@@ -564,7 +566,8 @@ pub(crate) fn on_row_read(
         Ok(StrictStoreReply::Item { item, .. }) => {
             (item.map_or(FetchedRow::Absent, |item| FetchedRow::Present(Box::new(item))), false)
         }
-        reply => (FetchedRow::Unavailable, matches!(reply, Ok(StrictStoreReply::Unreadable(_)))),
+        Ok(StrictStoreReply::Unreadable(_)) => (FetchedRow::Unavailable, !ctx.has_read_errors()),
+        _ => (FetchedRow::Unavailable, false),
     };
     send_row(ctx, group, to, response);
 }

@@ -9,13 +9,14 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use kinfold_causality::id::{ItemKey, Partition};
-use kinfold_protocol::effect::StoreError;
-use rusqlite::{Connection, ErrorCode};
+use kinfold_protocol::effect::{ReadErrors, StoreError};
+use rusqlite::{Connection, ErrorCode, ffi};
 
+use super::vfs::read_errors;
 use super::{file, repair};
 use crate::row::RowDecodeError;
 use crate::sqlite::{SharedStoreState, file_for_partition};
@@ -30,6 +31,8 @@ pub struct CorruptionTracker {
     /// Per database file: whether it has been marked for an integrity check.
     needs_integrity_check: Vec<AtomicBool>,
     reported_rows: Mutex<BTreeSet<(Partition, ItemKey)>>,
+    failed_read_count: AtomicU64,
+    has_bad_pages: AtomicBool,
 }
 
 impl CorruptionTracker {
@@ -39,6 +42,8 @@ impl CorruptionTracker {
             data_dir: data_dir.to_owned(),
             needs_integrity_check: (0..file_count).map(|_| AtomicBool::new(false)).collect(),
             reported_rows: Mutex::default(),
+            failed_read_count: AtomicU64::new(0),
+            has_bad_pages: AtomicBool::new(false),
         }
     }
 
@@ -78,6 +83,26 @@ impl SharedStoreState {
     /// Returns whether a database file is marked for an integrity check.
     pub fn is_suspect(&self, file: u32) -> bool {
         self.corruption_tracker.needs_integrity_check[file as usize].load(Ordering::SeqCst)
+    }
+
+    /// Returns the reads that the disk has failed.
+    pub fn read_errors(&self) -> ReadErrors {
+        let CorruptionTracker { failed_read_count, has_bad_pages, .. } = &self.corruption_tracker;
+        ReadErrors {
+            count: failed_read_count.load(Ordering::SeqCst),
+            has_bad_pages: has_bad_pages.load(Ordering::SeqCst),
+        }
+    }
+
+    /// Records that a file has [bad pages](read_errors), and logs that once.
+    pub fn record_bad_page(&self, file: u32) {
+        let tracker = &self.corruption_tracker;
+        if !tracker.has_bad_pages.swap(true, Ordering::SeqCst) {
+            tracing::error!(
+                path = %file::path(&tracker.data_dir, file).display(),
+                "the disk keeps returning an I/O error for a page; its rows are fetched from other replicas, and kept if there are none. See `kinfold cluster status`"
+            );
+        }
     }
 
     /// Records a row that failed to decode, because it is corrupt or was written by a newer
@@ -156,16 +181,24 @@ impl SharedStoreState {
         file::to_store_error(error)
     }
 
-    /// Marks the database file for an integrity check if the error indicates corruption.
+    /// Marks the database file for an integrity check if the error indicates corruption, and counts a
+    /// failed read.
     pub fn mark_suspect_if_corrupt(&self, file: u32, error: &rusqlite::Error) {
         if is_corruption(error) {
             self.schedule_integrity_check(file, &error.to_string());
+        } else if error.sqlite_error().is_some_and(|error| {
+            matches!(error.extended_code, ffi::SQLITE_IOERR_READ | ffi::SQLITE_IOERR_CORRUPTFS)
+        }) {
+            self.corruption_tracker.failed_read_count.fetch_add(1, Ordering::SeqCst);
         }
     }
 
     /// Marks the database file for an integrity check at the next startup and logs `reason`, once
     /// per file.
     pub fn schedule_integrity_check(&self, file: u32, reason: &str) {
+        if read_errors::take_bad_page() {
+            self.record_bad_page(file);
+        }
         let tracker = &self.corruption_tracker;
         if tracker.needs_integrity_check[file as usize].swap(true, Ordering::SeqCst) {
             return;

@@ -13,7 +13,7 @@ use crate::sqlite::{evicted_keys, leaf_storage};
 
 /// The statements that create every table that a file may have. They are compared with those that
 /// earlier releases stored, so changing one needs a migration.
-const SCHEMAS: [&str; 8] = [
+pub(super) const SCHEMAS: [&str; 8] = [
     file::SCHEMA,
     change_log::SCHEMA,
     evicted_keys::SCHEMA,

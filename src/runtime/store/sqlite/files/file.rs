@@ -32,7 +32,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
 
 use super::corruption::is_corruption;
-use super::vfs::{checkpoint_pacing, read_errors, wal_buffer};
+use super::vfs::{self, checkpoint_pacing, read_errors, wal_buffer};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sqlite::{Durability, OpenError};
 
@@ -203,6 +203,8 @@ pub fn open_writer(
         .map_err(|source| OpenError::io(path, source))?;
     let connect = || wal_buffer::VFS_SHIM.connect(path, OpenFlags::default());
     let mut connection = Database::with_descriptor(descriptor, path, connect)?;
+    // Only a clean shutdown deletes the WAL, so that a missing one shows lost commits.
+    vfs::set_persistent_wal(&connection, true);
     // A transaction that has already read does not wait for the write lock, which even an external
     // reader takes briefly.
     connection.set_transaction_behavior(TransactionBehavior::Immediate);

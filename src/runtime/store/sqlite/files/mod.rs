@@ -5,6 +5,7 @@
 //! - [`repair`], [`salvage`] and [`wal`]: handling of corrupt files at startup. [`corruption`]:
 //!   tracking of corruption found at runtime. [`definitions`]: detection of damaged table
 //!   definitions.
+//! - [`tables`]: what the loss of each SQL table means.
 //! - [`generations`]: detection of a file that was replaced by an older copy.
 //! - [`page_cache`]: eviction of cached pages that a previous process failed to persist.
 //! - [`peek`]: reading metadata without side effects. [`archive`]: moving a store into a
@@ -25,6 +26,7 @@ pub mod prefetch;
 pub mod repair;
 pub mod salvage;
 pub mod system;
+pub mod tables;
 pub mod vacuum;
 pub mod vfs;
 pub mod wal;

@@ -21,7 +21,8 @@ use rusqlite::{Connection, ErrorCode};
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::generations::{self, Stamp};
-use super::repair::{self, FileStatus, Loss, SALVAGED_PROPERTY};
+use super::repair::{self, Corruption, FileStatus, Loss, SALVAGED_PROPERTY};
+use super::{peek, vfs};
 use crate::leaf_index::{self, LeafIndex};
 use crate::sqlite::leaf_storage;
 use crate::sqlite::strict::{StoreKind, raft_log};
@@ -216,8 +217,8 @@ pub struct OpenedFiles {
     pub files: Vec<(Database, RecoveredIndexState, LeafIndex)>,
     /// Whether the store has lost items and must be rebuilt from peers.
     pub needs_rebuild: bool,
-    /// The files that are in use although they are corrupt, with the reason.
-    pub corrupt_files: Vec<(u32, String)>,
+    /// The files that are in use although they are corrupt.
+    pub corrupt_files: Vec<(u32, Corruption)>,
     /// The [generation](generations) of all files.
     pub generation: u64,
 }
@@ -229,6 +230,7 @@ pub struct OpenedFiles {
 pub fn open_files(options: &StoreOptions, kind: StoreKind) -> Result<OpenedFiles, OpenError> {
     let dir = &options.data_dir;
     let file_count = repair::file_count_from_names(dir);
+    record_missing_wals(dir, file_count.unwrap_or(0))?;
     let mut file_status = Vec::new();
     for file in 0..file_count.unwrap_or(0) {
         file_status.push(repair::inspect_file(options, file, kind)?);
@@ -295,6 +297,25 @@ pub fn open_files(options: &StoreOptions, kind: StoreKind) -> Result<OpenedFiles
         generations::stamp_all(files.iter().map(|file| &file.0)).map_err(sqlite_error)?;
     repair::clear_suspect_markers(dir, manifest.file_count)?;
     Ok(OpenedFiles { files, needs_rebuild, corrupt_files, generation })
+}
+
+/// Finds the WALs that another program has deleted since the store was last open.
+fn record_missing_wals(dir: &Path, file_count: u32) -> Result<(), OpenError> {
+    // A file that is being replaced has no WAL.
+    let lacks_wal = |file: &u32| {
+        file::path(dir, *file).exists()
+            && !file::wal_path(dir, *file).exists()
+            && !file::suspect_marker_path(dir, *file).exists()
+    };
+    let files = Vec::from_iter((0..file_count).filter(lacks_wal));
+    let must_have_wals = |connection: &Connection| {
+        Ok(file::get_property(connection, "state")? == Some(state::OPEN_WITH_FSYNC)
+            && file::get_property(connection, KEEPS_WAL_PROPERTY)?.is_some())
+    };
+    if !files.is_empty() && peek::peek(dir, 0, must_have_wals)? == Some(true) {
+        files.into_iter().try_for_each(|file| repair::record_missing_wal(dir, file))?;
+    }
+    Ok(())
 }
 
 /// Returns the connection to an intact file, unless it was salvaged without the properties that
@@ -515,6 +536,10 @@ fn default_file_count() -> u32 {
     (kinfold_base::cores::core_count() / 2).clamp(1, MAX_DEFAULT_FILES) as u32
 }
 
+/// The store property that exists while the store is open. Release 0.6 and earlier lack it, and can
+/// close their WALs without a clean shutdown.
+const KEEPS_WAL_PROPERTY: &str = "keeps_wal";
+
 /// The (name, value) of the store property that records a completed rebuild from peers.
 pub const REBUILT_PROPERTY: (&str, u64) = ("replaced", 0);
 
@@ -540,8 +565,14 @@ pub fn record_startup(
         Durability::Os => state::OPEN_WITHOUT_FSYNC,
     };
     file::set_property(first_file_connection, "state", open_state)?;
+    let is_new_state = file::get_property(first_file_connection, KEEPS_WAL_PROPERTY)?.is_none();
+    file::set_property(first_file_connection, KEEPS_WAL_PROPERTY, 1)?;
     transaction.commit()?;
-    Ok(incarnation)
+    // The state must be readable without the WAL.
+    match is_new_state.then(|| file::checkpoint(first_file_connection, false)) {
+        Some(Err(error)) if file::to_store_error(&error) != StoreError::Full => Err(error),
+        _ => Ok(incarnation),
+    }
 }
 
 /// Checkpoints and truncates every WAL, then sets the clean-shutdown flag, so that all data is
@@ -554,5 +585,8 @@ pub fn record_clean_shutdown(connections: &[Database]) -> rusqlite::Result<()> {
     let first_file_connection = &connections[0];
     file::set_durability(first_file_connection, Durability::Commit)?;
     file::set_property(first_file_connection, "state", state::CLEAN_SHUTDOWN)?;
-    file::checkpoint(first_file_connection, true).map(drop)
+    file::delete_property(first_file_connection, KEEPS_WAL_PROPERTY)?;
+    file::checkpoint(first_file_connection, true)?;
+    connections.iter().for_each(|connection| vfs::set_persistent_wal(connection, false));
+    Ok(())
 }

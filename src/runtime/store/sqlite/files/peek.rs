@@ -56,7 +56,7 @@ pub fn peek_missed_time_us(dir: &Path) -> Result<u64, OpenError> {
 }
 
 /// Runs `read` on a database file. Returns `None` if the file is missing, empty or corrupt.
-fn peek<T>(
+pub(super) fn peek<T>(
     dir: &Path,
     file: u32,
     read: impl Fn(&Connection) -> rusqlite::Result<T>,

@@ -7,6 +7,9 @@
 //! startup. If unknown rows may be missing, the store gets a new incarnation, and is incomplete until
 //! `SqliteStore::mark_rebuilt` is called.
 //!
+//! A file with [bad pages](read_errors) may have the last copy of their rows. It stays in use if it
+//! can be loaded and its copy would lack rows, unless it has Raft groups with peers.
+//!
 //! A file is quarantined if:
 //! - SQLite reports on open that it is corrupt or not a database;
 //! - the [definition](definitions) of a table is damaged;
@@ -28,12 +31,13 @@ use rusqlite::Connection;
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
 use super::salvage::{Damage, Source, wrong_type_condition};
+use super::tables::LossClass;
 use super::vfs::read_errors;
 use super::{definitions, page_cache, system, vacuum, wal};
 use crate::leaf_index::LeafIndex;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sqlite::strict::salvage::{Verdict, repair_copy};
-use crate::sqlite::strict::{StoreKind, unlinked_rows};
+use crate::sqlite::strict::{StoreKind, raft_log, unlinked_rows};
 use crate::sqlite::unindexed::{
     self, FileCorruption, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };
@@ -70,6 +74,21 @@ impl Loss {
     }
 }
 
+/// The damage of a file that stays in use.
+pub struct Corruption {
+    pub reason: String,
+    pub has_bad_pages: bool,
+}
+
+/// The result of an attempt to salvage a file.
+enum Salvage {
+    Written,
+    /// The file must be replaced by an empty one.
+    Impossible,
+    /// No copy was kept, because it lacks rows that may be intact in the file.
+    Incomplete,
+}
+
 /// The condition of a database file at startup.
 pub enum FileStatus {
     /// The database file does not exist.
@@ -80,8 +99,8 @@ pub enum FileStatus {
     Intact {
         connection: Database,
         lost_commits: bool,
-        /// The corruption that remains, because a salvaged copy did not fit on the disk.
-        corruption: Option<String>,
+        /// The corruption that remains, because a salvaged copy did not fit or would lack rows.
+        corruption: Option<Corruption>,
         /// The rows that are not in the on-disk key index yet.
         unindexed_rows: Box<RecoveredIndexState>,
         leaf_index: Box<LeafIndex>,
@@ -135,6 +154,7 @@ pub fn inspect_file(
     }
     vacuum::remove_partial_copy(&path).map_err(io_error)?;
     let wal_path = with_suffix(&path, "-wal");
+    let had_wal = wal_path.exists();
     // After an unclean shutdown (non-empty WAL), evict the files from the OS page cache, which may
     // hold pages that never reached the disk. Pages missing from the database file are still in the
     // WAL and will be checkpointed again.
@@ -167,38 +187,53 @@ pub fn inspect_file(
         read_errors::without_failures(|| load_file(options, &path, lost_commits, needs_check))
             .map_err(io_error)?
     };
+    read_errors::take_bad_page();
     let reason = match load(needs_check)? {
         FileStatus::Corrupt(reason) if !is_planted(PlantedBug::CorruptFileNotSalvaged) => reason,
         status => return Ok(status),
     };
 
     tracing::warn!(path = %path.display(), damage = reason, "salvaging a corrupt database file");
-    let result = write_salvaged_copy(options, &path, kind, lost_commits);
+    let has_bad_pages = read_errors::take_bad_page();
+    let keeps_rows = has_bad_pages && load(false)?.connection().is_some();
+    let result = write_salvaged_copy(options, &path, kind, lost_commits, keeps_rows);
+    read_errors::take_bad_page();
     remove_if_present(&with_suffix(&path, PARTIAL_SUFFIX))?;
-    if fs::metadata(&wal_path).is_ok_and(|wal| wal.len() == 0) {
+    if !had_wal && fs::metadata(&wal_path).is_ok_and(|wal| wal.len() == 0) {
         // Reading the file has created these.
         database_paths(&path)[1..].iter().try_for_each(|path| remove_if_present(path))?;
     }
+    let keep = |reason| {
+        let mut status = load(false)?;
+        if let FileStatus::Intact { corruption, .. } = &mut status {
+            *corruption = Some(Corruption { reason, has_bad_pages });
+        }
+        Ok(status)
+    };
     match result {
-        Ok(true) => install_salvaged_copy(options, file, &reason).and_then(|()| load(false)),
-        Ok(false) => Ok(FileStatus::Corrupt(reason)),
+        Ok(Salvage::Written) => {
+            install_salvaged_copy(options, file, &reason).and_then(|()| load(false))
+        }
+        Ok(Salvage::Impossible) => Ok(FileStatus::Corrupt(reason)),
+        Ok(Salvage::Incomplete) => keep(reason),
         // Serving most of the rows is better than serving none.
-        Err(error @ OpenError::NoSpaceToSalvage { .. }) => match load(false)? {
-            FileStatus::Intact { connection, lost_commits, unindexed_rows, leaf_index, .. } => {
+        Err(error @ OpenError::NoSpaceToSalvage { .. }) => match keep(reason)? {
+            status @ FileStatus::Intact { .. } => {
                 tracing::error!("{error}");
-                let corruption = Some(reason);
-                Ok(FileStatus::Intact {
-                    connection,
-                    lost_commits,
-                    corruption,
-                    unindexed_rows,
-                    leaf_index,
-                })
+                Ok(status)
             }
             _ => Err(error),
         },
         Err(error) => Err(error),
     }
+}
+
+/// Durably records that a file's WAL was deleted, with the commits in it.
+pub fn record_missing_wal(dir: &Path, file: u32) -> Result<(), OpenError> {
+    let path = file::wal_path(dir, file);
+    tracing::error!(path = %path.display(), "the WAL is missing after a crash: commits may be lost");
+    create_marker(&file::path(dir, file), LOST_COMMITS_EXTENSION)
+        .map_err(|source| OpenError::io(&path, source))
 }
 
 /// Opens a file that is not empty, and loads its indexes.
@@ -247,14 +282,15 @@ fn load_file(
     }
 }
 
-/// Writes a complete, durable copy of a corrupt file's readable contents beside it. Returns false if
-/// the file must be replaced by an empty one instead.
+/// Writes a complete, durable copy of a corrupt file's readable contents beside it. With
+/// `keeps_rows`, that must have every row that may be the last copy.
 fn write_salvaged_copy(
     options: &StoreOptions,
     path: &Path,
     kind: StoreKind,
     lost_commits: bool,
-) -> Result<bool, OpenError> {
+    keeps_rows: bool,
+) -> Result<Salvage, OpenError> {
     let io_error = |source| OpenError::io(path, source);
     let needed_bytes = fs::metadata(path).map_err(io_error)?.len();
     let no_space_error = || OpenError::NoSpaceToSalvage { path: path.to_owned(), needed_bytes };
@@ -264,7 +300,7 @@ fn write_salvaged_copy(
     };
     let source = read_errors::without_failures(|| Source::open(path)).map_err(io_error)?;
     let Some(source) = source.map_err(sqlite_error)? else {
-        return Ok(false);
+        return Ok(Salvage::Impossible);
     };
     let partial_path = with_suffix(path, PARTIAL_SUFFIX);
     remove_if_present(&partial_path)?;
@@ -278,12 +314,18 @@ fn write_salvaged_copy(
     let copy = Connection::open(&partial_path).map_err(sqlite_error)?;
     let damage = read_errors::without_failures(|| source.copy_to(&copy));
     let damage = damage.map_err(io_error)?.map_err(sqlite_error)?;
+    if keeps_rows
+        && (damage.unreadable_rows > 0 || damage.has_unknown_keys)
+        && (kind == StoreKind::Main || !raft_log::has_peers(&copy).map_err(sqlite_error)?)
+    {
+        return Ok(Salvage::Incomplete);
+    }
     let loss = match kind {
         StoreKind::Main => repair_main_copy(&copy, &damage).map_err(sqlite_error)?,
         StoreKind::Strict => match repair_copy(&copy, &damage).map_err(sqlite_error)? {
             Verdict::Keep { has_lost_items: true } => Loss::Rows,
             Verdict::Keep { has_lost_items: false } => Loss::None,
-            Verdict::Discard => return Ok(false),
+            Verdict::Discard => return Ok(Salvage::Impossible),
             Verdict::Unusable => return Err(OpenError::RaftStateLost { path: path.to_owned() }),
         },
     };
@@ -301,18 +343,18 @@ fn write_salvaged_copy(
         may_lack_other_rows = damage.has_unknown_keys,
         "salvaged the readable rows"
     );
-    Ok(true)
+    Ok(Salvage::Written)
 }
 
 /// Empties the change log of a salvaged copy if it has gaps, and returns what the copy has lost.
 fn repair_main_copy(copy: &Connection, damage: &Damage) -> rusqlite::Result<Loss> {
-    let has_lost_change_log = damage.affects(&["changes", "turns", "agreed", "store"]);
+    let has_lost_change_log = damage.affects(&[LossClass::ChangeLog, LossClass::Properties]);
     if has_lost_change_log {
         copy.execute_batch(
             "DROP TABLE IF EXISTS changes; DROP TABLE IF EXISTS turns; DROP TABLE IF EXISTS agreed",
         )?;
     }
-    Ok(if damage.has_unknown_keys || damage.affects(&["meta"]) {
+    Ok(if damage.has_unknown_keys || damage.affects(&[LossClass::Metadata]) {
         Loss::Rows
     } else if has_lost_change_log {
         Loss::ChangeLog

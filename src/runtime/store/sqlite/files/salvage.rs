@@ -5,7 +5,7 @@
 //! index is rebuilt from the rows, and the leaf index is left out.
 //!
 //! Guarantees: the source is only read. A corrupt page costs the rows on it, and those that SQLite
-//! reaches only through it. A failed read aborts the copy.
+//! reaches only through it. So does a bad page; any other failed read aborts the copy.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,13 +16,12 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Row, params_from_iter};
 
 use super::corruption::is_corruption;
+use super::tables::{LossClass, Table};
 use super::{definitions, file};
 use crate::row;
 use crate::sqlite::strict::{encoding, unlinked_rows};
 use crate::sqlite::unindexed::INDEXED_BELOW_PROPERTY;
 
-/// The tables that are derived from the rows, and so need no copy.
-const DERIVED_TABLES: [&str; 3] = ["places", "derived", "leaf_journal"];
 /// Page cache size of the copy, whose key index is written in random order.
 const CACHE_KIB: i64 = 256 * 1024;
 /// The search for the end of a corrupt range tries every row id at first, and then skips this
@@ -32,8 +31,8 @@ const SEARCH_STEP_DIVISOR: i64 = 64;
 /// What a copy lacks.
 #[derive(Debug, Default)]
 pub struct Damage {
-    /// The tables that could not be read completely.
-    incomplete_tables: BTreeSet<String>,
+    /// The classes of the tables that could not be read completely.
+    losses: BTreeSet<LossClass>,
     /// The highest row id that a missing row of `items` may have had.
     last_missing_id: Option<i64>,
     /// Number of placeholders.
@@ -43,10 +42,14 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Returns whether any of these tables could not be read completely.
-    pub fn affects(&self, tables: &[&str]) -> bool {
-        tables.iter().any(|table| self.incomplete_tables.contains(*table))
+    /// Returns whether a table of one of these classes could not be read completely.
+    pub fn affects(&self, classes: &[LossClass]) -> bool {
+        classes.iter().any(|class| self.losses.contains(class))
     }
+}
+
+fn loss_class(table: &str) -> Option<LossClass> {
+    Table::from_name(table).map(Table::loss_class)
 }
 
 /// A table or index in a database's schema.
@@ -124,7 +127,8 @@ impl Source {
         let transaction = target.unchecked_transaction()?;
 
         let mut damage = Damage::default();
-        let entries = self.schema.iter().filter(|entry| !DERIVED_TABLES.contains(&&*entry.table));
+        let entries =
+            self.schema.iter().filter(|entry| loss_class(&entry.table) != Some(LossClass::Derived));
         let mut added_tables = BTreeSet::new();
         for SchemaEntry { is_table, table, sql } in entries {
             if !target.table_exists(None, table.as_str())? {
@@ -135,7 +139,7 @@ impl Source {
                 && (unless_corrupt(target.execute_batch(sql))?.is_none()
                     || !target.table_exists(None, table.as_str())?)
             {
-                damage.incomplete_tables.insert(table.clone());
+                damage.losses.extend(loss_class(table));
                 continue;
             }
             if *is_table {
@@ -182,7 +186,7 @@ impl Source {
         {
             last_missing_id = Some(i64::MAX);
         }
-        damage.incomplete_tables.extend(last_missing_id.map(|_| table.to_owned()));
+        damage.losses.extend(last_missing_id.and(loss_class(table)));
         if table == "items" {
             damage.last_missing_id = last_missing_id;
         }

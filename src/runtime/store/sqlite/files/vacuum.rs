@@ -19,7 +19,7 @@ use super::file::{self, Database, SchemaStatus};
 use super::open::{OpenError, lock_data_dir};
 use super::repair::{file_count_from_names, with_suffix};
 use super::system;
-use super::{page_cache, wal};
+use super::{page_cache, vfs, wal};
 use crate::sqlite::strict::store_dir;
 
 /// Suffix of a database's copy until it replaces the original.
@@ -166,7 +166,8 @@ impl SourceFile {
             return Err(corrupt("an integrity check is pending"));
         }
         let wal_path = with_suffix(&path, "-wal");
-        if wal_path.exists() {
+        let had_wal = wal_path.exists();
+        if had_wal {
             // After a failed fsync, the OS may cache pages that never reached the disk.
             page_cache::evict(&path)
                 .and_then(|()| page_cache::evict(&wal_path))
@@ -177,10 +178,15 @@ impl SourceFile {
         }
         remove_partial_copy(&path).map_err(io_error)?;
         let connection = connect_exclusively(&path)?;
+        // After a crash, the node would take a missing WAL for lost commits.
+        vfs::set_persistent_wal(&connection, had_wal);
         if let SchemaStatus::Empty = file::schema_status(&connection, &path)? {
             return Err(corrupt("the file is empty"));
         }
         file::checkpoint(&connection, true).map_err(sqlite_error)?;
+        if had_wal {
+            fs::File::open(&wal_path).and_then(|wal| wal.sync_all()).map_err(io_error)?;
+        }
         let free_bytes = file::free_pages(&connection).map_err(sqlite_error)? * file::PAGE_BYTES;
         let used_bytes = fs::metadata(&path).map_err(io_error)?.len().saturating_sub(free_bytes);
         Ok(SourceFile { path, connection, used_bytes })
@@ -214,7 +220,7 @@ impl SourceFile {
             .execute_batch("PRAGMA journal_mode = WAL")
             .map_err(sqlite_error)?;
         copy.sync_all().map_err(io_error)?;
-        // Closing deletes the original's WAL. Make that durable first, so that a power loss cannot
+        // Closing deletes the original's WAL, unless it is durably empty. Make that durable first, so that a power loss cannot
         // leave the old WAL beside the new file.
         drop(connection);
         let dir = path.parent().expect("a canonical file path has a parent");

@@ -7,6 +7,7 @@
 
 pub mod checkpoint_pacing;
 pub mod nonblocking_reads;
+pub mod quota;
 pub mod read_errors;
 pub mod wal_buffer;
 
@@ -34,17 +35,36 @@ type PreadFn = unsafe extern "C" fn(c_int, *mut c_void, usize, i64) -> isize;
 /// Makes the default VFS call `replacement` instead of `pread`, and saves the function that it has
 /// called so far in `original`. Returns `None` if the VFS does not use `pread`.
 fn replace_pread(replacement: PreadFn, original: &OnceLock<PreadFn>) -> Option<()> {
+    replace_system_call([c"pread", c"pread64"], replacement, original)
+}
+
+/// Does the same for the first of `names` that the VFS uses. `pwrite` has an equivalent signature.
+fn replace_system_call(
+    names: [&CStr; 2],
+    replacement: PreadFn,
+    original: &OnceLock<PreadFn>,
+) -> Option<()> {
     type SystemCallFn = unsafe extern "C" fn();
     // SAFETY: SQLite never unregisters its default VFS. It casts the pointers of these system calls to
-    // `PreadFn`. A concurrent read calls either function, and both work.
+    // `PreadFn`. A concurrent call uses either function, and both work.
     unsafe {
         let vfs = ffi::sqlite3_vfs_find(std::ptr::null());
         let (get, set) = (vfs.as_ref()?.xGetSystemCall?, vfs.as_ref()?.xSetSystemCall?);
-        let mut names = [c"pread", c"pread64"].into_iter();
+        let mut names = names.into_iter();
         let (name, current) = names.find_map(|name| Some((name, get(vfs, name.as_ptr())?)))?;
         original.get_or_init(|| std::mem::transmute::<SystemCallFn, PreadFn>(current));
         let replacement = std::mem::transmute::<PreadFn, SystemCallFn>(replacement);
         (set(vfs, name.as_ptr(), Some(replacement)) == ffi::SQLITE_OK).then_some(())
+    }
+}
+
+/// Sets whether the WAL file remains, empty, if the connection is the last to close.
+pub fn set_persistent_wal(connection: &Connection, is_persistent: bool) {
+    let mut flag = c_int::from(is_persistent);
+    // SAFETY: the handle is valid while `connection` is borrowed, and this opcode takes an integer.
+    unsafe {
+        let (handle, opcode) = (connection.handle(), ffi::SQLITE_FCNTL_PERSIST_WAL);
+        ffi::sqlite3_file_control(handle, c"main".as_ptr(), opcode, (&raw mut flag).cast());
     }
 }
 

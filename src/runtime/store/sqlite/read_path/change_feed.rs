@@ -85,6 +85,7 @@ impl<'r> ChangeFeedReader<'r> {
             *sequence = (*sequence).max(head_sequences[file as usize]);
         }
         Ok(Some(ChangeBatch {
+            replica_lag_ms: 0,
             rows: self.rows,
             position: ChangeLogPosition { log_id, last_read_sequences: sequences },
             done,

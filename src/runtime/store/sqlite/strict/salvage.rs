@@ -11,6 +11,7 @@ use super::expiry::ExpiryIndex;
 use super::{encoding, raft_log};
 use crate::sqlite::files::file;
 use crate::sqlite::files::salvage::Damage;
+use crate::sqlite::files::tables::LossClass;
 
 /// What to do with the salvaged copy of a strict store.
 pub enum Verdict {
@@ -26,8 +27,8 @@ pub enum Verdict {
 pub fn repair_copy(copy: &Connection, damage: &Damage) -> rusqlite::Result<Verdict> {
     let has_peers = raft_log::has_peers(copy)?;
     let unusable = if has_peers { Verdict::Discard } else { Verdict::Unusable };
-    if damage.affects(&["groups", "applied", "meta"])
-        || has_peers && damage.affects(&["log", "store"])
+    if damage.affects(&[LossClass::RaftState, LossClass::Metadata])
+        || has_peers && damage.affects(&[LossClass::RaftLog, LossClass::Properties])
     {
         return Ok(unusable);
     }
@@ -35,22 +36,23 @@ pub fn repair_copy(copy: &Connection, damage: &Damage) -> rusqlite::Result<Verdi
         return Ok(unusable);
     };
 
-    if damage.affects(&["log"]) {
+    if damage.affects(&[LossClass::RaftLog]) {
         logs.drop_incomplete_logs(copy)?;
     }
-    if damage.affects(&["store"]) {
+    if damage.affects(&[LossClass::Properties]) {
         let mut members =
             logs.groups.values().flat_map(|log| &log.group_record.state.members.voters);
         if let Some(member) = members.next() {
             file::set_property(copy, "incarnation", member.store_id)?;
         }
     }
-    if damage.affects(&["ends"]) {
+    if damage.affects(&[LossClass::ExpiryIndex]) {
         index_expiry_times(copy)?;
     }
 
-    let lacks_items = damage.has_unknown_keys || damage.affects(&["notes", "log"]);
-    let is_replicated = if lacks_items || damage.affects(&["answers"]) {
+    let lacks_items =
+        damage.has_unknown_keys || damage.affects(&[LossClass::ChangeRecords, LossClass::RaftLog]);
+    let is_replicated = if lacks_items || damage.affects(&[LossClass::Deduplication]) {
         logs.mark_items_missing(copy)?
     } else {
         true

@@ -36,6 +36,11 @@ const MAX_BYTES_BETWEEN_CHECKS: u64 = 8 << 20;
 /// fit but large ones do not.
 const DISK_FULL_RECOVERY_DELAY: Duration = Duration::from_secs(10);
 
+/// Returns the space that the main store reserves on a disk of this size.
+pub fn reserve_bytes(disk_size_bytes: u64) -> u64 {
+    (disk_size_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES)
+}
+
 /// Tracks the disk space available to all writers of a store.
 pub struct DiskSpaceMonitor {
     dir: PathBuf,
@@ -132,9 +137,7 @@ impl DiskSpaceMonitor {
             StoreKind::Main => 0,
             StoreKind::Strict => MIN_STRICT_RESERVE_BYTES.min(disk_size_bytes / 4),
         };
-        let reserve_bytes =
-            (disk_size_bytes / RESERVE_DIVISOR).clamp(min_reserve_bytes, MAX_RESERVE_BYTES);
-        Some((stats.free_bytes, reserve_bytes))
+        Some((stats.free_bytes, reserve_bytes(disk_size_bytes).max(min_reserve_bytes)))
     }
 
     /// Returns the total size of the pages in all WALs.

@@ -651,6 +651,12 @@ impl<'c> Writer<'c> {
                 }
             }
             Err(failure) if failure.is_fsync_failure() => self.enter_read_only_mode(&failure),
+            // The WAL's pages stay in the count, because they still need their space.
+            Err(CheckpointError::Sqlite(error))
+                if file::to_store_error(&error) == StoreError::Full =>
+            {
+                self.ctx.shared.disk_space.report_full(&error);
+            }
             Err(failure) => {
                 if let CheckpointError::Sqlite(error) = &failure {
                     self.ctx.shared.mark_suspect_if_corrupt(self.ctx.file_index, error);

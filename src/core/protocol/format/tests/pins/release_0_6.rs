@@ -9,6 +9,7 @@ use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ChangeOrigin, Digest, LawCheckResult, ModuleInfo, ModuleInterfaces,
     ModuleKind,
 };
+use kinfold_cluster::membership::DiskHealth;
 use kinfold_cluster::membership::MembershipRecord;
 use serde_json::json;
 
@@ -37,7 +38,7 @@ fn catalog() -> Catalog {
 pub(super) fn persisted_membership() -> MembershipRecord {
     let mut membership = MembershipRecord { catalog: catalog(), ..samples::persisted_membership() };
     membership.members[0].failing_repairs = 11;
-    membership.members[0].is_disk_full = true;
+    membership.members[0].disk = DiskHealth::Full;
     membership
 }
 
@@ -57,8 +58,8 @@ fn gossip_update() -> Message {
         _ => None,
     });
     let mut delta = delta.expect("a sample of a gossip update");
-    (delta.members[0].failing_repairs, delta.members[0].is_disk_full) = (11, true);
-    (delta.heartbeats[0].failing_repairs, delta.heartbeats[0].is_disk_full) = (12, true);
+    (delta.members[0].failing_repairs, delta.members[0].disk) = (11, DiskHealth::Full);
+    (delta.heartbeats[0].failing_repairs, delta.heartbeats[0].disk) = (12, DiskHealth::Full);
     delta.catalog = Some(catalog());
     Message::GossipUpdate(delta)
 }
