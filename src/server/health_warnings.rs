@@ -195,6 +195,7 @@ mod tests {
             hint_count: 0,
             clock_offset_us: Some(clock_offset_s * 1_000_000),
             security_status: Default::default(),
+            disk: Default::default(),
         });
         ClusterView {
             node: "a".into(),

@@ -245,7 +245,8 @@ fn leave_that_fills_the_disks_is_cancelled_or_finished_by_a_new_node() {
                 Run { site: site.clone(), tables, items, write_count: 0, has_quorums: true };
             run.write().await;
             site.wait_for_success(3, &Request::new("POST", "/v1/cluster/leave")).await;
-            (0..3).for_each(|node| site.cluster.disk(node).set_free_bytes(Some(3 << 20)));
+            // Only the reserve for deletions and metadata remains.
+            (0..3).for_each(|node| site.cluster.disk(node).set_free_bytes(Some(300_000)));
             let names_remedy = |status: &Value| status["warnings"].to_string().contains("--cancel");
             site.wait_for_status(3, "the status names what blocks the leave", names_remedy).await;
 

@@ -414,7 +414,7 @@ async fn cluster_status_and_ring_are_reported() {
     let member = json!({
         "node": "b", "address": "b:8101", "release": "0.7", "status": "up", "up": true,
         "zone": "zone of b", "weight": 1.0, "partitions": 256, "hints": 0, "clock_offset_us": 0,
-        "access": "off", "secrets": [],
+        "access": "off", "secrets": [], "disk": "fine",
     });
     assert_eq!(cluster["members"][1], member);
     let keys: Vec<_> = cluster.as_object().unwrap().keys().collect();

@@ -385,7 +385,11 @@ fn repairs_that_keep_failing_show_on_every_node_until_they_succeed() {
     sim.run(1_000);
     sim.nodes[2].disk.is_full = true;
     write_items(&mut sim, 0, 2);
-    assert!(sim.run_until(TIMEOUT_MS, |sim| (0..3).all(|node| !is_healthy(sim, node))));
+    let knows_of_failures = |sim: &Simulation, node| {
+        machine(sim, node).membership().members().any(|member| member.failing_repairs > 0)
+    };
+    assert!(sim.run_until(TIMEOUT_MS, |sim| (0..3).all(|node| knows_of_failures(sim, node))));
+    assert!((0..3).all(|node| !is_healthy(&sim, node)));
     assert!((0..3).any(|node| machine(&sim, node).counters().failing_repairs > 0));
     sim.nodes[2].disk.is_full = false;
     assert!(sim.run_until(TIMEOUT_MS, |sim| (0..3).all(|node| is_healthy(sim, node))));

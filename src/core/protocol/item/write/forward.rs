@@ -147,14 +147,12 @@ impl Write {
         let is_ready = |node: &NodeId| {
             backoff.0.get(node).is_none_or(|until_ms| io.now.monotonic_ms >= *until_ms)
         };
-        let untried = || {
-            reachable_nodes
-                .iter()
-                .chain(eligible_nodes)
-                .copied()
-                .filter(|&node| routing.is_untried(io, node))
+        let choose = |nodes: &[NodeId]| {
+            let untried = || nodes.iter().copied().filter(|&node| routing.is_untried(io, node));
+            untried().find(is_ready).or_else(|| untried().next())
         };
-        let Some(node) = untried().find(is_ready).or_else(|| untried().next()) else {
+        // A primary in backoff comes before a fallback, because only it can say that it is full.
+        let Some(node) = choose(&reachable_nodes).or_else(|| choose(eligible_nodes)) else {
             let rejection = match &routing.local_error {
                 None if eligible_nodes.contains(&io.me) => return None,
                 None if routing.has_met_full_disk => Rejection::Storage(StoreError::Full),

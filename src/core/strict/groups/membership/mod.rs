@@ -45,12 +45,12 @@ use status_check::{StatusChecks, StatusEnv};
 impl RaftGroups {
     /// Returns true if no group depends on this node, so that it can be decommissioned.
     pub fn may_leave(&self) -> bool {
-        // A full disk may be unable to record that this node has left a group.
-        let has_left = |group| {
-            self.ctx.departed_groups.contains(group) && self.ctx.full_disks.is_local_disk_full()
-        };
-        let has_groups =
-            !self.groups.running.keys().all(has_left) || !self.groups.dormant.is_empty();
+        // A full or failing disk may be unable to delete the replica of a removed member.
+        let is_disk_bad = self.ctx.full_disks.is_local_disk_full() || self.ctx.has_read_errors();
+        let mut running = self.groups.running.values();
+        let has_groups = !self.groups.dormant.is_empty()
+            || running
+                .any(|group| !is_disk_bad || !group.is_leaving() && !group.core.raft.is_removed());
         let awaits_recovery =
             self.recovery.cloned_groups().next().is_some() || self.recovery.is_resetting();
         !has_groups && !awaits_recovery && !self.layout.is_joining()

@@ -185,7 +185,7 @@ impl SourceFile {
         }
         file::checkpoint(&connection, true).map_err(sqlite_error)?;
         if had_wal {
-            fs::File::open(&wal_path).and_then(|wal| wal.sync_all()).map_err(io_error)?;
+            wal::sync(&wal_path).map_err(io_error)?;
         }
         let free_bytes = file::free_pages(&connection).map_err(sqlite_error)? * file::PAGE_BYTES;
         let used_bytes = fs::metadata(&path).map_err(io_error)?.len().saturating_sub(free_bytes);
@@ -220,8 +220,8 @@ impl SourceFile {
             .execute_batch("PRAGMA journal_mode = WAL")
             .map_err(sqlite_error)?;
         copy.sync_all().map_err(io_error)?;
-        // Closing deletes the original's WAL, unless it is durably empty. Make that durable first, so that a power loss cannot
-        // leave the old WAL beside the new file.
+        // Closing deletes the original's WAL, unless it is durably empty. Make that durable first, so
+        // that a power loss cannot leave the old WAL beside the new file.
         drop(connection);
         let dir = path.parent().expect("a canonical file path has a parent");
         sync_dir(dir).map_err(io_error)?;

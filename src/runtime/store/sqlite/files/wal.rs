@@ -70,6 +70,11 @@ pub fn find_corruption(path: &Path) -> io::Result<Option<&'static str>> {
     }
 }
 
+/// Makes a WAL's content and size durable.
+pub fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
 fn find_corruption_in(mut wal: impl Read) -> io::Result<Option<&'static str>> {
     let mut header = [0; HEADER_BYTES];
     if !try_read_exact(&mut wal, &mut header)? {
