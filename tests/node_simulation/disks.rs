@@ -109,7 +109,7 @@ impl Run {
     async fn damage(&self, node: usize, damage: Damage) {
         let (cluster, disk) = (&self.site.cluster, self.site.cluster.disk(node));
         if damage == Damage::Full {
-            return disk.set_free_bytes(Some(self.site.choose(&[0, 200_000, 3 << 20])));
+            return disk.set_free_bytes(Some(self.site.choose(&[0, 200_000, 1 << 20])));
         }
         // A restart moves the rows from the WALs to the databases, and empties the caches.
         cluster.stop(node).await;
@@ -243,10 +243,15 @@ fn leave_that_fills_the_disks_is_cancelled_or_finished_by_a_new_node() {
             let (tables, items) = (vec!["eventual"], Vec::new());
             let mut run =
                 Run { site: site.clone(), tables, items, write_count: 0, has_quorums: true };
-            run.write().await;
+            // The transfers must exceed the space that the WALs have already.
+            for number in 0..32 {
+                let path = format!("/v1/tables/eventual/items/large{number}");
+                let put = Request::new("PUT", &path).json(json!("x".repeat(500_000)));
+                site.wait_for_success(0, &put).await;
+                run.items.push(path);
+            }
             site.wait_for_success(3, &Request::new("POST", "/v1/cluster/leave")).await;
-            // Only the reserve for deletions and metadata remains.
-            (0..3).for_each(|node| site.cluster.disk(node).set_free_bytes(Some(300_000)));
+            (0..3).for_each(|node| site.cluster.disk(node).set_free_bytes(Some(3 << 20)));
             let names_remedy = |status: &Value| status["warnings"].to_string().contains("--cancel");
             site.wait_for_status(3, "the status names what blocks the leave", names_remedy).await;
 

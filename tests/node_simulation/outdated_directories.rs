@@ -130,8 +130,7 @@ fn directory_older_than_tombstone_gc_resurrects_nothing_and_keeps_sole_replicas(
         site.wait_until_healthy(|_| ()).await;
         wait_for_all(&site, 0, "single/items/k", "", "v").await;
         // The node cannot know whether it had later writes.
-        let loss =
-            json!({"node": "n2", "count": 0, "items": [], "tables": ["single"], "unknown": false});
+        let loss = json!({"node": "n2", "count": 0, "items": [], "tables": ["single"], "unknown": false, "certain": true});
         site.wait_for_status(0, "the loss is reported", |status| status["data_loss"][0] == loss)
             .await;
         wait_for_all(&site, 2, "raw/items/kept", "?r=1", "v").await;

@@ -149,7 +149,7 @@ impl KeyRange {
     /// Returns the part of the range up to and including `key`.
     #[must_use]
     pub fn up_to(mut self, key: &ItemKey) -> Self {
-        self.clamp_end(successor(key).into());
+        self.clamp_end(successor(key));
         self
     }
 

@@ -218,7 +218,8 @@ impl PeerRpc for ChangeLogRequest {
         match self {
             ChangeLogRequest::Read(request) => {
                 machine.node_state.budget.on_request();
-                let lag_ms = machine.missed_writes.lag_ms(io!(machine), &request);
+                let io = io!(machine);
+                let lag_ms = machine.missed_writes.lag_ms(io, &request);
                 machine.peer_requests.on_changes_request(io!(machine), sender, request, lag_ms);
             }
             ChangeLogRequest::Poll(table) => {

@@ -20,7 +20,8 @@ impl Machine {
     pub fn set_read_errors(&mut self, errors: ReadErrors) {
         if errors != self.node_state.read_errors.0 {
             self.node_state.read_errors = (errors, self.node_state.now.monotonic_ms);
-            self.strict.update_topology(io!(self));
+            let io = io!(self);
+            self.strict.update_topology(io);
         }
     }
 

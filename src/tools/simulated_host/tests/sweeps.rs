@@ -45,7 +45,7 @@ fn short_workload(world: &mut World) {
 /// Returns a stopped host with the files and the expectations of `original`.
 fn copy_of(original: &World) -> World {
     // The original's seed would repeat its incarnation.
-    let mut world = small_world(1);
+    let mut world = small_world(original.seed + 1);
     for (path, _) in original.disk.files() {
         let name = path.strip_prefix(original.disk.path()).expect("the file is on its disk");
         world.disk.replace(name, Some(&original.disk.read(&path)));
@@ -119,8 +119,8 @@ fn failed_fsync_during_creation_leaves_no_file_without_a_wal() {
 }
 
 /// Damages a file of a stopped store, and injects `fault` at each call of the next startup.
-fn interrupt_recovery(name: &str, offset: usize, fault: Fault) {
-    let mut world = small_world(0);
+fn interrupt_recovery(name: &str, offset: usize, fault: Fault, seed: u64) {
+    let mut world = small_world(seed);
     world.items.retain(|item| !item.is_strict);
     world.options.checkpoint_pages = 1_000;
     world.start();
@@ -148,7 +148,7 @@ fn interrupt_recovery(name: &str, offset: usize, fault: Fault) {
 fn interrupted_recovery_still_reports_a_loss() {
     // In a WAL, this offset is in the first frame. In a database, it is the type of the schema's page.
     for name in ["items-00.db-wal", "items-00.db"] {
-        interrupt_recovery(name, 100, Fault::AnyError);
+        interrupt_recovery(name, 100, Fault::AnyError, 0);
     }
 }
 
@@ -158,7 +158,9 @@ fn power_loss_during_a_salvage_keeps_the_readable_rows() {
     /// Startup reads this table, which holds no items.
     const PROPERTIES_PAGE: usize = 9 * PAGE_BYTES;
     assert_detects(PlantedBug::SalvagedCopyNotSynced, "an intact write is lost", || {
-        interrupt_recovery("items-00.db", PROPERTIES_PAGE, Fault::Halt)
+        // The seed decides which unsynced writes survive.
+        (0..3)
+            .for_each(|seed| interrupt_recovery("items-00.db", PROPERTIES_PAGE, Fault::Halt, seed))
     });
 }
 

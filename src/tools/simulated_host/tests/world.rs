@@ -32,6 +32,7 @@ pub struct Server {
 }
 
 pub struct World {
+    pub seed: u64,
     pub rng: SeededRng,
     pub disk: Disk,
     pub options: StoreOptions,
@@ -69,6 +70,7 @@ impl World {
         let mut rng = SeededRng::from_seed(seed);
         let disk = Disk::new(rng.next_u64());
         let mut world = World {
+            seed,
             options: random_options(&mut rng, disk.path().join("data")),
             rng,
             disk,
