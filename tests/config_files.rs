@@ -133,4 +133,46 @@ fn diff_and_apply_deploy_a_file() {
     run(&file, &["diff"]).assert_exit_code(7);
     run(&file, &["apply", "--yes"]).assert_exit_code(0);
     run(&file, &["diff"]).assert_exit_code(0);
+
+    install("released/cart-union.wasm");
+    let file = format!("{file}\ntables.t.max_actors = 9");
+    run(&file, &["apply"]).assert_fails(2, "earlier version of the module mine");
+    cluster.wait_for_table("t", &json!({"max_actors": 20}));
+    run(&file, &["apply", "--confirm", "mine"]).assert_exit_code(0);
+    run(&file, &["diff"]).assert_exit_code(0);
+}
+
+#[test]
+fn apply_makes_the_same_edit_as_a_reload() {
+    let cluster = start_detached("[tables.t]\nreconciler = 'or-set'\nmax_actors = 9");
+    let (node, path) = (&cluster.nodes[0], cluster.nodes[0].dir.join("node.toml"));
+    let edit =
+        |settings: &str| node.configure(&cluster.seeds(), &format!("[tables.t]\n{settings}"));
+    let run = |arguments: &[&str]| {
+        node.cli(&[&["config"], arguments, &[path.to_str().expect("UTF-8")]].concat())
+    };
+    let operations = format!("{}/operations?w=3", item_url("t", "k"));
+    cluster.client(0).post(&operations, r#"{"add":"red"}"#).assert_status(200);
+
+    // The reload after `apply` repeats neither the addition nor the removal.
+    edit("reconciler = 'or-set'\nexpire_after = '1h'");
+    run(&["apply", "--yes"]).assert_exit_code(0);
+    cluster.wait_for_table("t", &json!({"expire_after": "1h", "max_actors": 20}));
+    let patch = r#"{"expire_after":null,"max_actors":7}"#;
+    cluster.client(0).patch("/v1/tables/t", patch).assert_status(200);
+    edit("reconciler = 'or-set'\nexpire_after = '1h'\nmax_siblings = 5");
+    node.reload();
+    cluster.wait_for_table("t", &json!({"expire_after": null, "max_actors": 7, "max_siblings": 5}));
+
+    // A rejected removal is drift, and the logged remedy applies it.
+    edit("expire_after = '1h'\nmax_siblings = 5");
+    node.reload();
+    node.wait_for_log("--confirm t");
+    node.wait_for_log("tables.t.reconciler is not set in the file, but or-set in the cluster");
+    assert!(run(&["diff"]).assert_exit_code(7).text().contains("tables.t.reconciler"));
+    run(&["apply", "--confirm", "t"]).assert_exit_code(0);
+    node.wait_for_log("matches the cluster again");
+    edit("expire_after = '1h'\nmax_siblings = 6");
+    node.reload();
+    cluster.wait_for_table("t", &json!({"reconciler": "none", "max_siblings": 6, "max_actors": 7}));
 }

@@ -53,6 +53,14 @@ fn as_json(section: &impl Serialize) -> Value {
 }
 
 impl Config {
+    /// Returns whether the file has settings besides its tables and modules.
+    pub fn is_node_file(&self) -> bool {
+        self.origins.iter().any(|(key, source)| {
+            matches!(source, SettingSource::File(_))
+                && !matches!(key.split('.').next(), Some("tables" | "reconcilers"))
+        })
+    }
+
     /// Returns all effective settings by section, omitting table settings that are left at their
     /// defaults.
     pub fn settings(&self) -> Vec<Setting> {

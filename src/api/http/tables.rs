@@ -21,8 +21,10 @@ use kinfold_cluster::catalog::settings::{
 };
 use kinfold_cluster::catalog::table_spec;
 use kinfold_cluster::catalog::{
-    CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
+    CatalogChange, ChangeOutcome, HIDDEN_SETTINGS_FORMAT_VERSION, Table, TableDefinition,
+    consistency, table_changes,
 };
+use kinfold_cluster::config_file::TableSection;
 use kinfold_node::{AdminError, Node, cluster_events};
 use kinfold_replication::successor;
 use serde_json::{Map, Value, json};
@@ -164,7 +166,10 @@ impl Endpoint {
       },
       {
         "name": "Prefer", "in": "header", "schema": {"type": "string", "examples": ["keep-indexes"]},
-        "description": "With `keep-indexes`, `indexes` adds to the table's indexes and drops none."
+        "description": [
+          "With `keep-indexes`, `indexes` adds to the table's indexes and drops none.",
+          "`config-file` is for `kinfold config apply`."
+        ]
       }
     ]
   },
@@ -237,6 +242,10 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
             let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(node))?;
             let mut document = describe_table(node, &name, &table.definition);
             document.insert("folds_with".into(), active_module_json(table));
+            if omitted::config_file_omissions(&request.parts.headers).is_some() {
+                document
+                    .insert("config_file".into(), json!(node.readiness.table_declaration(&name)));
+            }
             Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
         }
     }
@@ -295,6 +304,7 @@ async fn create_or_update(
     }
 
     preserve_standby(existing_table.as_deref(), &mut body)?;
+    let specified: Vec<String> = body.keys().cloned().collect();
     let (definition, omission_warning) = new_definition(node, request, current, body)?;
     if definition.schema.is_none() && !table_spec::is_valid_name(&name) {
         return Err(invalid_name());
@@ -306,13 +316,19 @@ async fn create_or_update(
         Some(current) => Some(current.clone()),
         None => definition.schema.is_none().then(|| omitted::defaults_for(&definition)),
     };
+    let file_edit = omitted::config_file_omissions(&request.parts.headers).map(|omissions| {
+        let explicit = specified.into_iter().filter(|name| !omissions.contains(name)).collect();
+        let logs_edits = node.cluster.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
+        let section = TableSection::new(definition.clone(), &explicit);
+        section.deployment(&node.cluster.catalog(), &name, &omissions, logs_edits)
+    });
     // Publish even an unchanged definition: this may be the retry of a change whose response was
     // lost.
     let change = CatalogChange::SetTable {
         name: name.as_str().into(),
         definition: definition.clone(),
         base: base.map(Box::new),
-        file_edit: None,
+        file_edit,
     };
     let is_confirmed = query.get("confirm") == Some(name.as_str());
     let (mut warnings, coverage) = node

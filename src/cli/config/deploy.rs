@@ -1,19 +1,19 @@
 //! `kinfold config diff` and `kinfold config apply`: compare a config file's tables and modules with
 //! a running cluster, and apply the differences through the HTTP API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Args;
 use hyper::Method;
-use hyper::header::IF_NONE_MATCH;
+use hyper::header::{HeaderName, IF_NONE_MATCH};
 use kinfold_client::{Client, Request};
 use kinfold_cluster::catalog::table_changes::{self, SettingsPatch};
 use kinfold_cluster::catalog::{Digest, TableDefinition, table_spec};
-use kinfold_cluster::config_file::{Difference, SectionName};
-use kinfold_node::config_file::ConfigFile;
+use kinfold_cluster::config_file::{Declaration, Difference, SectionName};
+use kinfold_node::config_file::{ConfigFile, ConfigModule};
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
@@ -24,14 +24,17 @@ use crate::cli::table::{set, table_path};
 use crate::config::{Config, DEFAULT_LISTEN, NodeSettings};
 
 pub const DIFF_HELP: &str = "\
-Only the tables, settings and modules that the file specifies are compared. The exit code is 0
-if nothing differs, and 7 if something does.";
+Compares the tables, settings and modules that the file specifies, and the settings that it has
+removed. The exit code is 0 if nothing differs, and 7 if something does.";
 
 pub const APPLY_HELP: &str = "\
 Uploads the modules that differ, then creates the missing tables and changes the settings that
-differ. It deletes no table, and keeps the settings that the file omits. Each change has the
-checks of `kinfold reconciler push` or `kinfold table set`. The command stops at the first
-rejected change, and is safe to repeat.";
+differ. It deletes no table. Like a reload, it resets a setting that was removed from the nodes'
+file. Each change has the checks of `kinfold reconciler push` or `kinfold table set`, and going back
+to an earlier version of a module needs confirmation. The command stops at the first rejected
+change, and is safe to repeat.";
+
+const PREFER: HeaderName = HeaderName::from_static("prefer");
 
 #[derive(Args, Debug)]
 pub struct DiffArgs {
@@ -52,17 +55,20 @@ pub struct ApplyArgs {
 }
 
 impl ApplyArgs {
+    fn is_confirmed(&self, name: &str) -> bool {
+        self.yes || self.confirm.iter().any(|confirmed| confirmed == name)
+    }
+
     /// Adds the `confirm` parameter to a request if the change of `name` is confirmed.
     fn confirm(&self, request: Request, name: &str) -> Request {
-        let is_confirmed = self.yes || self.confirm.iter().any(|confirmed| confirmed == name);
-        if is_confirmed { request.query("confirm", name) } else { request }
+        if self.is_confirmed(name) { request.query("confirm", name) } else { request }
     }
 }
 
 /// Prints the differences, and fails if there are any.
 pub async fn diff(global_args: &GlobalArgs, args: &DiffArgs) -> Result<(), CliError> {
     let output = global_args.output();
-    let comparison = Comparison::new(&global_args.client()?, read_file(&args.file)?).await?;
+    let comparison = Comparison::new(&global_args.client()?, &args.file).await?;
     if !output.json {
         for difference in &comparison.differences {
             output.line(&output::escape_controls(&difference.to_string()))?;
@@ -80,7 +86,7 @@ pub async fn diff(global_args: &GlobalArgs, args: &DiffArgs) -> Result<(), CliEr
 pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), CliError> {
     let output = global_args.output();
     let client = global_args.client_with_timeout(Some(push::UPLOAD_TIMEOUT_MS))?;
-    let comparison = Comparison::new(&client, read_file(&args.file)?).await?;
+    let comparison = Comparison::new(&client, &args.file).await?;
     let file = &comparison.file;
     let is_declared =
         |name: &str| file.tables.contains_key(name) || comparison.has_module_file(name);
@@ -89,6 +95,17 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
             "--confirm is {name:?}, but {} has no such table or module; nothing was changed",
             file.path
         )));
+    }
+    for ConfigModule { name, path, digest, .. } in &file.modules {
+        if comparison.earlier_versions.contains(&(name.clone(), *digest))
+            && !args.is_confirmed(name)
+        {
+            return Err(CliError::Usage(format!(
+                "{} is an earlier version of the module {name}, so nothing was changed; replace it \
+                 with the current version, or go back to it with --yes or --confirm {name}",
+                path.display()
+            )));
+        }
     }
     for name in file.tables.keys() {
         let result = comparison
@@ -115,13 +132,16 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
         let reply = client.send(args.confirm(request, name)).await?;
         let reply = expect_change_applied(&output, reply)
             .inspect_err(|_| output::warn(&format!("stopped at table {name}")))?;
-        output.report(&description)?;
-        set::print_warnings(&reply.json()?);
+        if let Some(description) = description {
+            output.report(&description)?;
+            set::print_warnings(&reply.json()?);
+        }
     }
     comparison.print_result(&output)
 }
 
-fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
+/// Reads a file, and returns whether it is a node's file.
+fn read_file(path: &Path) -> Result<(ConfigFile, bool), CliError> {
     // A file that all nodes share leaves the name and addresses to flags.
     let node = NodeSettings {
         name: Some("any".to_owned()),
@@ -133,38 +153,80 @@ fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
     if config.tables.is_empty() && config.reconcilers.is_empty() {
         output::warn(&format!("{} has no [tables] or [reconcilers] to compare", config.file));
     }
+    let is_node_file = config.is_node_file();
     crate::server::config_file(&config)
+        .map(|file| (file, is_node_file))
         .map_err(|source| CliError::BadConfig { file: config.file, source })
 }
 
 /// A config file, and the cluster's versions of what it mentions.
 struct Comparison {
     file: ConfigFile,
-    tables: BTreeMap<Arc<str>, TableDefinition>,
+    is_node_file: bool,
+    tables: BTreeMap<Arc<str>, ClusterTable>,
     modules: BTreeMap<Arc<str>, Digest>,
+    /// The versions of the file's modules that the cluster has replaced.
+    earlier_versions: BTreeSet<(Arc<str>, Digest)>,
     differences: Vec<Difference>,
 }
 
+struct ClusterTable {
+    definition: TableDefinition,
+    /// `None` if the node runs a release before 0.7.
+    declaration: Option<Declaration>,
+}
+
 impl Comparison {
-    async fn new(client: &Client, file: ConfigFile) -> Result<Self, CliError> {
-        let (mut tables, mut modules, mut differences) =
-            (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    async fn new(client: &Client, path: &Path) -> Result<Self, CliError> {
+        let (file, is_node_file) = read_file(path)?;
+        let (mut tables, mut modules) = (BTreeMap::new(), BTreeMap::new());
+        let (mut earlier_versions, mut differences) = (BTreeSet::new(), Vec::new());
         for module in &file.modules {
-            let current = fetch_digest(client, &module.name).await?;
+            let (current, earlier) = fetch_digests(client, &module.name).await?;
             differences.extend(Difference::of_module(&module.name, module.digest, current));
             modules.extend(current.map(|digest| (module.name.clone(), digest)));
+            earlier_versions
+                .extend(earlier.into_iter().map(|digest| (module.name.clone(), digest)));
         }
         for (name, section) in &file.tables {
-            let current = fetch_table(client, name).await?;
-            differences.extend(Difference::of_table(name, section, current.as_ref()));
-            for module in new_modules(section.definition(), current.as_ref()) {
-                modules.extend(
-                    fetch_digest(client, module).await?.map(|digest| (module.clone(), digest)),
-                );
+            let table = fetch_table(client, name).await?;
+            let current = table.as_ref().map(|table| &table.definition);
+            for module in new_modules(section.definition(), current) {
+                let (current, _) = fetch_digests(client, module).await?;
+                modules.extend(current.map(|digest| (module.clone(), digest)));
             }
-            tables.extend(current.map(|definition| (name.clone(), definition)));
+            tables.extend(table.map(|table| (name.clone(), table)));
         }
-        Ok(Comparison { file, tables, modules, differences })
+        let mut this =
+            Comparison { file, is_node_file, tables, modules, earlier_versions, differences };
+        for (name, section) in &this.file.tables {
+            let differences =
+                Difference::of_table(name, section, &this.removals(name), this.current(name));
+            this.differences.extend(differences);
+        }
+        Ok(this)
+    }
+
+    fn current(&self, name: &str) -> Option<&TableDefinition> {
+        self.tables.get(name).map(|table| &table.definition)
+    }
+
+    fn declaration(&self, name: &str) -> Option<&Declaration> {
+        self.tables.get(name)?.declaration.as_ref()
+    }
+
+    /// Returns the settings that the file has removed from a table's section.
+    fn removals(&self, name: &str) -> BTreeSet<String> {
+        let removals =
+            |declared: &Declaration| declared.removals(&self.file.tables[name], self.is_node_file);
+        self.declaration(name).map(removals).unwrap_or_default()
+    }
+
+    /// Returns a section's settings, with `null` for the removed ones.
+    fn patch(&self, name: &str) -> SettingsPatch {
+        let mut patch = self.file.tables[name].settings().clone();
+        patch.extend(self.removals(name).into_iter().map(|setting| (setting, Value::Null)));
+        patch
     }
 
     fn has_module_file(&self, name: &str) -> bool {
@@ -173,7 +235,7 @@ impl Comparison {
 
     /// Fails if the cluster is certain to reject a table, even with confirmation.
     fn check_table(&self, name: &str) -> anyhow::Result<()> {
-        let (section, current) = (&self.file.tables[name], self.tables.get(name));
+        let (section, current) = (&self.file.tables[name], self.current(name));
         for module in new_modules(section.definition(), current) {
             anyhow::ensure!(
                 self.modules.contains_key(module) || self.has_module_file(module),
@@ -181,37 +243,42 @@ impl Comparison {
             );
         }
         if let Some(current) = current {
-            let new = table_changes::apply(current, section.settings().clone())?;
+            let new = table_changes::apply(current, self.patch(name))?;
             table_changes::check_replacement(name, current, &new)?;
         }
         Ok(())
     }
 
-    /// Returns the request that makes a table match its section, and a description of its effect.
-    /// Returns `None` if the table matches already.
-    fn table_change(&self, name: &Arc<str>) -> Result<Option<(Request, String)>, CliError> {
-        let mut settings = self.file.tables[name].settings().clone();
+    /// Returns the request that makes a table match its section and logs that edit, and a description
+    /// of the change if there is one. Returns `None` if nothing is left to do.
+    fn table_change(&self, name: &Arc<str>) -> Result<Option<(Request, Option<String>)>, CliError> {
+        let (section, removals) = (&self.file.tables[name], self.removals(name));
+        let mut settings = self.patch(name);
         let (request, description) = if self.tables.contains_key(name) {
-            let section = SectionName::Table(name.clone());
-            let (mut patch, mut description) = (SettingsPatch::new(), format!("updated {section}"));
-            for Difference { setting, file, cluster, .. } in
-                self.differences.iter().filter(|difference| difference.section == section)
-            {
-                let setting = setting.as_deref().unwrap_or_default();
-                patch.extend(settings.remove_entry(setting));
-                description += &format!("\n  {setting}: {cluster} → {file}");
-            }
-            if patch.is_empty() {
+            let section_name = SectionName::Table(name.clone());
+            let differences = self.differences.iter().filter(|other| other.section == section_name);
+            let lines: String = differences
+                .map(|Difference { setting, file, cluster, .. }| {
+                    format!("\n  {}: {cluster} → {file}", setting.as_deref().unwrap_or_default())
+                })
+                .collect();
+            let is_logged =
+                self.declaration(name).is_none_or(|declared| declared.contains(section));
+            if lines.is_empty() && removals.is_empty() && is_logged {
                 return Ok(None);
             }
-            settings = patch;
+            let description = (!lines.is_empty()).then(|| format!("updated {section_name}{lines}"));
             (Request::new(Method::PATCH, table_path(name)), description)
         } else {
             settings.retain(|_, value| !value.is_null());
             let request = Request::new(Method::PUT, table_path(name)).header(IF_NONE_MATCH, "*")?;
-            (request, format!("created table {name}"))
+            (request, Some(format!("created table {name}")))
         };
-        let request = request.body(Value::Object(settings).to_string());
+        let omissions = section.omissions(&removals, self.is_node_file);
+        let preferences =
+            omissions.iter().fold("config-file".to_owned(), |text, name| text + ", omit=" + name);
+        let request =
+            request.header(PREFER, &preferences)?.body(Value::Object(settings).to_string());
         Ok(Some((request.content_type("application/json")?, description)))
     }
 
@@ -237,28 +304,38 @@ fn new_modules<'d>(
     definition.module_names().filter(|name| !is_used(*name)).collect()
 }
 
-/// Returns a table's definition, or `None` if the table does not exist.
-async fn fetch_table(client: &Client, name: &str) -> Result<Option<TableDefinition>, CliError> {
-    let reply = client.get(&table_path(name)).await?;
+/// Returns a table, or `None` if it does not exist.
+async fn fetch_table(client: &Client, name: &str) -> Result<Option<ClusterTable>, CliError> {
+    let request = Request::new(Method::GET, table_path(name)).header(PREFER, "config-file")?;
+    let reply = client.send(request).await?;
     if reply.problem().code == "no_such_table" {
         return Ok(None);
     }
-    // Ignore the fields that are not settings, and the settings of later releases.
     let mut settings: SettingsPatch = expect_success(reply)?.json()?;
+    let declaration = settings.remove("config_file").unwrap_or_default();
+    // Ignore the fields that are not settings, and the settings of later releases.
     settings.retain(|name, _| table_spec::setting_format_version(name).is_some());
-    serde_json::from_value(Value::Object(settings)).map(Some).map_err(|error| {
-        CliError::Usage(format!(
-            "cannot read the table {name}: {error}; use the CLI of the cluster's release"
-        ))
-    })
+    let (definition, declaration) = serde_json::from_value(json!([settings, declaration]))
+        .map_err(|error| {
+            CliError::Usage(format!(
+                "cannot read the table {name}: {error}; use the CLI of the cluster's release"
+            ))
+        })?;
+    Ok(Some(ClusterTable { definition, declaration }))
 }
 
-/// Returns the digest of a module's current version, or `None` if the module does not exist.
-async fn fetch_digest(client: &Client, name: &str) -> Result<Option<Digest>, CliError> {
+/// Returns the digest of a module's current version if it exists, and those of its other versions.
+async fn fetch_digests(
+    client: &Client,
+    name: &str,
+) -> Result<(Option<Digest>, Vec<Digest>), CliError> {
     let reply = client.get(&reconciler_path(name)).await?;
     if reply.problem().code == "no_such_reconciler" {
-        return Ok(None);
+        return Ok((None, Vec::new()));
     }
     let module: Value = expect_success(reply)?.json()?;
-    Ok(module["digest"].as_str().and_then(|digest| digest.parse().ok()))
+    let digest = |version: &Value| version["digest"].as_str()?.parse::<Digest>().ok();
+    let current = digest(&module);
+    let versions = module["versions"].as_array().into_iter().flatten().filter_map(digest);
+    Ok((current, versions.filter(|version| Some(*version) != current).collect()))
 }

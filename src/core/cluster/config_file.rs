@@ -7,12 +7,14 @@
 //!
 //! - An unedited file, such as that of a new or wiped node, only creates the tables and modules that
 //!   the cluster has never had. If several files declare one, [`preferred_creator`] picks the node.
-//! - Adding, changing or removing a setting is an edit, whatever its default. An edit changes only
-//!   that setting.
-//! - An edit takes effect on the first node that reads it. The others recognize it, and change
-//!   nothing.
+//! - Adding, changing or removing settings is an edit, whatever their defaults. It is applied
+//!   completely or not at all. It changes only those settings, except that files set `n`, `r` and `w`
+//!   together.
+//! - An edit takes effect on the first node that reads it, or by `kinfold config apply`. The other
+//!   nodes recognize it, and change nothing.
 
 mod applied;
+mod deployment;
 mod drift;
 mod plan;
 #[cfg(test)]
@@ -25,12 +27,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::applied::{AppliedFile, AppliedRecords, AppliedSection};
+pub use self::deployment::Declaration;
 pub use self::drift::{ConfigReport, Difference, MAX_REPORTED_DIFFERENCES};
 pub use self::plan::{TablePlan, plan_table, preferred_creator};
 use crate::catalog::TableDefinition;
 use crate::catalog::consistency::EVENTUAL_ONLY_SETTINGS;
 use crate::catalog::settings::{DELETION_PROTECTION_SETTING, SETTINGS, SettingType};
 use crate::catalog::table_changes::SettingsPatch;
+
+/// The settings that are safe only in combination, so that two files' values must not mix.
+const QUORUM_SETTINGS: [&str; 3] = ["n", "r", "w"];
 
 /// What a section of a config file declares.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

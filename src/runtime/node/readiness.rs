@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kinfold_cluster::config_file::Declaration;
 use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::message::Rejection;
 
@@ -75,6 +76,11 @@ impl Readiness {
         self.check()?;
         let reason = self.config_status.deferred_table(&self.cluster.catalog());
         reason.map_or(Ok(()), |reason| Err(NotReadyError::TableDeferred(reason)))
+    }
+
+    /// Returns what config files have last declared for the table `name`.
+    pub fn table_declaration(&self, name: &str) -> Declaration {
+        Declaration::new(&self.cluster.catalog(), name, self.config_status.pending_removals(name))
     }
 
     /// Returns why the config file's table `name` is not created yet, if that is still expected.

@@ -3,9 +3,11 @@
 //! Applications often redefine their tables at startup. That must not cancel a restore or a
 //! migration, or take anything from a table with deletion protection.
 
+use std::collections::BTreeSet;
+
 use hyper::HeaderMap;
 use kinfold_cluster::catalog::TableDefinition;
-use kinfold_cluster::catalog::settings::DELETION_PROTECTION_SETTING;
+use kinfold_cluster::catalog::settings::{DELETION_PROTECTION_SETTING, SETTINGS};
 use kinfold_cluster::catalog::table_changes::{self, SettingsPatch};
 use serde_json::Value;
 
@@ -13,11 +15,23 @@ use crate::headers::PREFER;
 
 const INDEXES_SETTING: &str = "indexes";
 
+fn preferences(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(str::trim)
+}
+
 /// Returns whether a request has the header `Prefer: keep-indexes`.
 pub fn prefers_keeping_indexes(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
-    let mut preferences = values.flat_map(|value| value.split(','));
-    preferences.any(|preference| preference.trim().eq_ignore_ascii_case("keep-indexes"))
+    preferences(headers).any(|preference| preference.eq_ignore_ascii_case("keep-indexes"))
+}
+
+/// If a request has `Prefer: config-file`, returns the settings that it lists as `omit=SETTING`.
+pub fn config_file_omissions(headers: &HeaderMap) -> Option<BTreeSet<String>> {
+    let names = preferences(headers).filter_map(|preference| preference.strip_prefix("omit="));
+    let settings = names.filter(|name| SETTINGS.iter().any(|setting| setting.name == *name));
+    preferences(headers)
+        .any(|preference| preference.eq_ignore_ascii_case("config-file"))
+        .then(|| settings.map(str::to_owned).collect())
 }
 
 /// Adds the current indexes that the body's `indexes` object omits, and returns their names.

@@ -391,7 +391,7 @@ impl Catalog {
         let required_modules = self.validate_change(change)?;
         let mut outcome = ChangeOutcome::default();
         match change {
-            CatalogChange::SetTable { name, file_edit: Some(edit), .. }
+            CatalogChange::SetTable { name, base: None, file_edit: Some(edit), .. }
                 if edit.planned_at != self.table_revision(name) => {}
             CatalogChange::SetTable { name, definition, base, file_edit } => {
                 outcome.was_created = self.table(name).is_none();

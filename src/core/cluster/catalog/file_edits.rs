@@ -3,11 +3,15 @@
 //! An edit reaches the nodes one at a time. The log lets the later nodes recognize it, so that they
 //! do not undo a change that was made in between. It is kept in hidden settings, which earlier
 //! releases preserve and ignore.
+//!
+//! Each setting has its own log. An edit appends to all of the table's logs, so the entries of one
+//! *age*, counted from the newest, are one version of the section.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::settings::SETTINGS;
 use super::{Catalog, Digest, HIDDEN_SETTINGS_FORMAT_VERSION};
 
 /// The hidden setting of a table that a config file has created or edited.
@@ -15,7 +19,7 @@ pub(super) const DECLARED_SETTING: &str = "config file";
 /// The bit that replaces [`DECLARED_SETTING`] in the version of a dropped table. Such an entry has
 /// no settings, and a new field would prevent a downgrade.
 pub(super) const DECLARED_VERSION_BIT: u64 = 1 << 48;
-/// Maximum number of logged edits per setting, at about 50 bytes each. A node whose file lags
+/// Maximum number of logged edits per table, at about 50 bytes per setting. A node whose file lags
 /// further behind takes an old edit for a new one.
 pub(crate) const MAX_LOGGED_EDITS: usize = 16;
 
@@ -43,11 +47,14 @@ impl EditLog {
         (1..=self.last).rev().zip(self.edits.iter().copied())
     }
 
-    /// Returns the number of the first edit after `position` that set `value`, if there is one.
-    pub fn find_after(&self, position: u64, value: Fingerprint) -> Option<u64> {
-        let edits =
-            self.numbered().filter(|(number, (_, new))| *number > position && *new == value);
-        edits.map(|(number, _)| number).min()
+    /// Returns the value that files declared last, or `None` if nothing is logged.
+    pub fn newest(&self) -> Option<Fingerprint> {
+        self.edits.first().map(|(_, new)| *new)
+    }
+
+    /// Returns the number of the edit of this age, if it left the setting at `value`.
+    pub fn number_if(&self, age: usize, value: Fingerprint) -> Option<u64> {
+        self.numbered().nth(age).filter(|(_, (_, new))| *new == value).map(|(number, _)| number)
     }
 
     /// Returns the latest position at which files had `value`, or `None` if no edit mentions it.
@@ -64,7 +71,7 @@ impl EditLog {
     }
 
     /// Appends an edit, and evicts the oldest one beyond [`MAX_LOGGED_EDITS`].
-    pub fn push(&mut self, old: Fingerprint, new: Fingerprint) {
+    fn push(&mut self, old: Fingerprint, new: Fingerprint) {
         self.last = self.last.saturating_add(1);
         self.edits.insert(0, (old, new));
         self.edits.truncate(MAX_LOGGED_EDITS);
@@ -75,7 +82,7 @@ impl EditLog {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileEdit {
     /// The table's generation and version when the edit was planned. If they have changed since,
-    /// the edit does nothing, and must be planned again.
+    /// an edit without a base does nothing, and must be planned again.
     pub(crate) planned_at: Option<(u64, u64)>,
     /// The new logs by setting, or `None` if a member's release would discard them.
     pub(crate) logs: Option<BTreeMap<String, EditLog>>,
@@ -100,10 +107,38 @@ impl Catalog {
     }
 
     /// Returns the edits that config files have made to a setting since the table was created.
-    pub(crate) fn edit_log(&self, table: &str, setting: &str) -> EditLog {
+    fn edit_log(&self, table: &str, setting: &str) -> EditLog {
         let settings = self.tables.get(table).and_then(|table| table.entry().settings.as_ref());
         let log = settings.and_then(|settings| settings.get(log_setting(setting).as_str()));
         log.and_then(|log| serde_json::from_str(&log.value).ok()).unwrap_or_default()
+    }
+
+    /// Returns the log of each setting that has one.
+    pub(crate) fn edit_logs(&self, table: &str) -> BTreeMap<String, EditLog> {
+        let logs =
+            SETTINGS.iter().map(|setting| (setting.name, self.edit_log(table, setting.name)));
+        logs.filter(|(_, log)| log.last > 0).map(|(name, log)| (name.to_owned(), log)).collect()
+    }
+
+    /// Returns the edit that logs these old and new values. The other settings keep theirs.
+    pub(crate) fn file_edit(
+        &self,
+        table: &str,
+        changes: BTreeMap<String, (Fingerprint, Fingerprint)>,
+        logs_edits: bool,
+    ) -> Box<FileEdit> {
+        let mut logs = self.edit_logs(table);
+        for (_, log) in logs.iter_mut().filter(|(setting, _)| !changes.contains_key(*setting)) {
+            let value = log.newest().flatten();
+            log.push(value, value);
+        }
+        for (setting, (old, new)) in changes {
+            logs.entry(setting).or_default().push(old, new);
+        }
+        Box::new(FileEdit {
+            planned_at: self.table_revision(table),
+            logs: logs_edits.then_some(logs),
+        })
     }
 
     /// Stores the logs of an edit that has just been applied to the table.

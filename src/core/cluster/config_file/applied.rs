@@ -4,7 +4,7 @@
 //! tell a default from an explicit value. It is kept up to date for a downgrade. The current record
 //! has the digest of that one, which reveals whether an earlier release has applied edits since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -89,6 +89,13 @@ impl AppliedFile {
     /// Records that a section needs no further change.
     pub fn update(&mut self, name: &Arc<str>, section: AppliedSection) {
         self.0.insert(name.clone(), section);
+    }
+
+    /// Returns the settings that the last applied version of a section had, and `section` omits.
+    pub fn pending_removals(&self, name: &str, section: &TableSection) -> BTreeSet<String> {
+        let applied = self.0.get(name).and_then(|applied| applied.settings.as_ref());
+        let settings = applied.into_iter().flat_map(BTreeMap::keys);
+        settings.filter(|setting| !section.settings.contains_key(*setting)).cloned().collect()
     }
 
     /// Records the removal of the sections that `tables` lacks, which changes no table.

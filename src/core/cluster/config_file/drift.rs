@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{SectionName, TableSection, effective_settings};
-use crate::catalog::{Digest, TableDefinition};
+use crate::catalog::table_changes::SettingsPatch;
+use crate::catalog::{Digest, QuorumSize, TableDefinition};
 
 /// Maximum number of differences that a node lists, which bounds its status, log and metric series.
 /// The rest are only counted.
@@ -31,10 +32,12 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Compares a section's explicit settings with the cluster's table, which may be missing.
+    /// Compares a section's explicit settings with the cluster's table, which may be missing. The
+    /// settings in `removals` must have their defaults.
     pub fn of_table(
         name: &Arc<str>,
         section: &TableSection,
+        removals: &BTreeSet<String>,
         current: Option<&TableDefinition>,
     ) -> Vec<Self> {
         let difference = |setting, file, cluster| Difference {
@@ -43,13 +46,24 @@ impl Difference {
             file,
             cluster,
         };
-        let Some(current) = current.map(effective_settings) else {
+        let Some(current) = current else {
             return vec![difference(None, "defined".to_owned(), MISSING.to_owned())];
         };
-        let differences = section.settings.iter().filter_map(|(setting, value)| {
-            let current = current.get(setting).unwrap_or(&Value::Null);
-            (value != current)
-                .then(|| difference(Some(setting.clone()), display(value), display(current)))
+        let (wanted, actual) =
+            (effective_settings(&section.definition), effective_settings(current));
+        let is_same_quorum = |file: QuorumSize, cluster: QuorumSize| {
+            file.resolve(current.n) == cluster.resolve(current.n)
+        };
+        let differences = section.settings.keys().chain(removals).filter_map(|setting| {
+            let is_equal = match setting.as_str() {
+                "r" => is_same_quorum(section.definition.r, current.r),
+                "w" => is_same_quorum(section.definition.w, current.w),
+                _ => wanted.get(setting) == actual.get(setting),
+            };
+            let show =
+                |values: &SettingsPatch| display(values.get(setting).unwrap_or(&Value::Null));
+            (!is_equal)
+                .then(|| difference(Some(setting.clone()), show(&section.settings), show(&actual)))
         });
         differences.collect()
     }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::applied::{SettingTexts, to_texts};
+use super::applied::to_texts;
 use super::{
-    AppliedFile, AppliedSection, ConfigReport, SectionName, TableSection, effective_settings,
+    AppliedFile, AppliedSection, ConfigReport, QUORUM_SETTINGS, SectionName, TableSection,
+    effective_settings,
 };
-use crate::catalog::file_edits::{EditLog, FileEdit, fingerprint};
-use crate::catalog::settings::SETTINGS;
-use crate::catalog::table_changes::{self, SettingsPatch};
+use crate::catalog::file_edits::{MAX_LOGGED_EDITS, fingerprint};
+use crate::catalog::table_changes;
 use crate::catalog::table_spec::TableSpecError;
 use crate::catalog::{Catalog, CatalogChange};
 
@@ -45,9 +45,14 @@ pub fn plan_table(
         let settings = Some(new.clone());
         Ok(TablePlan::Done(AppliedSection { settings, generation: Some(generation), positions }))
     };
-    let change = |definition, logs| {
-        let planned_at = catalog.table_revision(name);
-        let file_edit = Some(Box::new(FileEdit { planned_at, logs: logs_edits.then_some(logs) }));
+    let logs = catalog.edit_logs(name);
+    let value = |setting: &str| fingerprint(new.get(setting));
+    let change = |definition, mut changes: BTreeMap<_, _>| {
+        // A later edit of a quorum setting needs to know the other two.
+        for setting in QUORUM_SETTINGS.into_iter().filter(|setting| !logs.contains_key(*setting)) {
+            changes.entry(setting.to_owned()).or_insert((value(setting), value(setting)));
+        }
+        let file_edit = Some(catalog.file_edit(name, changes, logs_edits));
         Box::new(CatalogChange::SetTable { name: name.clone(), definition, base: None, file_edit })
     };
 
@@ -58,7 +63,8 @@ pub fn plan_table(
         if catalog.is_deleted(name) && (!is_added || is_late) {
             return done(BTreeMap::new());
         }
-        let creation = change(section.definition.clone(), initial_logs(&new));
+        let changes = new.keys().map(|setting| (setting.clone(), (None, value(setting))));
+        let creation = change(section.definition.clone(), changes.collect());
         let is_unedited = applied.settings.as_ref() == Some(&new);
         return Ok(if is_unedited {
             TablePlan::Initialize(creation)
@@ -67,52 +73,60 @@ pub fn plan_table(
         });
     };
 
-    // Separate the edits that another node has applied from the new ones.
     let mut positions = log_positions(name, &applied, catalog);
-    let old = applied.settings.unwrap_or_default();
-    let (mut patch, mut logs) = (SettingsPatch::new(), BTreeMap::new());
-    let settings: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-    for setting in settings.into_iter().filter(|setting| old.get(*setting) != new.get(*setting)) {
-        let (from, to) = (fingerprint(old.get(setting)), fingerprint(new.get(setting)));
-        let mut log = catalog.edit_log(name, setting);
-        // A file that agrees with a change made through the API is ahead of all logged edits.
-        let is_ahead = log.position_of(from).is_none()
-            && old.get(setting) == to_texts(&effective_settings(current)).get(setting);
-        match log.find_after(positions.get(setting).copied().unwrap_or(0), to) {
-            Some(number) if !is_ahead => {
-                positions.insert(setting.clone(), number);
-            }
-            _ => {
-                log.push(from, to);
-                logs.insert(setting.clone(), log);
-                patch.insert(
-                    setting.clone(),
-                    section.settings.get(setting).cloned().unwrap_or_default(),
-                );
-            }
-        }
-    }
-
-    // An edit is logged even if the table has its value already, because it may reach other nodes
-    // after the next change.
-    let needs_log = !logs.is_empty() || (is_added && !catalog.is_declared_in_file(name));
-    if !needs_log {
+    let (old, actual) =
+        (applied.settings.unwrap_or_default(), to_texts(&effective_settings(current)));
+    let edited =
+        old.keys().chain(new.keys()).filter(|setting| old.get(*setting) != new.get(*setting));
+    let edited: BTreeSet<&str> = edited.map(String::as_str).collect();
+    // Whether the version of this age has the setting's new value, and follows the node's previous one.
+    let is_logged = |setting: &str, age| {
+        logs.get(setting).is_some_and(|log| {
+            // A file that agrees with a change made through the API is ahead of all logged edits.
+            let is_ahead = log.position_of(fingerprint(old.get(setting))).is_none()
+                && old.get(setting) == actual.get(setting);
+            !is_ahead
+                && log.number_if(age, value(setting))
+                    > Some(positions.get(setting).copied().unwrap_or(0))
+        })
+    };
+    if edited.is_empty() && (!is_added || catalog.is_declared_in_file(name)) {
         return done(positions);
     }
-    let definition = table_changes::apply(current, patch)?;
+    let has_edit =
+        |age: &usize| !edited.is_empty() && edited.iter().all(|setting| is_logged(setting, *age));
+    if let Some(age) = (0..MAX_LOGGED_EDITS).rfind(has_edit) {
+        for (setting, log) in &logs {
+            if let Some(number) = log.number_if(age, value(setting)) {
+                let position = positions.entry(setting.clone()).or_default();
+                *position = number.max(*position);
+            }
+        }
+        return done(positions);
+    }
+
+    // What the newest version has already must not undo a change that was made since.
+    let mut settings = edited.clone();
+    settings.retain(|setting| !is_logged(setting, 0));
+    if QUORUM_SETTINGS.iter().any(|setting| settings.contains(setting)) {
+        settings.extend(QUORUM_SETTINGS.into_iter().filter(|setting| {
+            let declared = logs.get(*setting).and_then(|log| log.newest());
+            edited.contains(setting) || declared.is_some_and(|declared| declared != value(setting))
+        }));
+    }
+    let patch = settings.iter().map(|&setting| {
+        (setting.to_owned(), section.settings.get(setting).cloned().unwrap_or_default())
+    });
+    let definition = table_changes::apply(current, patch.collect())?;
+    // An edit is logged even if the table has its values already, because it may reach other nodes
+    // after the next change.
     if !logs_edits && definition == *current {
         return done(positions);
     }
-    Ok(TablePlan::Edit(change(definition, logs)))
-}
-
-/// Returns the logs of a table that is created with these settings.
-fn initial_logs(settings: &SettingTexts) -> BTreeMap<String, EditLog> {
-    let mut logs: BTreeMap<String, EditLog> = BTreeMap::new();
-    for (setting, json) in settings {
-        logs.entry(setting.clone()).or_default().push(None, fingerprint(Some(json)));
-    }
-    logs
+    let changes = settings
+        .iter()
+        .map(|&setting| (setting.to_owned(), (fingerprint(old.get(setting)), value(setting))));
+    Ok(TablePlan::Edit(change(definition, changes.collect())))
 }
 
 /// Returns the positions of the applied section in the logs of the current table.
@@ -121,10 +135,9 @@ fn log_positions(name: &str, applied: &AppliedSection, catalog: &Catalog) -> BTr
         return applied.positions.clone();
     }
     let Some(settings) = &applied.settings else { return BTreeMap::new() };
-    let positions = SETTINGS.iter().filter_map(|setting| {
-        let value = fingerprint(settings.get(setting.name));
-        let position = catalog.edit_log(name, setting.name).estimate_position(value);
-        (position > 0).then(|| (setting.name.to_owned(), position))
+    let positions = catalog.edit_logs(name).into_iter().filter_map(|(setting, log)| {
+        let position = log.estimate_position(fingerprint(settings.get(&setting)));
+        (position > 0).then_some((setting, position))
     });
     positions.collect()
 }

@@ -64,6 +64,21 @@ impl Cluster {
         (0..self.disks.len()).for_each(|node| self.start(node, file));
     }
 
+    /// Deploys a node's file as `kinfold config apply` does.
+    fn deploy(&mut self, file: &Value) {
+        for (name, section) in parse(file) {
+            let removals =
+                Declaration::new(&self.catalog, &name, BTreeSet::new()).removals(&section, true);
+            let mut patch = section.settings.clone();
+            patch.extend(removals.iter().map(|setting| (setting.clone(), Value::Null)));
+            let current = self.catalog.table(&name).cloned().unwrap_or_default();
+            let definition = table_changes::apply(&current, patch).expect("a valid section");
+            let omissions = section.omissions(&removals, true);
+            let file_edit = Some(section.deployment(&self.catalog, &name, &omissions, true));
+            self.publish(&CatalogChange::SetTable { name, definition, base: None, file_edit });
+        }
+    }
+
     /// Applies a change, and passes the catalog through its stored form.
     fn publish(&mut self, change: &CatalogChange) {
         self.catalog
@@ -94,6 +109,10 @@ impl Cluster {
         });
     }
 
+    fn quorums(&self) -> Value {
+        json!(QUORUM_SETTINGS.map(|name| self.setting(name)))
+    }
+
     fn setting(&self, name: &str) -> Value {
         effective_settings(self.catalog.table("t").expect("the table exists"))[name].clone()
     }
@@ -115,7 +134,9 @@ fn records_of_release_0_6_keep_their_encoding() {
         r#""positions":{"max_actors":1,"max_siblings":2,"n":1}}}}"#,
     );
     let definitions = vec![1, 1, 116, 1, 1, 1, 0, 0, 128, 128, 64, 0, 8, 9, 0, 0];
-    assert_eq!(cluster.disks[0], Some(AppliedRecords { definitions, sections: sections.into() }));
+    let records = AppliedRecords { definitions, sections: sections.into() };
+    let applied = AppliedFile::decode(&records, &TableSections::new()).expect("valid records");
+    assert_eq!(applied.encode(), records);
 
     assert_eq!(cluster.catalog.table_revision("dropped"), Some((1, (1 << 48) + 2)));
     let catalog = format::encode(&cluster.catalog, 8).expect("nothing is newer");
@@ -210,6 +231,38 @@ fn edit_counts_after_the_files_were_deployed_through_the_api() {
 }
 
 #[test]
+fn edit_that_repeats_part_of_a_trial_is_applied_completely() {
+    let file = |r: u32, w: u32| json!({"t": {"r": r, "w": w}});
+    for is_reverted_by_file in [true, false] {
+        let mut cluster = Cluster::new(&file(2, 2));
+        cluster.start(0, &file(2, 3));
+        if is_reverted_by_file {
+            cluster.start(0, &file(2, 2));
+        } else {
+            cluster.patch("t", &json!({"w": 2}));
+        }
+        (1..3).for_each(|node| cluster.start(node, &file(1, 3)));
+        assert_eq!(cluster.quorums(), json!([3, 1, 3]));
+        // The last node knows that the trial is behind it.
+        cluster.start(2, &file(1, 2));
+        assert_eq!(cluster.quorums(), json!([3, 1, 2]));
+    }
+}
+
+#[test]
+fn drift_includes_removals_and_compares_quorums_by_size() {
+    let section = &parse(&json!({"t": {"w": 2, "r": "all"}}))["t"];
+    let removals = ["max_siblings", "max_actors"].map(str::to_owned).into();
+    let drift = |n| {
+        let current = TableDefinition { n, max_siblings: 7, ..TableDefinition::default() };
+        let drift = Difference::of_table(&"t".into(), section, &removals, Some(&current));
+        Vec::from_iter(drift.iter().map(Difference::key))
+    };
+    assert_eq!(drift(3), ["tables.t.r", "tables.t.max_siblings"]);
+    assert_eq!(drift(4), ["tables.t.r", "tables.t.w", "tables.t.max_siblings"]);
+}
+
+#[test]
 fn change_planned_for_an_outdated_table_does_nothing() {
     let (mut cluster, tables) = (Cluster::new(&json!({})), parse(&json!({"t": {"w": 1}})));
     let plan = plan_table(
@@ -246,7 +299,8 @@ fn drift_has_both_values_of_the_explicit_settings() {
         "json_schema": {"title": "x".repeat(1_000)},
     }});
     let current = TableDefinition { n: 5, max_siblings: 7, ..TableDefinition::default() };
-    let drift = Difference::of_table(&"t".into(), &parse(&file)["t"], Some(&current));
+    let drift =
+        Difference::of_table(&"t".into(), &parse(&file)["t"], &BTreeSet::new(), Some(&current));
     let [ttl, schema, n] = &drift[..] else { panic!("{drift:?}") };
     assert_eq!(
         ttl.to_string(),
@@ -273,6 +327,8 @@ enum Event {
     Deploy {
         node: usize,
     },
+    /// Deploys the next version with `kinfold config apply`.
+    Apply,
     /// Replaces a node's disk, and gives it a version that is this much older than the cluster's.
     Wipe {
         node: usize,
@@ -293,6 +349,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         8 => (0..2usize, 0..2usize, prop::option::weighted(0.8, 1..4u32))
             .prop_map(|(table, setting, value)| Event::Edit { table, setting, value }),
         24 => (0..3usize).prop_map(|node| Event::Deploy { node }),
+        3 => Just(Event::Apply),
         3 => (0..3usize, 0..4usize).prop_map(|(node, age)| Event::Wipe { node, age }),
         8 => (0..2usize, 0..2usize, 1..4u32)
             .prop_map(|(table, setting, value)| Event::Patch { table, setting, value }),
@@ -342,6 +399,18 @@ fn check_rollout(events: Vec<Event>, values_repeat: bool) {
                     newest += 1;
                 }
             }
+            // A dropped table would come back without the log that late nodes need.
+            Event::Apply
+                if newest + 1 == files.len()
+                    || TABLES.iter().any(|table| cluster.catalog.is_deleted(table)) => {}
+            Event::Apply => {
+                newest += 1;
+                cluster.deploy(&files[newest]);
+                apply_once(&mut expected, &files[newest - 1], &files[newest]);
+                object(&files[newest])
+                    .iter()
+                    .for_each(|(table, section)| expected.patch(table, section));
+            }
             Event::Wipe { node, age } => {
                 // If values repeat, an outdated file does not reveal which edits it has missed, so
                 // that node is replaced once more.
@@ -372,7 +441,71 @@ fn check_rollout(events: Vec<Event>, values_repeat: bool) {
     }
 }
 
+/// How a version of the file reaches the cluster.
+#[derive(Clone, Copy, Debug)]
+enum Delivery {
+    Reload(usize),
+    /// A node reloads it, and then its previous version.
+    RevertedTrial(usize),
+    ReplacedVolume(usize),
+    Apply,
+}
+
+/// Generates sections with any subset of the quorum settings. Nodes get them in any order.
+fn quorum_deliveries() -> impl Strategy<Value = Vec<(Value, Delivery)>> {
+    let size = |range| prop::option::weighted(0.7, range);
+    let file = (size(3..5u32), size(1..4u32), size(1..4u32)).prop_map(|(n, r, w)| {
+        let mut section = object(&json!({"n": n, "r": r, "w": w}));
+        section.retain(|_, value| !value.is_null());
+        json!({"t": section})
+    });
+    let delivery = prop_oneof![
+        4 => (0..3usize).prop_map(Delivery::Reload),
+        2 => (0..3usize).prop_map(Delivery::RevertedTrial),
+        1 => (0..3usize).prop_map(Delivery::ReplacedVolume),
+        1 => Just(Delivery::Apply),
+    ];
+    prop::collection::vec((file, delivery), 1..30)
+}
+
+fn check_quorums(deliveries: Vec<(Value, Delivery)>) {
+    let mut files = [(); 3].map(|()| deliveries[0].0.clone());
+    let mut cluster = Cluster::new(&files[0]);
+    let mut written = Vec::new();
+    for (file, delivery) in deliveries {
+        let quorums = Cluster::new(&file).quorums();
+        written.push(quorums.clone());
+        let mut start = |cluster: &mut Cluster, node: usize, file: Value| {
+            let (before, wanted) = (cluster.quorums(), Cluster::new(&file).quorums());
+            cluster.start(node, &file);
+            assert!([before, wanted].contains(&cluster.quorums()), "{file} was applied in part");
+            std::mem::replace(&mut files[node], file)
+        };
+        match delivery {
+            Delivery::Reload(node) => drop(start(&mut cluster, node, file)),
+            Delivery::RevertedTrial(node) => {
+                let previous = start(&mut cluster, node, file);
+                start(&mut cluster, node, previous);
+            }
+            Delivery::ReplacedVolume(node) => {
+                cluster.disks[node] = None;
+                start(&mut cluster, node, file);
+            }
+            Delivery::Apply => {
+                cluster.deploy(&file);
+                assert_eq!(cluster.quorums(), quorums);
+            }
+        }
+        assert!(written.contains(&cluster.quorums()), "no one wrote {}", cluster.quorums());
+    }
+}
+
 proptest! {
+    #[test]
+    fn edits_never_combine_into_quorums_that_no_one_wrote(deliveries in quorum_deliveries()) {
+        check_quorums(deliveries);
+    }
+
     #[test]
     fn each_edit_of_a_rollout_takes_effect_exactly_once(events in events(), values_repeat: bool) {
         check_rollout(events, values_repeat);

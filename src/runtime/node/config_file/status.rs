@@ -1,12 +1,12 @@
 //! The progress and drift of the config file, for readiness, errors, the status and metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::config_file::{
-    ConfigReport, Difference, MAX_REPORTED_DIFFERENCES, SectionName,
+    AppliedFile, ConfigReport, Difference, MAX_REPORTED_DIFFERENCES, SectionName,
 };
 
 use super::ConfigFile;
@@ -38,14 +38,27 @@ pub(crate) struct ConfigStatus {
 #[derive(Default)]
 struct State {
     file: Arc<ConfigFile>,
+    applied: AppliedFile,
     unapplied: UnappliedSections,
     /// The latest report, and the catalog for which it holds.
     report: Option<(Arc<Catalog>, ConfigReport)>,
 }
 
 impl ConfigStatus {
-    pub(super) fn update(&self, file: Arc<ConfigFile>, unapplied: UnappliedSections) {
-        *lock(&self.state) = State { file, unapplied, report: None };
+    pub(super) fn update(
+        &self,
+        file: Arc<ConfigFile>,
+        applied: &AppliedFile,
+        unapplied: UnappliedSections,
+    ) {
+        *lock(&self.state) = State { file, applied: applied.clone(), unapplied, report: None };
+    }
+
+    /// Returns the settings whose removal from a table's section is not applied yet.
+    pub fn pending_removals(&self, name: &str) -> BTreeSet<String> {
+        let State { file, applied, .. } = &*lock(&self.state);
+        let section = file.tables.get(name);
+        section.map(|section| applied.pending_removals(name, section)).unwrap_or_default()
     }
 
     pub(super) fn set_initializing(&self, is_initializing: bool) {
@@ -89,10 +102,10 @@ impl ConfigStatus {
 
     /// Compares the file with `catalog`.
     pub fn report(&self, catalog: &Arc<Catalog>) -> ConfigReport {
-        let State { file, unapplied, report } = &mut *lock(&self.state);
+        let State { file, applied, unapplied, report } = &mut *lock(&self.state);
         report.take_if(|(compared, _)| !Arc::ptr_eq(compared, catalog));
         let (_, report) = report.get_or_insert_with(|| {
-            let mut differences = differences(file, catalog);
+            let mut differences = differences(file, applied, catalog);
             let difference_count = differences.len() as u64;
             differences.truncate(MAX_REPORTED_DIFFERENCES);
             let sections = file
@@ -112,7 +125,7 @@ fn not_created(table: &str, reason: &str) -> String {
     format!("the table {table} is not created yet: {reason}")
 }
 
-fn differences(file: &ConfigFile, catalog: &Catalog) -> Vec<Difference> {
+fn differences(file: &ConfigFile, applied: &AppliedFile, catalog: &Catalog) -> Vec<Difference> {
     if file.is_example {
         return Vec::new();
     }
@@ -120,9 +133,9 @@ fn differences(file: &ConfigFile, catalog: &Catalog) -> Vec<Difference> {
         let current = catalog.reconciler(&module.name).map(|reconciler| reconciler.current);
         Difference::of_module(&module.name, module.digest, current)
     });
-    let tables = file
-        .tables
-        .iter()
-        .flat_map(|(name, section)| Difference::of_table(name, section, catalog.table(name)));
+    let tables = file.tables.iter().flat_map(|(name, section)| {
+        let removals = applied.pending_removals(name, section);
+        Difference::of_table(name, section, &removals, catalog.table(name))
+    });
     modules.chain(tables).collect()
 }

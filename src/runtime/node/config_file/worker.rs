@@ -68,8 +68,8 @@ impl Worker {
         node.readiness
             .config_status
             .set_initializing(stored.is_none() && file.section_names().next().is_some());
-        node.readiness.config_status.update(file.clone(), UnappliedSections::new());
         let applied = stored.unwrap_or_else(|| AppliedFile::unedited(&file.tables));
+        node.readiness.config_status.update(file.clone(), &applied, UnappliedSections::new());
         write_applied(node, &applied).await?;
         Ok(Worker {
             file,
@@ -108,7 +108,7 @@ impl Worker {
             self.is_dirty = true;
             self.save(node).await;
         }
-        node.readiness.config_status.update(file.clone(), UnappliedSections::new());
+        node.readiness.config_status.update(file.clone(), &self.applied, UnappliedSections::new());
         self.file = file;
         self.checks = CheckResults::default();
         self.last_pass = None;
@@ -145,7 +145,7 @@ impl Worker {
             needs_retry.then_some(if is_waiting { now_ms } else { now_ms + RETRY_INTERVAL_MS });
 
         // Report the result. If seeds are missing, initialization resumes when they respond.
-        node.readiness.config_status.update(self.file.clone(), unapplied.clone());
+        node.readiness.config_status.update(self.file.clone(), &self.applied, unapplied.clone());
         self.log_unapplied(&unapplied);
         if !is_waiting {
             let is_deferred =
