@@ -145,7 +145,7 @@ fn diff_and_apply_deploy_a_file() {
 #[test]
 fn apply_makes_the_same_edit_as_a_reload() {
     let cluster = start_detached("[tables.t]\nreconciler = 'or-set'\nmax_actors = 9");
-    let (node, path) = (&cluster.nodes[0], cluster.nodes[0].dir.join("node.toml"));
+    let (node, path) = (&cluster.nodes[0], cluster.dir().join("a/node.toml"));
     let edit =
         |settings: &str| node.configure(&cluster.seeds(), &format!("[tables.t]\n{settings}"));
     let run = |arguments: &[&str]| {
