@@ -165,6 +165,7 @@ fn apply_makes_the_same_edit_as_a_reload() {
     cluster.wait_for_table("t", &json!({"expire_after": null, "max_actors": 7, "max_siblings": 5}));
 
     // A rejected removal is drift, and the logged remedy applies it.
+    cluster.expect_errors(&["was rejected"]);
     edit("expire_after = '1h'\nmax_siblings = 5");
     node.reload();
     node.wait_for_log("--confirm t");

@@ -17,6 +17,8 @@ use crate::items::elements;
 use crate::site::Site;
 use crate::{config_files, operator};
 
+/// Enough rounds of writes to fill the largest disk.
+const MAX_ROUNDS: usize = 6;
 /// Items per table and round. With [`VALUE_BYTES`], they fill most pages of a file.
 const ROUND_ITEMS: usize = 24;
 const VALUE_BYTES: usize = 1_500;
@@ -74,14 +76,16 @@ pub async fn run(cluster: Cluster) {
         run.damage(node, damage).await;
     }
     run.has_quorums = node_count > 1 && bad_count == 1;
-    run.write().await;
-    run.read().await;
-    for &node in victims {
-        let is_named = |status: &Value| {
-            let warnings = status["warnings"].to_string();
-            warnings.contains(&format!("the disk of n{node} "))
-        };
-        site.wait_for_status(site.any_node(), "the status names the disk", is_named).await;
+    // A disk with some space left takes a few rounds to fill up.
+    for round in 1.. {
+        run.write().await;
+        run.read().await;
+        let status = site.wait_for_success(site.any_node(), &Request::get("/v1/cluster")).await;
+        let warnings = status["warnings"].to_string();
+        if victims.iter().all(|node| warnings.contains(&format!("the disk of n{node} "))) {
+            break;
+        }
+        assert!(round < MAX_ROUNDS, "the status does not name each disk: {status}");
     }
 
     match (node_count, bad_count) {
@@ -259,13 +263,19 @@ fn leave_that_fills_the_disks_is_cancelled_or_finished_by_a_new_node() {
                 site.wait_for_success(3, &Request::new("DELETE", "/v1/cluster/leave")).await;
                 site.cluster.crash(3, kinfold_simulated_host::Crash::PowerLoss);
                 site.cluster.start(3);
+                let has_ended = |status: &Value| {
+                    status["members"][3]["status"] == "up"
+                        && status["layout_read"] == status["layout_version"]
+                };
+                site.wait_for_status(0, "the leave is cancelled", has_ended).await;
             } else {
                 let node = site.cluster.add_host();
                 config_files::start_from(&site, node, config_files::read(&site, 0));
                 operator::wait_until_left(&site, 3).await;
             }
-            site.wait_until_healthy(|_| ()).await;
             run.read().await;
+            (0..3).for_each(|node| site.cluster.disk(node).set_free_bytes(None));
+            site.wait_until_healthy(|_| ()).await;
         });
     }
 }
