@@ -18,7 +18,7 @@ use crate::site::Site;
 use crate::{config_files, operator};
 
 /// Enough rounds of writes to fill the largest disk.
-const MAX_ROUNDS: usize = 6;
+const MAX_ROUNDS: usize = 20;
 /// Items per table and round. With [`VALUE_BYTES`], they fill most pages of a file.
 const ROUND_ITEMS: usize = 24;
 const VALUE_BYTES: usize = 1_500;
@@ -82,7 +82,9 @@ pub async fn run(cluster: Cluster) {
         run.read().await;
         let status = site.wait_for_success(site.any_node(), &Request::get("/v1/cluster")).await;
         let warnings = status["warnings"].to_string();
-        if victims.iter().all(|node| warnings.contains(&format!("the disk of n{node} "))) {
+        let is_named = |node: &usize| warnings.contains(&format!("the disk of n{node} "));
+        assert!(!site.nodes()[bad_count..].iter().any(is_named), "a good disk is named: {status}");
+        if victims.iter().all(is_named) {
             break;
         }
         assert!(round < MAX_ROUNDS, "the status does not name each disk: {status}");
@@ -95,6 +97,9 @@ pub async fn run(cluster: Cluster) {
                 run.add_node().await;
             }
             operator::decommission(&site, victims[0]).await;
+            for node in site.nodes() {
+                site.cluster.wait_until_ready(node).await;
+            }
         }
         _ => run.reject_leave().await,
     }
@@ -184,8 +189,12 @@ impl Run {
             members.len() == site.nodes().len()
                 && members.iter().all(|member| member["status"] == "up")
         };
-        site.cluster.wait_until_ready(node).await;
-        site.wait_for_status(node, "the new node has joined", has_joined).await;
+        site.wait_for_status(1, "the new node has joined", has_joined).await;
+        let has_ended = |status: &Value| {
+            status["layout_read"] == status["layout_version"]
+                || status["warnings"].to_string().contains("delays a join")
+        };
+        site.wait_for_status(node, "the join ends, or names what blocks it", has_ended).await;
     }
 
     /// The full disks cannot take the data of a third node.

@@ -248,7 +248,8 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
-    let mut warnings = storage::disk_warnings(&view.members);
+    let mut warnings =
+        storage::disk_warnings(&view.members, view.read_layout_version != view.layout_version);
     warnings.extend(storage::warnings(node, request, &storage));
     warnings.extend(warnings::status_warnings(node, view.members.len()));
     warnings.extend(api.replicator.failure_warnings(node));

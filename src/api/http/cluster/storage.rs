@@ -99,9 +99,11 @@ fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
 }
 
 /// Names the live members whose disks are full or fail reads, and the changes that those delay.
-pub(super) fn disk_warnings(members: &[MemberView]) -> Vec<String> {
+pub(super) fn disk_warnings(members: &[MemberView], is_layout_changing: bool) -> Vec<String> {
     let remedy = if members.iter().any(|member| member.status == "leaving") {
         "a decommission waits for it: add a node, or run `kinfold cluster leave --cancel`"
+    } else if is_layout_changing {
+        "without one free byte, it also delays a join: free disk space, or decommission it"
     } else {
         "free disk space, or add a node"
     };

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::NodeId;
+use kinfold_cluster::membership::DiskHealth;
 
 use super::{Next, SharedState, Stage, Write};
 use crate::effect::StoreError;
@@ -132,9 +133,11 @@ impl Write {
             io.cluster.local_zone_first(preference_list, n)
         };
         let (eligible_nodes, reachable_nodes) = candidates(io, target, &preference_list);
-        // Reads still go to a full primary, and would miss a write that a fallback took in its place.
-        let is_full = routing.has_met_full_disk || routing.local_error == Some(StoreError::Full);
-        let may_fall_back = !is_full || is_planted(PlantedBug::FullPrimaryReplaced);
+        // Reads still go to a primary with a full disk or a bad page, and would miss a write that a
+        // fallback took in its place.
+        let is_unwritable = routing.has_met_full_disk
+            || matches!(routing.local_error, Some(StoreError::Full | StoreError::Corrupt(_)));
+        let may_fall_back = !is_unwritable || is_planted(PlantedBug::FullPrimaryReplaced);
         let eligible_nodes = if may_fall_back { eligible_nodes } else { &reachable_nodes };
         let is_local_coordinator = if needs_single_coordinator && routing.forwarded_to.is_empty() {
             reachable_nodes.first() == Some(&io.me)
@@ -146,6 +149,7 @@ impl Write {
         }
         let is_ready = |node: &NodeId| {
             backoff.0.get(node).is_none_or(|until_ms| io.now.monotonic_ms >= *until_ms)
+                && io.cluster.membership.disk_health(*node) != DiskHealth::ReadErrors
         };
         let choose = |nodes: &[NodeId]| {
             let untried = || nodes.iter().copied().filter(|&node| routing.is_untried(io, node));

@@ -16,7 +16,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_protocol::effect::{ReadErrors, StoreError};
 use rusqlite::{Connection, ErrorCode, ffi};
 
-use super::vfs::read_errors;
+use super::vfs::{nonblocking_reads, read_errors};
 use super::{file, repair};
 use crate::row::RowDecodeError;
 use crate::sqlite::{SharedStoreState, file_for_partition};
@@ -186,9 +186,11 @@ impl SharedStoreState {
     pub fn mark_suspect_if_corrupt(&self, file: u32, error: &rusqlite::Error) {
         if is_corruption(error) {
             self.schedule_integrity_check(file, &error.to_string());
-        } else if error.sqlite_error().is_some_and(|error| {
-            matches!(error.extended_code, ffi::SQLITE_IOERR_READ | ffi::SQLITE_IOERR_CORRUPTFS)
-        }) {
+        } else if !nonblocking_reads::has_missed()
+            && error.sqlite_error().is_some_and(|error| {
+                matches!(error.extended_code, ffi::SQLITE_IOERR_READ | ffi::SQLITE_IOERR_CORRUPTFS)
+            })
+        {
             self.corruption_tracker.failed_read_count.fetch_add(1, Ordering::SeqCst);
         }
     }

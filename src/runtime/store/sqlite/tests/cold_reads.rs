@@ -42,6 +42,7 @@ fn uncached_rows_are_left_to_the_reader_threads() {
         store.inline_readers.advance_epoch(0);
     }
     assert_eq!(store.stats().corrupt_rows, 0);
+    assert_eq!(store.read_errors(), Default::default());
     assert!(!file::suspect_marker_path(dir.path(), 0).exists());
 }
 

@@ -68,6 +68,11 @@ impl NonblockingReads {
     }
 }
 
+/// Returns whether this thread's read has failed only because a page was not cached.
+pub fn has_missed() -> bool {
+    MODE.get() == Mode::Missed
+}
+
 /// Lets the thread's reads block again, also after a panic.
 struct RestoreMode;
 
