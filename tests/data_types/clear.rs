@@ -95,7 +95,7 @@ fn delete_of_a_counter_warns_whenever_a_racing_addition_keeps_the_sum() {
     let config = ClusterConfig::from_toml("[tables.likes]\nreconciler = \"pn-counter\"\n");
     let cluster = Cluster::start(3, config);
     for round in 0..60 {
-        let (path, client) = (item_url("likes", &round.to_string()), cluster.client(round % 3));
+        let (path, client) = (item_url("likes", round.to_string()), cluster.client(round % 3));
         client.apply_operation(&path, json!({"add": 100}));
         let billed = client.get(&path).context_token();
         let delete = std::thread::scope(|scope| {

@@ -16,7 +16,7 @@ use crate::io::{Io, Job};
 
 /// Name of the node's metadata record that holds its [`DataLoss`].
 pub const DATA_LOSS_RECORD: &str = "data-loss";
-/// The format version of that record, and of one with only a possible loss. The record does not name it.
+/// The format version of that record, and of one with a possible loss. The record does not name it.
 const FORMAT_VERSION: u32 = 8;
 const POSSIBLE_LOSS_FORMAT_VERSION: u32 = 9;
 /// Maximum number of keys in the record: 300 kB with the longest.
@@ -35,15 +35,20 @@ pub struct DataLoss {
     pub tables: BTreeSet<TableId>,
     /// Whether any table may be affected, including those that the node no longer knows.
     pub is_extent_unknown: bool,
-    /// Whether each partition still has a replica, which may have missed the latest writes.
+    /// Those of `tables` whose partitions each still have a replica, which may have missed writes.
     #[serde(
         skip_serializing_if = "format::before::<9, _>",
         deserialize_with = "format::since::<9, _, _>"
     )]
-    pub is_only_possible: bool,
+    pub possible_tables: BTreeSet<TableId>,
 }
 
 impl DataLoss {
+    /// Returns whether more than a possible loss is recorded.
+    pub fn is_certain(&self) -> bool {
+        self.item_count > 0 || self.is_extent_unknown || self.tables != self.possible_tables
+    }
+
     /// Returns whether nothing was lost.
     pub fn is_empty(&self) -> bool {
         *self == DataLoss::default()
@@ -101,7 +106,7 @@ impl DataLossLog {
             .or_else(|_| format::decode(record, FORMAT_VERSION))
             .unwrap_or(unknown_loss);
         // A node without peers finishes its rebuild in the first tick, and reports its tables.
-        loss.is_only_possible &= self.loss.is_empty();
+        loss.possible_tables.retain(|table| !self.loss.tables.contains(table));
         loss.tables.append(&mut self.loss.tables);
         self.loss = loss;
     }
@@ -138,18 +143,22 @@ impl Io<'_> {
 
     /// Records that these [tables](tables_at_risk) may have lost their latest writes.
     pub(crate) fn report_possible_loss(&mut self, tables: Vec<TableId>) {
-        let is_only_possible =
-            self.data_loss.loss.is_empty() || self.data_loss.loss.is_only_possible;
         let text = "possible data loss: lost replicas may have had the only copies of a write to";
-        self.report_tables(tables, text, is_only_possible);
+        self.report_tables(tables, text, true);
     }
 
     fn report_tables(&mut self, tables: Vec<TableId>, text: &str, is_only_possible: bool) {
         if !tables.is_empty() {
             let names: Vec<String> = tables.iter().map(|table| self.table_name(*table)).collect();
             self.report_loss(format!("{text} {}", names.join(", ")), |loss| {
-                loss.tables.extend(tables);
-                loss.is_only_possible = is_only_possible;
+                for table in tables {
+                    let is_new = loss.tables.insert(table);
+                    if !is_only_possible {
+                        loss.possible_tables.remove(&table);
+                    } else if is_new {
+                        loss.possible_tables.insert(table);
+                    }
+                }
             });
         }
     }
@@ -176,7 +185,6 @@ impl Io<'_> {
     }
 
     fn report_loss(&mut self, cause: String, update: impl FnOnce(&mut DataLoss)) {
-        self.data_loss.loss.is_only_possible = false;
         update(&mut self.data_loss.loss);
         self.data_loss.has_unsaved_changes = true;
         self.save_data_loss();
@@ -190,10 +198,10 @@ impl Io<'_> {
         let log = &mut self.data_loss;
         if log.has_unsaved_changes && !log.is_writing && now_ms >= log.not_before_ms {
             (log.has_unsaved_changes, log.is_writing) = (false, true);
-            let version = if log.loss.is_only_possible {
-                POSSIBLE_LOSS_FORMAT_VERSION
-            } else {
+            let version = if log.loss.possible_tables.is_empty() {
                 FORMAT_VERSION
+            } else {
+                POSSIBLE_LOSS_FORMAT_VERSION
             };
             let bytes = format::encode(&log.loss, version).expect("no field is newer").into();
             self.store(Job::SaveDataLoss, StoreRequest::PutMeta { name: DATA_LOSS_RECORD, bytes });

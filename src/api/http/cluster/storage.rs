@@ -157,7 +157,8 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
             unmerged_items,
             available_bytes: _,
         } = report;
-        if loss.is_only_possible {
+        if !loss.possible_tables.is_empty() {
+            let loss = &DataLoss { tables: loss.possible_tables.clone(), ..DataLoss::default() };
             let tables = NamedLoss::new(node, request, loss).tables;
             warnings.push(format!(
                 "possible data loss on {name}: as many replicas were lost as a write needs, so the \
@@ -165,7 +166,9 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
                  backup, then run `kinfold cluster acknowledge-loss`",
                 list_names(tables.iter().map(ToString::to_string), loss.tables.len() as u64)
             ));
-        } else if !loss.is_empty() {
+        }
+        if loss.is_certain() {
+            let loss = &DataLoss { tables: &loss.tables - &loss.possible_tables, ..loss.clone() };
             warnings.push(format!(
                 "data loss on {name}: {}; restore them from a backup, then run `kinfold cluster \
                  acknowledge-loss`",
@@ -228,7 +231,7 @@ pub(super) fn losses_to_json(
             "items": items,
             "tables": named.tables,
             "unknown": loss.is_extent_unknown,
-            "certain": !loss.is_only_possible,
+            "certain": loss.is_certain(),
         })
     });
     entries.collect()

@@ -134,7 +134,7 @@ fn storage_messages() -> [Message; 3] {
         items: vec![ItemKey::new(TableId(3), b"key", None)],
         tables: [TableId(4)].into(),
         is_extent_unknown: true,
-        is_only_possible: false,
+        possible_tables: Default::default(),
     };
     let report = StorageReport {
         loss,

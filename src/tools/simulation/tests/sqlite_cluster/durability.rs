@@ -45,6 +45,8 @@ struct Run {
     stale_caches: BTreeSet<usize>,
     /// Whether a corruption may have destroyed keys, so that a loss is reported for whole tables.
     has_zeroed_pages: bool,
+    /// Whether two disks were lost at once, so that a possible loss may be reported.
+    has_lost_write_quorum: bool,
 }
 
 /// Runs one seed. Returns the hash of its messages, and the violation if there was one.
@@ -67,6 +69,7 @@ impl Run {
             preference_lists: Vec::new(),
             stale_caches: BTreeSet::new(),
             has_zeroed_pages: false,
+            has_lost_write_quorum: false,
         };
         if is_tracing() {
             run.sim.enable_tracing();

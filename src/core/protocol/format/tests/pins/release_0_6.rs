@@ -104,7 +104,7 @@ fn data_loss_record_keeps_its_encoding() {
     let key = ItemKey::new(TableId(3), b"a", None);
     let pinned = [&[2, 1, 11], key.as_bytes(), &[1, 4, 1]].concat();
     let loss = DataLoss {
-        is_only_possible: false,
+        possible_tables: Default::default(),
         item_count: 2,
         items: vec![key],
         tables: [TableId(4)].into(),

@@ -219,9 +219,11 @@ impl Run {
         self.wait_for(|run| run.sim.instability_reason())?;
         let losses = self.reported_losses();
         let is_listed = losses.iter().any(|loss| loss.items.contains(&item.key));
-        let is_table_listed = losses
-            .iter()
-            .any(|loss| loss.is_extent_unknown || loss.tables.contains(&item.key.table()));
+        let table = item.key.table();
+        let is_table_listed = losses.iter().any(|loss| {
+            let is_warning = self.has_lost_write_quorum && loss.possible_tables.contains(&table);
+            loss.is_extent_unknown || loss.tables.contains(&table) && !is_warning
+        });
         if is_listed && !item.may_be_lost || is_table_listed && !self.has_zeroed_pages {
             return Err(format!("{item} was given up, although it had an intact copy: {losses:?}"));
         }

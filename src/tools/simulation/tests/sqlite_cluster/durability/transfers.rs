@@ -54,6 +54,7 @@ impl Run {
             // If this is the source, its rebuild gives the row ids to other items.
             self.run_into_pass();
             self.replace_disk(self.random.choose(&[0, 1]));
+            self.has_lost_write_quorum = true;
         }
         self.interrupt_passes();
         self.operate(|run| {
