@@ -14,7 +14,7 @@ pub enum PlantedBug {
     CursorAheadOfCommit,
     /// A failed read from the disk counts as corruption.
     ReadErrorTakenForCorruption,
-    /// A page that keeps failing is retried for ever, like a disk that is unavailable.
+    /// A page that keeps failing is retried indefinitely, like a disk that is unavailable.
     BadPageRetried,
     /// A commit that SQLite rejects after a corrupt read stops the node.
     CorruptPageIsFatal,
