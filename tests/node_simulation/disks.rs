@@ -229,6 +229,12 @@ fn fixed_seeds_pass() {
     }
 }
 
+/// The bad pages of this single node include the end of its Raft log.
+#[test]
+fn strict_items_stay_readable_when_no_write_succeeds() {
+    crate::SEEDS.assert_passes(1744);
+}
+
 #[test]
 fn seeds_find_writes_that_full_disks_hide() {
     let check = "a read misses an acknowledged write";

@@ -198,6 +198,10 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "name": {"type": "string"},
+        "config_file": {
+          "type": "object", "readOnly": true,
+          "description": "What config files have declared, for `kinfold config apply`; in the response to a GET with `Prefer: config-file`."
+        },
         "folds_with": {
           "type": ["object", "null"], "readOnly": true,
           "description": "The current merge module; in the response to a GET of one table.",

@@ -31,9 +31,11 @@ const POLL_MS = 2_000;
 const CLOCK_OFFSET_WARNING_US = 500_000;
 
 /** @param {Member} member */
-function renderMemberStatus({ up, status }) {
+function renderMemberStatus({ up, status, disk }) {
   if (status === 'removed') return statusBadge('idle', 'removed');
   if (!up) return statusBadge('bad', 'down');
+  if (disk === 'full') return statusBadge('bad', `${status}, disk full`);
+  if (disk === 'read_errors') return statusBadge('bad', `${status}, read errors`);
   return status === 'up' ? statusBadge('good', 'up') : statusBadge('warn', status);
 }
 

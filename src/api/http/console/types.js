@@ -5,7 +5,7 @@
  * @typedef {{
  *   node: string, address: string, release?: string, status: string, up: boolean, zone?: string,
  *   weight?: number, partitions?: number, hints?: number, clock_offset_us?: number | null,
- *   access?: string,
+ *   access?: string, disk?: string,
  * }} Member
  *
  * @typedef {{ from: string, to: string, partitions_done: number, partitions: number }} Transfer

@@ -192,7 +192,7 @@ impl Raft {
     }
 
     /// Promotes a pre-candidate or candidate that has a quorum. A candidate's own vote counts only
-    /// once it is durable.
+    /// once it is durable, unless it [has no peers](Raft::start_serving).
     pub(super) fn tally_votes(&mut self, actions: &mut Vec<Action>) {
         let has_majority = |granted_votes: &[Member]| {
             let has_voted =
@@ -203,7 +203,10 @@ impl Raft {
             Role::PreCandidate { votes } if has_majority(votes) => {
                 self.start_election(false, actions)
             }
-            Role::Candidate { votes } if self.is_hard_state_persisted() && has_majority(votes) => {
+            Role::Candidate { votes }
+                if (self.is_hard_state_persisted() || self.log.has_only(self.me))
+                    && has_majority(votes) =>
+            {
                 self.become_leader(actions);
             }
             _ => {}

@@ -28,8 +28,8 @@ pub struct LeaderState {
     pub followers: Vec<FollowerProgress>,
     /// The index of the no-op entry that starts this leader's term.
     pub term_start_index: Index,
-    /// True once the first entry of the current term is committed.
-    pub has_committed_in_term: bool,
+    /// True once the leader has committed every entry that an earlier leader may have committed.
+    pub knows_all_commits: bool,
     /// True if the leader has announced quiescence to its followers.
     is_quiescent: bool,
     /// The latest ReadIndex round that a read is waiting for.
@@ -63,7 +63,7 @@ impl LeaderState {
     /// Returns true if an entry of this term is committed and no leadership transfer is in
     /// progress.
     pub fn can_serve(&self) -> bool {
-        self.has_committed_in_term && self.transfer.is_none()
+        self.knows_all_commits && self.transfer.is_none()
     }
 
     /// Returns true if every full replica in the target membership has the log up to
@@ -203,7 +203,7 @@ impl Raft {
         let leader_state = LeaderState {
             followers: Vec::new(),
             term_start_index: self.log.last_index_and_term().0 + 1,
-            has_committed_in_term: false,
+            knows_all_commits: false,
             is_quiescent: false,
             requested_read_round: 0,
             sent_read_round: 0,
@@ -340,6 +340,7 @@ impl Raft {
         let index = quorum_value(self.members(), match_index).min(last_written_index);
         if index > self.log.commit_index()
             && (self.log.term(index) == Some(self.hard_state.term)
+                || self.log.has_only(self.me)
                 || is_planted(PlantedBug::OldTermCounted))
         {
             self.log.commit(index);
@@ -348,14 +349,19 @@ impl Raft {
 
     /// Starts serving once the first entry of the term is committed. Only then does the leader know
     /// all entries that earlier leaders committed (thesis §6.4).
+    ///
+    /// A member without peers serves at once, so that its items stay readable if its disk rejects
+    /// writes: nobody can overwrite its log. It may use its term again after a crash, so it adds no
+    /// peer before the term's first entry is durable.
     pub(super) fn start_serving(&mut self, actions: &mut Vec<Action>) {
         let Role::Leader(leader_state) = &mut self.role else {
             return;
         };
-        let has_committed_noop = self.log.commit_index() >= leader_state.term_start_index
-            || is_planted(PlantedBug::LeaderServesEarly);
-        if !leader_state.has_committed_in_term && has_committed_noop {
-            leader_state.has_committed_in_term = true;
+        let required_index = leader_state.term_start_index - u64::from(self.log.has_only(self.me));
+        let is_ready =
+            self.log.commit_index() >= required_index || is_planted(PlantedBug::LeaderServesEarly);
+        if !leader_state.knows_all_commits && is_ready {
+            leader_state.knows_all_commits = true;
             let term = self.hard_state.term;
             actions.push(Action::BecameLeader { term });
         }

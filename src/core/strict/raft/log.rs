@@ -354,6 +354,12 @@ impl RaftLog {
         self.memberships.last().expect("a log always has members")
     }
 
+    /// Returns true if `member` is the only one in the last committed membership and all later ones.
+    pub fn has_only(&self, member: Member) -> bool {
+        matches!(&self.memberships[..], [(_, members)]
+            if members.voters == [member] && members.all_members().all(|other| other == member))
+    }
+
     /// Returns true if the member is a voter in the last committed membership or a later one.
     pub fn has_voter(&self, member: Member) -> bool {
         let mut memberships = self.memberships.iter();

@@ -66,8 +66,8 @@ impl Raft {
             return false;
         };
         let (membership_index, members) = self.log.members();
-        let is_committed =
-            leader_state.has_committed_in_term && *membership_index <= self.log.commit_index();
+        let has_durable_term = self.log.commit_index() >= leader_state.term_start_index;
+        let is_committed = has_durable_term && *membership_index <= self.log.commit_index();
         let is_from_earlier_term = *membership_index < leader_state.term_start_index
             && is_planted(PlantedBug::InheritedConfigAssumedCommitted);
         if !is_committed && !is_from_earlier_term || leader_state.transfer.is_some() {
@@ -271,7 +271,7 @@ impl Raft {
         let must_transfer = leader_state.transfer.is_none()
             && !self.has_full_state
             && !is_planted(PlantedBug::ServesWithoutFullState);
-        if (was_aborted || must_transfer) && leader_state.has_committed_in_term {
+        if (was_aborted || must_transfer) && leader_state.knows_all_commits {
             let term = self.hard_state.term;
             actions.push(Action::BecameLeader { term });
         }

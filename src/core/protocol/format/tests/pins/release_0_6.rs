@@ -113,7 +113,13 @@ fn data_loss_record_keeps_its_encoding() {
     let mut log = DataLossLog::default();
     log.load(&pinned);
     assert_eq!(*log.loss(), loss);
-    assert_eq!(format::encode(&loss, 8), Ok(pinned));
+    assert_eq!(format::encode(&loss, 8), Ok(pinned.clone()));
+
+    let loss = DataLoss { possible_tables: [TableId(4)].into(), ..loss };
+    let pinned = [&pinned[..], &[1, 4]].concat();
+    log.load(&pinned);
+    assert_eq!(*log.loss(), loss);
+    assert_eq!(format::encode(&loss, 9), Ok(pinned));
 }
 
 #[test]

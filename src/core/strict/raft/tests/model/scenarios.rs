@@ -8,6 +8,7 @@ use super::{InFlightMessage, ModelAction, ModelBounds, ModelMessage, NOW_MS, Raf
 use crate::entry::Membership;
 use crate::planted_bugs::PlantedBug;
 use crate::raft::MessageBody;
+use crate::raft::tests::disk::DiskWrite;
 
 /// Leaves the group in its initial state.
 fn no_setup(_: &mut State) {}
@@ -48,13 +49,31 @@ fn divergent_logs(state: &mut State) {
 /// change.
 fn unreplicated_membership_change(state: &mut State) {
     stable_leader(state);
-    let mut actions = Vec::new();
-    let node = Arc::make_mut(&mut state.nodes[0]);
-    node.raft.change_members(NOW_MS, &Membership::from_voters(vec![node.me]), &mut actions);
-    state.execute_actions(0, actions);
+    change_voters(state, &[0]);
     state.apply_action(&ModelAction::CompleteWrites(0));
     state.in_flight_messages.clear();
     state.apply_action(&ModelAction::Crash(0));
+}
+
+/// Makes node 0 the only member, with an acknowledged write, and restarts it.
+fn restarted_sole_member(state: &mut State) {
+    stable_leader(state);
+    change_voters(state, &[0]);
+    state.run(&[0, 1, 2], |_| false);
+    let disk = &mut Arc::make_mut(&mut state.nodes[0]).disk;
+    let entries_to_apply = disk.log.iter().cloned().collect();
+    disk.pending_writes.push_back(DiskWrite { entries_to_apply, ..DiskWrite::default() });
+    disk.complete_next_write();
+    state.apply_action(&ModelAction::Propose(0));
+    state.apply_action(&ModelAction::CompleteWrites(0));
+    state.apply_action(&ModelAction::Crash(0));
+}
+
+fn change_voters(state: &mut State, voters: &[usize]) {
+    let target = Membership::from_voters(voters.iter().map(|node| state.nodes[*node].me).collect());
+    let mut actions = Vec::new();
+    Arc::make_mut(&mut state.nodes[0]).raft.change_members(NOW_MS, &target, &mut actions);
+    state.execute_actions(0, actions);
 }
 
 /// Elects node 0, and requests a membership in which node 3 votes in place of node 2, with the
@@ -262,4 +281,30 @@ fn witnesses_never_form_a_majority() {
         witness_majority_requested,
         &[(PlantedBug::WitnessMajorityAllowed, "no majority of")],
     );
+}
+
+#[test]
+fn sole_member_reads_acknowledged_writes() {
+    let bounds = ModelBounds {
+        campaign_order: &[0, 0, 0],
+        max_crashes: 2,
+        writer_node: Some(0),
+        reader_node: Some(0),
+        ..NO_CLIENTS
+    };
+    assert_invariants_and_detect_bugs(bounds, restarted_sole_member, &[]);
+}
+
+#[test]
+fn sole_member_serves_without_a_disk_write_but_adds_no_peer() {
+    let mut state = State::new(ModelBounds { campaign_order: &[0, 0], max_crashes: 1, ..NO_CLIENTS });
+    restarted_sole_member(&mut state);
+    state.apply_action(&ModelAction::Campaign(0));
+    assert!(state.nodes[0].raft.can_serve());
+    assert_eq!(state.nodes[0].raft.log.commit_index(), state.invariants.acknowledged_index());
+
+    change_voters(&mut state, &[0, 1]);
+    assert_eq!(state.nodes[0].raft.members().all_members().count(), 1);
+    state.apply_action(&ModelAction::CompleteWrites(0));
+    assert_eq!(state.nodes[0].raft.members().all_members().count(), 2);
 }
