@@ -309,3 +309,30 @@ fn quota_is_a_full_disk() {
         site.wait_for_success(0, &put).await;
     });
 }
+
+/// Reads go to the only primary, so no other node may take its writes.
+#[test]
+fn overwrite_of_a_sole_replica_on_a_bad_page_is_visible_or_rejected() {
+    crate::cluster::simulate(1, async |cluster| {
+        let site = Site::new(cluster, false);
+        let table = json!({"single": {"reconciler": "lww", "n": 1}});
+        config_files::bootstrap_with(&site, 2, "1h", table).await;
+        let (tables, items) = (vec!["single"], Vec::new());
+        let mut run = Run { site: site.clone(), tables, items, write_count: 0, has_quorums: false };
+        for _ in 0..3 {
+            run.write().await;
+        }
+        run.damage(0, Damage::BadSectors).await;
+
+        let mut rejected_count = 0;
+        for path in &run.items {
+            let put = site.idempotent("PUT", path).json(json!("new"));
+            if run.send(&put, path).await.is_success() {
+                assert_eq!(run.send(&Request::get(path), path).await.json(), json!("new"));
+            } else {
+                rejected_count += 1;
+            }
+        }
+        assert!((1..run.items.len()).contains(&rejected_count), "{rejected_count} were rejected");
+    });
+}

@@ -10,13 +10,13 @@ use kinfold_api::access::rate_limits::RateLimitScope;
 use kinfold_api::{ApiRequest, write_checks};
 use kinfold_attributes::schema::{ItemSchema, Schema};
 use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::sha256::hash_parts;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{RequestAttempt, RequestKind, Response, StrictRequestId};
-use sha2::{Digest, Sha256};
 
 use crate::error::{self, Error, Result};
 use crate::wire::header;
@@ -109,16 +109,6 @@ pub fn response_error(response: Response) -> Error {
         Response::Rejected(rejection) => rejection.into(),
         _ => error::internal("a node returned an unexpected response type"),
     }
-}
-
-/// Returns the SHA-256 hash of `parts`, each prefixed with its length.
-pub fn hash_parts(parts: &[&[u8]]) -> [u8; 32] {
-    let mut hash = Sha256::new();
-    for part in parts {
-        hash.update((part.len() as u64).to_be_bytes());
-        hash.update(part);
-    }
-    hash.finalize().into()
 }
 
 impl RequestContext<'_> {

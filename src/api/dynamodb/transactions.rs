@@ -11,6 +11,7 @@
 use bytes::Bytes;
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::{Attributes, size_of_item};
+use kinfold_causality::sha256::hash_parts;
 use kinfold_node::strict_client::SystemTable;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{
@@ -19,7 +20,7 @@ use kinfold_strict::request::{
 use kinfold_strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
 
 use crate::canonical_json::canonicalize;
-use crate::context::{RequestContext, hash_parts, response_error, strict_request};
+use crate::context::{RequestContext, response_error, strict_request};
 use crate::cost::ConsumedCapacity;
 use crate::error::{self, Error, ErrorKind, Result};
 use crate::keys::{ItemLocation, has_duplicates};

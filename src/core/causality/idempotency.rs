@@ -31,12 +31,12 @@
 //! ignored while the cluster includes a node of release 0.1.
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
 use crate::id::{ItemKey, NodeId};
 use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::sha256;
 
 /// Maximum number of idempotency keys in an item's causal context. Each adds about 40 bytes to
 /// every row, message and token. Clients usually retry only their last write, so the limit is
@@ -72,13 +72,8 @@ pub enum IdempotencyStatus {
 }
 
 fn hash64(parts: &[&[u8]]) -> u64 {
-    let mut hash = Sha256::new();
-    for part in parts {
-        hash.update((part.len() as u64).to_be_bytes());
-        hash.update(part);
-    }
     let mut prefix = [0; 8];
-    prefix.copy_from_slice(&hash.finalize()[..8]);
+    prefix.copy_from_slice(&sha256::hash_parts(parts)[..8]);
     u64::from_be_bytes(prefix)
 }
 

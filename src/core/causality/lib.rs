@@ -28,6 +28,7 @@ pub mod range;
 pub mod replica;
 pub mod restore;
 pub mod samples;
+pub mod sha256;
 pub mod siblings;
 pub mod sorted_map;
 pub mod time;

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::context::{Context, ContextLimits};
 use crate::dot::{Actor, Dot};
@@ -24,6 +23,7 @@ use crate::expiry::{Expiry, ExpiryChange, ItemExpiry, NEVER_EXPIRES_US, merged_e
 use crate::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
 use crate::incarnation::INCARNATION_ACTOR;
 use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::sha256;
 use crate::sorted_map::SortedMap;
 
 /// One version of an item. The type parameters allow borrowing the value and content type from an
@@ -339,11 +339,11 @@ impl SiblingSet {
         let hash_input = (&self.context, SiblingDots(&self.siblings));
         let mut stack_buffer = [0; STACK_BUFFER_BYTES];
         let hash = match postcard::to_slice(&hash_input, &mut stack_buffer) {
-            Ok(bytes) => Sha256::digest(bytes),
+            Ok(bytes) => sha256::hash(bytes),
             Err(_) => {
                 let bytes = postcard::to_stdvec(&hash_input)
                     .expect("contexts and dots always encode into memory");
-                Sha256::digest(&bytes)
+                sha256::hash(&bytes)
             }
         };
         let mut prefix = [0; 16];

@@ -8,9 +8,10 @@
 //! Guarantees: the result is the join of at least R replicas. A failed read never counts as an
 //! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
+use kinfold_causality::context::Context;
 use kinfold_causality::evicted_keys::{key_gap, keys_of_siblings};
 use kinfold_causality::id::NodeId;
-use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
+use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::message::ReadResponse;
@@ -143,6 +144,13 @@ impl QuorumRead {
     /// Returns whether the read, including read repair, is finished.
     pub fn is_finished(&self) -> bool {
         self.is_finished
+    }
+
+    /// Returns the writes whose values later responses may omit, or `None` before the first state.
+    pub fn known_writes(&self) -> Option<Context> {
+        let mut known = self.joined_state.context().clone();
+        known.retain(|actor| !is_idempotency_key(actor));
+        (!known.is_empty()).then_some(known)
     }
 
     /// Returns the keys of the siblings that may be duplicates, which a replica would have dropped
@@ -416,7 +424,6 @@ impl QuorumRead {
 
 #[cfg(test)]
 mod tests {
-    use kinfold_causality::context::Context;
     use kinfold_causality::dot::{Actor, Dot, Epoch};
     use kinfold_causality::siblings::Version;
 

@@ -10,6 +10,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
 
+use kinfold_causality::context::Context;
 use kinfold_causality::dot::Epoch;
 use kinfold_causality::expiry::ClusterClock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
@@ -91,6 +92,8 @@ pub(super) enum Job {
         key: ItemKey,
         /// Hashes of the idempotency keys that another coordinator has claimed.
         contested_keys: Vec<u64>,
+        /// The writes whose values the coordinator does not need.
+        known: Option<Box<Context>>,
     },
     PeerWrite {
         from: NodeId,

@@ -491,6 +491,13 @@ pub enum Message {
         keys: Vec<IdempotencyRecord>,
         /// Whether the replica must remember that the sender is about to apply these keys.
         claims_keys: bool,
+        /// The writes that the sender has read already. The replica may [omit their
+        /// values](SiblingSet::without_values_in).
+        #[serde(
+            skip_serializing_if = "format::before::<9, _>",
+            deserialize_with = "format::since::<9, _, _>"
+        )]
+        known: Option<Box<Context>>,
     },
     /// Sent by a replica instead of `ReadResponse`, if another coordinator has claimed a key of the
     /// `GroupRead`.

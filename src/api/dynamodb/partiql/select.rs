@@ -9,8 +9,9 @@ use kinfold_attributes::condition::{Condition, Operand};
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::path::{Path, PathSegment};
 use kinfold_attributes::{Attributes, Value, json};
+use kinfold_causality::sha256::hash_parts;
 
-use crate::context::{RequestContext, hash_parts};
+use crate::context::RequestContext;
 use crate::error::{self, Result};
 use crate::key_condition::{KeyCondition, KeyPredicate};
 use crate::pages::{MAX_PAGE_BYTES, Page};

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::schema::{Index, ItemSchema, KeyAttribute, KeySchema};
+use kinfold_causality::sha256::hash_parts;
 use kinfold_cluster::access::Action;
 use kinfold_protocol::strict_tables::derivations;
 use serde_json::{Value, json};
 
 use super::informational::{self, Resource};
-use crate::context::{DynamoTable, RequestContext, hash_parts};
+use crate::context::{DynamoTable, RequestContext};
 use crate::error::Result;
 use crate::params::{ParamValidator, Params};
 use crate::reply::{JsonObject, epoch_seconds};

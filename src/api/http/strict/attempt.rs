@@ -6,9 +6,9 @@
 
 use hyper::header::HeaderName;
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::sha256;
 use kinfold_node::Node;
 use kinfold_strict::request::{RequestAttempt, StrictRequestId};
-use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
@@ -86,12 +86,7 @@ impl RetryInfo {
 
 /// Returns the first 128 bits of the SHA-256 of the length-prefixed parts.
 fn hash(parts: &[&[u8]]) -> [u64; 2] {
-    let mut hash = Sha256::new();
-    for part in parts {
-        hash.update((part.len() as u64).to_be_bytes());
-        hash.update(part);
-    }
-    let hash = hash.finalize();
+    let hash = sha256::hash_parts(parts);
     [0, 8].map(|offset| {
         let mut number = [0; 8];
         number.copy_from_slice(&hash[offset..offset + 8]);

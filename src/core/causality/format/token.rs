@@ -24,12 +24,12 @@ use std::collections::BTreeSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use sha2::{Digest, Sha256};
 
 use crate::context::{Context, MAX_CLOUD_DOTS};
 use crate::dot::Actor;
 use crate::id::ItemKey;
 use crate::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use crate::sha256;
 use crate::siblings::SiblingSet;
 
 /// Version of the token format.
@@ -58,7 +58,7 @@ pub const MAX_TOKEN_CHARS: usize = 64 << 10;
 
 fn hash_key(key: &ItemKey) -> [u8; KEY_HASH_BYTES] {
     let mut key_hash = [0; KEY_HASH_BYTES];
-    key_hash.copy_from_slice(&Sha256::digest(key.as_bytes())[..KEY_HASH_BYTES]);
+    key_hash.copy_from_slice(&sha256::hash(key.as_bytes())[..KEY_HASH_BYTES]);
     key_hash
 }
 

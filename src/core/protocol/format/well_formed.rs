@@ -29,6 +29,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::PeerRequest { request, .. } => request.is_well_formed(),
         Message::PeerResponse { response, .. } => response.is_well_formed(),
         Message::Strict { message, .. } => message.is_well_formed(),
+        Message::GroupRead { known: Some(known), .. } if !known.is_well_formed() => false,
         Message::GroupRead { keys, .. } | Message::TakeOver { keys, .. } => {
             keys.len() <= MAX_GROUP_SIZE
         }

@@ -132,6 +132,8 @@ pub(super) struct Group {
     keys: Vec<IdempotencyRecord>,
     /// Hashes of those that another attempt has [claimed](super::claims).
     contested_keys: BTreeSet<u64>,
+    /// The local row as the quorum read has found it.
+    local_row: Option<Row>,
     proposal: Proposal,
     /// Whether other replicas may have the row before the local store does.
     has_proposed: bool,
@@ -180,6 +182,7 @@ impl Group {
             planned: Vec::new(),
             keys,
             contested_keys: BTreeSet::new(),
+            local_row: None,
             proposal: Proposal::default(),
             has_proposed: false,
             has_abandoned_read: false,
@@ -264,6 +267,7 @@ impl Group {
             }
             (Stage::Storing(..), Event::LocalWrite(Ok(MutationOutcome::Conflict(_)))) => {
                 cx.io.counters.cas_conflicts += 1;
+                cx.requests.shared.contention.record(cx.io, &self.envelope.target.key);
                 self.abandon_commit(cx);
                 self.dismiss_all(cx, Write::on_conflict)
             }
@@ -310,7 +314,12 @@ impl Group {
     ) -> Stage {
         // Slow replicas respond after the read has its quorum, or was abandoned.
         let Stage::Reading { mut read, is_optional } = stage else { return stage };
+        if let ReadInput::Local(Ok(row)) = &input {
+            self.local_row = Some(row.as_ref().map(|(row, _)| row.clone()).unwrap_or_default());
+        }
         let (result, _) = read.step(cx.io, &mut self.envelope, input);
+        // A row with other keys restored does not have the stored row's hash.
+        self.local_row.take_if(|_| read.is_repeated());
         self.on_read_result(cx, read, is_optional, result)
     }
 
@@ -363,6 +372,10 @@ impl Group {
         if is_planted(PlantedBug::LateRequestSharesRead) {
             self.add_late_members(cx);
         }
+        let is_current = cx.requests.shared.locks.is_read_current(&self.envelope);
+        if let Some(row) = self.local_row.take().filter(|_| is_current) {
+            return self.on_row_loaded(cx, row, &quorum_state);
+        }
         read_local_row(cx.io, &self.envelope, &self.keys, Job::LoadRow);
         Stage::LoadingRow(quorum_state)
     }
@@ -390,6 +403,9 @@ impl Group {
         }
         let mut row = base_row.clone();
         row.set.sync(quorum_state);
+        if self.is_contended && row.set.siblings().any(|(dot, _)| dot.actor.node != cx.io.me) {
+            cx.requests.shared.contention.record(cx.io, &self.envelope.target.key);
+        }
         let loaded_at_ms = cx.io.now.monotonic_ms;
         let draft = Box::new(Draft { base_row, loaded_at_ms, row, applied_keys: Vec::new() });
         match self.work {

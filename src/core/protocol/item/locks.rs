@@ -57,6 +57,8 @@ enum Activity {
 struct ItemQueue {
     holder: Claimant,
     activity: Activity,
+    /// Whether the local row is unchanged since the holder started its quorum read.
+    is_read_current: bool,
     waiters: VecDeque<Claimant>,
 }
 
@@ -116,8 +118,12 @@ impl ItemLocks {
     pub fn acquire(&mut self, io: &mut Io<'_>, envelope: &Envelope) -> Acquisition {
         let (key, claimant) = (&envelope.target.key, Claimant::of(envelope));
         let Some(queue) = self.queues.get_mut(key) else {
-            let queue =
-                ItemQueue { holder: claimant, activity: Activity::Other, waiters: VecDeque::new() };
+            let queue = ItemQueue {
+                holder: claimant,
+                activity: Activity::Other,
+                is_read_current: false,
+                waiters: VecDeque::new(),
+            };
             self.queues.insert(key.clone(), queue);
             return Acquisition::Held;
         };
@@ -160,10 +166,22 @@ impl ItemLocks {
     /// Records that the holder starts a quorum read. Passes on the lock if that delays a waiter.
     pub fn start_read(&mut self, io: &mut Io<'_>, group: &Envelope) {
         let queue = self.held_by(&group.target.key, group.id);
-        queue.activity = Activity::Reading;
+        (queue.activity, queue.is_read_current) = (Activity::Reading, true);
         if queue.waiters.iter().any(|waiter| queue.holder.delays(waiter)) {
             self.release_if_held(io, &group.target.key, group.id);
         }
+    }
+
+    /// Records that the store has changed an item's row.
+    pub fn on_row_changed(&mut self, key: &ItemKey) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.is_read_current = false;
+        }
+    }
+
+    /// Returns whether the local row that a group's quorum read has returned is still current.
+    pub fn is_read_current(&mut self, group: &Envelope) -> bool {
+        self.held_by(&group.target.key, group.id).is_read_current
     }
 
     /// Removes up to `max_count` waiters from the front of the queue, while they are accepted.
@@ -189,7 +207,8 @@ impl ItemLocks {
             return;
         };
         if let Some(waiter) = queue.waiters.pop_front() {
-            (queue.holder, queue.activity) = (waiter, Activity::Other);
+            (queue.holder, queue.activity, queue.is_read_current) =
+                (waiter, Activity::Other, false);
             io.queue_event(InternalEvent::Resume(waiter.id));
         } else {
             self.queues.remove(key);

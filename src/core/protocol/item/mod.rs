@@ -15,6 +15,7 @@
 
 mod change;
 pub(crate) mod claims;
+mod contention;
 mod deferred;
 mod delayed_reads;
 mod ended_actors;
@@ -34,7 +35,7 @@ mod write;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::Table;
@@ -157,6 +158,11 @@ impl ItemCoordinator {
         &mut self.retries.key_claims
     }
 
+    /// Records that the store has changed an item's row.
+    pub fn on_row_changed(&mut self, key: &ItemKey) {
+        self.requests.shared.locks.on_row_changed(key);
+    }
+
     /// Reads a local row, once the operations on it that this node has begun are stored.
     pub fn read_after_operations(&mut self, io: &mut Io<'_>, read: DelayedRead) {
         let groups = self.groups.values().filter(|group| {
@@ -172,6 +178,7 @@ impl ItemCoordinator {
     pub fn tick(&mut self, io: &mut Io<'_>) {
         assert!(self.len() > 0 || self.requests.payload_bytes == 0, "payload bytes have leaked");
         self.resume_deferred(io);
+        self.requests.shared.contention.tick(io);
         while let Some(&(at_ms, id)) = self.requests.timers.first()
             && at_ms <= io.now.monotonic_ms
         {

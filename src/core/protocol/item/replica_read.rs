@@ -4,6 +4,7 @@
 
 use std::mem;
 
+use kinfold_causality::context::Context;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
@@ -18,6 +19,9 @@ use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{MAX_GROUP_SIZE, Message, MessageId, ReadResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Row;
+
+/// The first format version whose replicas omit the values that the coordinator has.
+const OMITTED_VALUES_MIN_VERSION: u32 = 9;
 
 /// What a read asks of each replica, besides the item.
 #[derive(Default)]
@@ -41,15 +45,15 @@ impl Lookup {
         &self,
         target: &Target,
         hash_only: bool,
+        known: Option<Box<Context>>,
     ) -> impl FnOnce(MessageId) -> Message + use<> {
         let (partition, key, keys) = (target.partition, target.key.clone(), self.keys.clone());
         let (claims_keys, awaits_operations) = (self.claims_keys, self.awaits_operations);
-        let hash_only = hash_only && !self.needs_full_states;
         move |id| {
             if awaits_operations {
                 Message::ReadAfterOperations { id, partition, key, hash_only }
-            } else if claims_keys || keys.len() > 1 {
-                Message::GroupRead { id, partition, key, hash_only, keys, claims_keys }
+            } else if claims_keys || keys.len() > 1 || known.is_some() {
+                Message::GroupRead { id, partition, key, hash_only, keys, claims_keys, known }
             } else {
                 Message::Read { id, partition, key, hash_only, idempotency: keys.first().copied() }
             }
@@ -101,6 +105,8 @@ pub(super) struct ReplicaRead {
     /// `None` if no layout was known. The owner then times out.
     quorum: Option<QuorumRead>,
     lookup: Lookup,
+    /// The peers that are asked after the local store, so that they can omit the values it has.
+    deferred_peers: Vec<NodeId>,
     /// The record of an explain request, until its response.
     pub trace: Option<Box<ReadTrace>>,
 }
@@ -113,7 +119,10 @@ impl ReplicaRead {
         trace: Option<Box<ReadTrace>>,
     ) -> (Self, ReadStep) {
         let Some(ring) = io.cluster.read_ring() else {
-            return (ReplicaRead { quorum: None, lookup, trace }, ReadStep::default());
+            return (
+                ReplicaRead { quorum: None, lookup, deferred_peers: Vec::new(), trace },
+                ReadStep::default(),
+            );
         };
         let target = &envelope.target;
         let preference_list = ring.preference_list(target.partition);
@@ -129,7 +138,7 @@ impl ReplicaRead {
         let local_node = [io.me];
         let (preference_list, n) =
             if is_local_only { (&local_node[..], 1) } else { (preference_list, n) };
-        let (quorum, actions) = QuorumRead::new(
+        let (quorum, mut actions) = QuorumRead::new(
             &io.cluster.local_zone_first(preference_list, n),
             n,
             r,
@@ -137,9 +146,25 @@ impl ReplicaRead {
             io.me,
             |node| io.cluster.is_up(node),
         );
-        let mut read = ReplicaRead { quorum: Some(quorum), lookup, trace };
+        let mut deferred_peers = Vec::new();
+        let local_read = GetAction::ReadReplica { node: io.me, hash_only: false };
+        if lookup.needs_full_states && trace.is_none() && actions.contains(&local_read) {
+            actions.retain(|action| match action {
+                GetAction::ReadReplica { node, .. } if *node != io.me => {
+                    deferred_peers.push(*node);
+                    false
+                }
+                _ => true,
+            });
+        }
+        let mut read = ReplicaRead { quorum: Some(quorum), lookup, deferred_peers, trace };
         let step = read.execute(io, envelope, actions);
         (read, step)
+    }
+
+    /// Returns whether the read has looked up more keys than it was given.
+    pub fn is_repeated(&self) -> bool {
+        self.lookup.is_repeated
     }
 
     /// Returns whether no replica has yet to respond.
@@ -152,7 +177,12 @@ impl ReplicaRead {
         let mut record = |node, response: Option<&ReadResponse>| {
             self.trace.iter_mut().for_each(|trace| trace.on_response(node, response));
         };
-        let actions = match input {
+        let deferred_peers = mem::take(&mut self.deferred_peers).into_iter();
+        let deferred_peers = deferred_peers.filter(|_| !matches!(input, ReadInput::Deadline));
+        let deferred_reads = Vec::from_iter(
+            deferred_peers.map(|node| GetAction::ReadReplica { node, hash_only: false }),
+        );
+        let mut actions = match input {
             ReadInput::Local(Ok(row)) => {
                 let (set, hash) = row
                     .map_or((SiblingSet::new(), StateHash::EMPTY), |(row, hash)| (row.set, hash));
@@ -181,7 +211,15 @@ impl ReplicaRead {
             ReadInput::Hedge => quorum.on_hedge(),
             ReadInput::Deadline => quorum.on_timeout(),
         };
+        actions.splice(..0, deferred_reads);
         self.execute(io, envelope, actions)
+    }
+
+    /// Returns the writes whose values a peer may omit. An explain request shows every value.
+    fn known_writes(&self, io: &Io<'_>) -> Option<Box<Context>> {
+        let may_omit = self.trace.is_none()
+            && io.cluster.membership.all_support_format(OMITTED_VALUES_MIN_VERSION);
+        self.quorum.as_ref().filter(|_| may_omit)?.known_writes().map(Box::new)
     }
 
     /// Returns whether the read must be repeated, to look up its [suspect keys](QuorumRead::suspect_keys).
@@ -219,7 +257,9 @@ impl ReplicaRead {
                     self.trace.iter_mut().for_each(|trace| trace.on_request(node));
                     let target = &envelope.target;
                     if node != io.me {
-                        let message = self.lookup.message(target, hash_only);
+                        let hash_only = hash_only && !self.lookup.needs_full_states;
+                        let known = if hash_only { None } else { self.known_writes(io) };
+                        let message = self.lookup.message(target, hash_only, known);
                         envelope.send_rpc(io, node, PendingRpc::Read, message);
                     } else if !io.cluster.has_complete_replica(target.key.table(), target.partition)
                     {

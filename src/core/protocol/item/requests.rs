@@ -59,10 +59,15 @@ impl Requests {
     }
 
     pub fn on_write_event(&mut self, io: &mut Io<'_>, id: PendingRequestId, event: Event) -> Next {
-        if self.writes.get(&id).is_none() {
-            event.assert_may_be_late();
-        } else if let Event::ForwardResponse { from, response } = &event {
-            self.shared.backoff.on_response(io, *from, response);
+        match (self.writes.get(&id), &event) {
+            (None, _) => event.assert_may_be_late(),
+            (_, Event::ForwardResponse { from, response }) => {
+                self.shared.backoff.on_response(io, *from, response);
+            }
+            (Some(write), Event::Timer) if write.is_forwarded() => {
+                self.shared.contention.on_slow_forward(io);
+            }
+            _ => {}
         }
         self.step_write(io, id, |write, io, shared| write.on_event(io, shared, event))
     }

@@ -28,6 +28,7 @@ use kinfold_causality::siblings::SiblingSet;
 use self::forward::{FORWARD_HEDGE_MS, ForwardBackoff, Routing};
 use super::Event;
 use super::change::Change;
+use super::contention::Contention;
 use super::ended_actors::EndedActors;
 use super::envelope::{Envelope, Origin, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::ItemLocks;
@@ -52,6 +53,7 @@ pub(super) fn process_paused() -> Rejection {
 pub(super) struct SharedState {
     pub locks: ItemLocks,
     pub backoff: ForwardBackoff,
+    pub contention: Contention,
     pub ended_actors: EndedActors,
 }
 
@@ -164,6 +166,11 @@ impl Write {
         matches!(self.stage, Stage::Storing(_))
     }
 
+    /// Returns whether another node coordinates the write.
+    pub fn is_forwarded(&self) -> bool {
+        matches!(self.stage, Stage::Forwarded)
+    }
+
     fn has_waiting_client(&self) -> bool {
         self.origin.is_some_and(Origin::is_client)
     }
@@ -208,9 +215,7 @@ impl Write {
         if self.check_deadline(io) == Next::End {
             return Next::End;
         }
-        if let Some(next) =
-            self.read_before_delete(io, shared).or_else(|| self.route(io, &shared.backoff))
-        {
+        if let Some(next) = self.read_before_delete(io, shared).or_else(|| self.route(io, shared)) {
             return next;
         }
         let target = &self.envelope.target;

@@ -60,14 +60,16 @@ impl Machine {
                     self.hints.on_hints_stored(io!(self), &[target]);
                 }
             }
-            Job::PeerRead { from, id, partition, key, contested_keys } => peers::on_row_read(
-                io!(self),
-                (from, id),
-                partition,
-                &key,
-                contested_keys,
-                reply.map(StoreReply::into_payload),
-            ),
+            Job::PeerRead { from, id, partition, key, contested_keys, known } => {
+                peers::on_row_read(
+                    io!(self),
+                    (from, id),
+                    (partition, &key),
+                    contested_keys,
+                    known.as_deref(),
+                    reply.map(StoreReply::into_payload),
+                )
+            }
             Job::PeerWrite { from, id, partition, hint_for, claimed_keys } => {
                 self.coordinator.key_claims().end_write(&claimed_keys, reply.is_ok());
                 peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
@@ -165,6 +167,7 @@ impl Machine {
         let table = change.key.table();
         self.node_state.large_rows.on_row_changed(&change.key);
         self.node_state.unmerged_items.remove(&change.key);
+        self.coordinator.on_row_changed(&change.key);
         self.notify_subscribers(&change.key);
         self.tree_loader.trees.on_change(change, self.cluster.replication_factor_of(table));
         self.note_due_times(change.partition, table, change.due_times);

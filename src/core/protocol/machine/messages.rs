@@ -1,5 +1,6 @@
 //! Routes peer messages and delivery failures to the node's components.
 
+use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::membership::GossipMessage;
@@ -27,30 +28,21 @@ impl Machine {
         self.handle_liveness_changes();
         match message {
             Message::Read { id, partition, key, hash_only, idempotency } => {
-                // Count a replica read as client load. Unlike a replica write, a read never comes
-                // from a backup restore.
-                self.node_state.budget.on_client_request();
-                let job = Job::PeerRead {
-                    from,
-                    id,
-                    partition,
-                    key: key.clone(),
-                    contested_keys: Vec::new(),
-                };
-                let request = StoreRequest::read(partition, key, idempotency.as_slice(), hash_only);
-                io!(self).store(job, request);
+                let (item, keys) = ((partition, key), idempotency.as_slice());
+                self.on_read((from, id), None, item, keys, (hash_only, None));
             }
-            Message::GroupRead { id, partition, key, hash_only, keys, claims_keys } => {
+            Message::GroupRead { id, partition, key, hash_only, keys, claims_keys, known } => {
                 let claimant = claims_keys.then(|| self.claimant(from, id, false));
-                self.on_group_read((from, id), claimant, (partition, key), &keys, hash_only);
+                self.on_read((from, id), claimant, (partition, key), &keys, (hash_only, known));
             }
             Message::TakeOver { id, partition, key, keys } => {
                 let claimant = Some(self.claimant(from, id, true));
-                self.on_group_read((from, id), claimant, (partition, key), &keys, false);
+                self.on_read((from, id), claimant, (partition, key), &keys, (false, None));
             }
             Message::ReadAfterOperations { id, partition, key, hash_only } => {
-                let contested_keys = Vec::new();
-                let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
+                let (contested_keys, known) = (Vec::new(), None);
+                let job =
+                    Job::PeerRead { from, id, partition, key: key.clone(), contested_keys, known };
                 let read = DelayedRead { job, partition, key, hash_only };
                 self.coordinator.read_after_operations(io!(self), read);
             }
@@ -192,20 +184,22 @@ impl Machine {
     }
 
     /// Reads a row with the state of these idempotency keys, after `claimant` has claimed them.
-    fn on_group_read(
+    fn on_read(
         &mut self,
         (from, id): (NodeId, MessageId),
         claimant: Option<Claimant>,
         (partition, key): (Partition, ItemKey),
         keys: &[IdempotencyRecord],
-        hash_only: bool,
+        (hash_only, known): (bool, Option<Box<Context>>),
     ) {
+        // Count a replica read as client load. Unlike a replica write, a read never comes from a
+        // backup restore.
         self.node_state.budget.on_client_request();
         let contested_keys = claimant.map_or_else(Vec::new, |claimant| {
             let lease_ms = lease_ms(&self.cluster, key.table(), partition);
             self.coordinator.key_claims().claim(claimant, keys, lease_ms)
         });
-        let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys };
+        let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys, known };
         io!(self).store(job, StoreRequest::read(partition, key, keys, hash_only));
     }
 

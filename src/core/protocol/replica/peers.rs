@@ -3,6 +3,7 @@
 //! Guarantees: a replica acknowledges only committed writes. A failed read is reported as an error,
 //! never as an absent item.
 
+use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
@@ -51,14 +52,15 @@ pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<
 pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
-    partition: Partition,
-    key: &ItemKey,
+    (partition, key): (Partition, &ItemKey),
     contested_keys: Vec<u64>,
+    known: Option<&Context>,
     reply: StoreResult<RowOrHash>,
 ) {
     let response = match reply {
         Ok(RowOrHash::Row(row)) => {
             let set = row.map(|(row, _)| row.set).unwrap_or_default();
+            let set = known.map(|known| set.without_values_in(known)).unwrap_or(set);
             io.check_row_size(from, key, &set).map(|()| ReadResponse::State(set))
         }
         Ok(RowOrHash::Hash(state_hash)) => {

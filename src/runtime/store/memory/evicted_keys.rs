@@ -51,7 +51,8 @@ impl EvictedIdempotencyKeys {
                 key.idempotency.key_hash(),
                 key.idempotency.request_hash(),
             );
-            self.written_at_us.insert(entry_key, key.written_at_us);
+            let at_us = self.written_at_us.entry(entry_key).or_default();
+            *at_us = key.written_at_us.max(*at_us);
         }
     }
 

@@ -123,7 +123,7 @@ impl SqliteStore {
                 self.enqueue_read(ReadQuery::Read {
                     partition,
                     key,
-                    projection: self.shared.projection_for_write(partition, keys, hash_only),
+                    projection: RowProjection::ForIdempotentWrite { keys, hash_only },
                     responder: Responder(Some(callback)),
                 })
             }

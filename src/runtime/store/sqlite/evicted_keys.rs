@@ -1,37 +1,48 @@
-//! Stores the idempotency keys that were evicted from items' causal contexts:
+//! Stores the idempotency keys that were evicted from items' causal contexts, in
+//! [packed rows](super::packed_rows):
 //!
 //! ```text
-//! older_keys(turn, key, request, at_us)  generation, key hash, request hash, write time
+//! evicted_keys(id, generation, keys)     key hashes, request hashes and write times
+//! older_keys(turn, key, request, at_us)  the same, from releases before 0.7; read until it expires
 //! ```
 //!
-//! The table is created on first use. Release 0.2 safely ignores it and simply discards the keys
-//! that it evicts.
+//! The tables are created on first use. Earlier releases ignore the first, and forget its keys.
 //!
 //! Guarantees: a key is stored in the same commit as the write that evicted it. Each file holds at
 //! most [`MAX_KEYS_PER_GENERATION`] keys per generation. Beyond that, the next generation starts
 //! early and a warning is logged, because retention becomes shorter.
 
+use std::collections::BTreeMap;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
 use kinfold_causality::evicted_keys::{EvictedKey, RETENTION_PERIODS};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use rusqlite::{Connection, OptionalExtension};
 
+use super::files::corruption::is_corruption;
 use super::files::file;
-use super::write_path::statements::{LazyStatement, WriterState};
+use super::hasher::KeyedHasher;
+use super::packed_rows::{self, MAX_RECORDS_PER_ROW, RowIndex};
+use super::write_path::statements::WriterState;
 
-/// Maximum number of evicted idempotency keys per generation (time bucket) and database file. At
-/// about 40 bytes per key, all generations total at most 250 MB. This sustains 7,000 evictions per
-/// second.
-const MAX_KEYS_PER_GENERATION: u64 = 1 << 21;
+/// Maximum number of keys per generation (time bucket) and file, which fill a hash table of 19 MB.
+/// The retained generations then take 57 MB of memory, and startup reads 170 MB. This sustains 6,000
+/// evictions per second.
+const MAX_KEYS_PER_GENERATION: usize = if cfg!(test) { 1 << 12 } else { 7 << 18 };
 
-/// Number of expired idempotency keys deleted per batch, once a second. A batch takes the writer a
-/// few milliseconds and deletes more keys than can be inserted in a second.
+/// Number of expired rows deleted per batch, once a second. A batch takes the writer a few
+/// milliseconds, and deletes more rows than can be inserted in a second.
 const EXPIRY_BATCH_SIZE: i64 = 8_192;
 
-/// Name of the store property that holds the current generation (time bucket number) of evicted
-/// idempotency keys.
+/// Name of the store property that holds the current generation.
 const GENERATION_PROPERTY: &str = "older_keys_turn";
 
+/// An earlier release continues to count the generations only if `older_keys` exists.
 pub const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS evicted_keys(
+        id INTEGER PRIMARY KEY,
+        generation INTEGER NOT NULL,
+        keys BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS older_keys(
         turn INTEGER NOT NULL,
         key INTEGER NOT NULL,
@@ -39,162 +50,361 @@ pub const SCHEMA: &str = "
         at_us INTEGER NOT NULL,
         PRIMARY KEY(turn, key, request)) WITHOUT ROWID";
 
-/// Looks up an idempotency key in all retained generations (time buckets). Includes the next
-/// generation, in case the reader's generation number is stale.
-///
-/// With `IN`, SQLite would build a temporary B-tree of the generations for every lookup.
-pub const SELECT_KEY_SQL: &str = "
-    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 - 2 AND key = ?2 UNION ALL
-    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 - 1 AND key = ?2 UNION ALL
-    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 AND key = ?2 UNION ALL
-    SELECT key, request, at_us FROM older_keys WHERE turn = ?1 + 1 AND key = ?2";
+/// A key's hash, the hash of its request, and the time of the write.
+type Record = (u64, u64, u64);
 
-pub const INSERT_KEY_SQL: &str =
-    "INSERT OR REPLACE INTO older_keys(turn, key, request, at_us) VALUES(?1, ?2, ?3, ?4)";
-
-/// Returns the file's current generation (time bucket number) of evicted idempotency keys, or 0 if
-/// their table does not exist.
-pub fn current_generation(connection: &Connection) -> rusqlite::Result<u64> {
-    let table_exists_sql =
-        "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'older_keys'";
-    if connection.prepare(table_exists_sql)?.exists([])? {
-        Ok(file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1))
-    } else {
-        Ok(0)
+fn to_evicted_key((key_hash, request_hash, written_at_us): Record) -> EvictedKey {
+    EvictedKey {
+        idempotency: IdempotencyRecord::from_hashes(key_hash, request_hash),
+        written_at_us,
     }
 }
 
-/// Returns the stored records for the given idempotency keys, searching the time buckets around the
-/// file's current `generation`.
-pub fn find_keys(
-    statement: &mut rusqlite::Statement<'_>,
+/// The keys of one generation.
+#[derive(Default)]
+struct Generation {
+    /// The low halves of the row ids, which is enough to tell them from the highest.
+    rows: RowIndex<u32, u32>,
+    highest_row_id: i64,
+    key_count: usize,
+}
+
+#[derive(Default)]
+struct Index {
+    /// The generation that receives keys, or 0 if the file has never had one.
+    current_generation: u64,
+    generations: BTreeMap<u64, Generation>,
+    /// Whether `older_keys` has rows.
+    has_legacy_keys: bool,
+}
+
+impl Index {
+    fn oldest_generation(&self) -> u64 {
+        self.current_generation.saturating_sub(RETENTION_PERIODS)
+    }
+
+    fn start_generation(&mut self) {
+        self.current_generation += 1;
+        self.generations = self.generations.split_off(&self.oldest_generation());
+    }
+}
+
+/// The evicted keys of one file. Only its writer modifies them.
+///
+/// A rollback changes nothing here. Its keys are then looked up in vain, and the next append records
+/// the generation.
+#[derive(Default)]
+pub struct EvictedKeyLog {
+    hasher: KeyedHasher,
+    index: RwLock<Index>,
+}
+
+impl EvictedKeyLog {
+    /// Reads the retained keys. Skips corrupt ones, whose retries are then not detected here.
+    pub fn load(connection: &Connection) -> rusqlite::Result<Self> {
+        let log = EvictedKeyLog::default();
+        match log.load_index(connection) {
+            Err(error) if is_corruption(&error) => report_loss(&error),
+            result => result?,
+        }
+        Ok(log)
+    }
+
+    fn load_index(&self, connection: &Connection) -> rusqlite::Result<()> {
+        if connection.table_exists(None, "older_keys")? {
+            let mut index = self.write();
+            index.current_generation =
+                file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1);
+            index.has_legacy_keys = connection.prepare("SELECT 1 FROM older_keys")?.exists([])?;
+        }
+        if !connection.table_exists(None, "evicted_keys")? {
+            return Ok(());
+        }
+        let mut select = connection
+            .prepare("SELECT id, generation, keys FROM evicted_keys WHERE generation >= ?1")?;
+        let mut rows = select.query([self.read().oldest_generation().cast_signed()])?;
+        while let Some(row) = rows.next()? {
+            let (row_id, generation) = (row.get(0)?, row.get::<_, i64>(1).unwrap_or_default());
+            let generation = generation.cast_unsigned().min(self.read().current_generation);
+            match packed_rows::decode(row_id, row.get_ref(2)?.as_bytes().unwrap_or_default()) {
+                Ok(records) => self.add_row(generation, row_id, &records),
+                Err(corruption) => report_loss(&corruption),
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Index> {
+        self.index.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Index> {
+        self.index.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add_row(&self, generation: u64, row_id: i64, records: &[Record]) {
+        let mut index = self.write();
+        let generation = index.generations.entry(generation).or_default();
+        generation.highest_row_id = generation.highest_row_id.max(row_id);
+        generation.key_count += records.len();
+        for (key_hash, ..) in records {
+            generation.rows.add(self.hasher.hash_one(key_hash) as u32, row_id as u32);
+        }
+    }
+
+    fn row_ids(&self, index: &Index, key_hash: u64) -> impl Iterator<Item = i64> {
+        let hash = self.hasher.hash_one(key_hash) as u32;
+        index.generations.values().flat_map(move |Generation { rows, highest_row_id, .. }| {
+            let distance = |low_half| (*highest_row_id as u32).wrapping_sub(low_half);
+            rows.find(hash).map(move |low_half| highest_row_id - i64::from(distance(low_half)))
+        })
+    }
+
+    /// Returns false if none of the keys is stored. Reads no page.
+    pub fn may_contain(&self, keys: &[IdempotencyRecord]) -> bool {
+        let index = self.read();
+        index.has_legacy_keys
+            || keys.iter().any(|key| self.row_ids(&index, key.key_hash()).next().is_some())
+    }
+
+    /// Returns the records with these key hashes. Read the item first, so that a key that is evicted
+    /// meanwhile is not missed.
+    pub fn find(
+        &self,
+        connection: &Connection,
+        key_hashes: &[u64],
+    ) -> rusqlite::Result<Vec<EvictedKey>> {
+        let index = self.read();
+        let mut row_ids =
+            Vec::from_iter(key_hashes.iter().flat_map(|key| self.row_ids(&index, *key)));
+        let legacy_generation = index.has_legacy_keys.then_some(index.current_generation);
+        drop(index);
+        let mut found = Vec::new();
+        if let Some(generation) = legacy_generation {
+            find_legacy_keys(connection, generation, key_hashes, &mut found)?;
+        }
+        if !row_ids.is_empty() && connection.table_exists(None, "evicted_keys")? {
+            row_ids.sort_unstable();
+            row_ids.dedup();
+            let mut select =
+                connection.prepare_cached("SELECT keys FROM evicted_keys WHERE id = ?1")?;
+            for row_id in row_ids {
+                let records = packed_rows::read::<Record>(&mut select, row_id)?;
+                let records = records.inspect_err(|error| report_loss(error)).unwrap_or_default();
+                found.extend(records.into_iter().filter(|(key, ..)| key_hashes.contains(key)));
+            }
+        }
+        Ok(found.into_iter().map(to_evicted_key).collect())
+    }
+
+    /// Appends the keys that a transaction has evicted.
+    pub fn append(&self, writer: &mut WriterState<'_>, keys: PendingKeys) -> rusqlite::Result<()> {
+        if keys.0.is_empty() {
+            return Ok(());
+        }
+        let mut index = self.write();
+        let key_count = index.generations.get(&index.current_generation).map(|g| g.key_count);
+        let is_full = key_count.unwrap_or(0) + keys.0.len() > MAX_KEYS_PER_GENERATION;
+        if is_full {
+            tracing::warn!("too many idempotency keys on hot items: the oldest will expire early");
+        }
+        if is_full || index.current_generation == 0 {
+            index.start_generation();
+            writer.next_evicted_keys_id = None;
+        }
+        let (generation, connection) = (index.current_generation, writer.statements.connection);
+        drop(index);
+        let mut row_id = match writer.next_evicted_keys_id {
+            Some(row_id) => row_id,
+            None => {
+                connection.execute_batch(SCHEMA)?;
+                file::set_property(connection, GENERATION_PROPERTY, generation)?;
+                let sql = "SELECT coalesce(max(id), 0) + 1 FROM evicted_keys";
+                connection.query_row(sql, [], |row| row.get(0))?
+            }
+        };
+        let records =
+            Vec::from_iter(keys.0.into_iter().map(|((key, request), at)| (key, request, at)));
+        for records in records.chunks(MAX_RECORDS_PER_ROW) {
+            packed_rows::encode(row_id, records, &mut writer.encode_buffer);
+            let row = (row_id, generation.cast_signed(), &writer.encode_buffer[..]);
+            writer.statements.insert_evicted_keys.get()?.execute(row)?;
+            self.add_row(generation, row_id, records);
+            row_id += 1;
+        }
+        writer.next_evicted_keys_id = Some(row_id);
+        Ok(())
+    }
+
+    /// Deletes one batch of expired keys, first starting a new generation if `rotate` is set. Returns
+    /// whether more expired keys remain.
+    pub fn expire(&self, connection: &Connection, rotate: bool) -> rusqlite::Result<bool> {
+        if self.read().current_generation == 0 {
+            return Ok(false);
+        }
+        if rotate {
+            self.write().start_generation();
+            file::set_property(connection, GENERATION_PROPERTY, self.read().current_generation)?;
+        }
+        let oldest_generation = self.read().oldest_generation().cast_signed();
+        if self.read().has_legacy_keys {
+            // Checking first leaves the flag set if the deletion of the last keys is rolled back.
+            let has_keys = connection.prepare("SELECT 1 FROM older_keys")?.exists([])?;
+            self.write().has_legacy_keys = has_keys;
+            if expire_legacy_keys(connection, oldest_generation)? {
+                return Ok(true);
+            }
+        }
+        if !connection.table_exists(None, "evicted_keys")? {
+            return Ok(false);
+        }
+        connection.execute(
+            "DELETE FROM evicted_keys
+             WHERE id < (SELECT min(id) FROM evicted_keys) + ?2 AND generation < ?1",
+            (oldest_generation, EXPIRY_BATCH_SIZE),
+        )?;
+        let sql = "SELECT generation < ?1 FROM evicted_keys ORDER BY id LIMIT 1";
+        let has_more = connection.query_row(sql, [oldest_generation], |row| row.get(0));
+        Ok(has_more.optional()?.unwrap_or(false))
+    }
+}
+
+fn report_loss(error: &dyn std::fmt::Display) {
+    tracing::error!(%error, "idempotency keys are corrupt; only other replicas detect their retries");
+}
+
+/// The write times of the keys that a transaction has evicted, by key hash and request hash.
+#[derive(Default)]
+pub struct PendingKeys(BTreeMap<(u64, u64), u64>);
+
+impl PendingKeys {
+    /// Adds keys, and keeps the latest time of each.
+    pub fn extend(&mut self, keys: Vec<EvictedKey>) {
+        for EvictedKey { idempotency, written_at_us } in keys {
+            let at_us =
+                self.0.entry((idempotency.key_hash(), idempotency.request_hash())).or_default();
+            *at_us = written_at_us.max(*at_us);
+        }
+    }
+
+    /// Returns the records with these key hashes.
+    pub fn find(&self, key_hashes: &[u64]) -> impl Iterator<Item = EvictedKey> {
+        let entries = key_hashes.iter().flat_map(|key| self.0.range((*key, 0)..=(*key, u64::MAX)));
+        entries.map(|((key, request), at_us)| to_evicted_key((*key, *request, *at_us)))
+    }
+}
+
+fn find_legacy_keys(
+    connection: &Connection,
     generation: u64,
     key_hashes: &[u64],
-) -> rusqlite::Result<Vec<EvictedKey>> {
-    let mut found_keys = Vec::new();
-    for key in key_hashes {
-        let mut rows = statement.query((generation.cast_signed(), key.cast_signed()))?;
-        while let Some(row) = rows.next()? {
-            let get_u64 = |column| row.get::<_, i64>(column).map(i64::cast_unsigned);
-            found_keys.push(EvictedKey {
-                idempotency: IdempotencyRecord::from_hashes(get_u64(0)?, get_u64(1)?),
-                written_at_us: get_u64(2)?,
-            });
-        }
-    }
-    Ok(found_keys)
-}
-
-/// The writer thread's cached state of the table of evicted idempotency keys.
-#[derive(Clone, Copy, Debug)]
-pub struct EvictedKeysState {
-    /// The number of the time bucket that receives evicted idempotency keys, or 0 if none has been
-    /// evicted yet.
-    pub generation: u64,
-    /// Number of idempotency keys evicted in the current generation (time bucket).
-    key_count: u64,
-}
-
-impl EvictedKeysState {
-    fn read(connection: &Connection) -> rusqlite::Result<Self> {
-        let generation = current_generation(connection)?;
-        let key_count = match generation {
-            0 => 0,
-            generation => connection.query_row(
-                "SELECT count(*) FROM older_keys WHERE turn = ?1",
-                [generation.cast_signed()],
-                |row| row.get::<_, i64>(0),
-            )?,
-        };
-        let key_count = key_count.cast_unsigned();
-        Ok(EvictedKeysState { generation, key_count })
-    }
-
-    fn start_generation(&mut self, connection: &Connection) -> rusqlite::Result<()> {
-        self.generation += 1;
-        self.key_count = 0;
-        file::set_property(connection, GENERATION_PROPERTY, self.generation)
-    }
-}
-
-/// Returns the writer's cached [`EvictedKeysState`], loading it from the database on first use and
-/// after a failure.
-fn cached_state(writer: &mut WriterState<'_>) -> rusqlite::Result<EvictedKeysState> {
-    match writer.evicted_keys {
-        Some(state) => Ok(state),
-        None => {
-            Ok(*writer.evicted_keys.insert(EvictedKeysState::read(writer.statements.connection)?))
-        }
-    }
-}
-
-/// Looks up evicted idempotency keys on the writer's connection.
-pub fn look_up_evicted_keys(
-    writer: &mut WriterState<'_>,
-    key_hashes: &[u64],
-) -> rusqlite::Result<Vec<EvictedKey>> {
-    match cached_state(writer)?.generation {
-        0 => Ok(Vec::new()),
-        generation => {
-            find_keys(writer.statements.select_evicted_key.get()?, generation, key_hashes)
-        }
-    }
-}
-
-/// Stores the idempotency keys that a write evicted from an item's causal context.
-pub fn insert_evicted_keys(
-    writer: &mut WriterState<'_>,
-    keys: &[EvictedKey],
+    found: &mut Vec<Record>,
 ) -> rusqlite::Result<()> {
-    let connection = writer.statements.connection;
-    let mut state = cached_state(writer)?;
-    if state.generation == 0 {
-        connection.execute_batch(SCHEMA)?;
-        state.start_generation(connection)?;
+    let mut select = connection
+        .prepare_cached("SELECT request, at_us FROM older_keys WHERE turn = ?1 AND key = ?2")?;
+    for generation in generation.saturating_sub(RETENTION_PERIODS)..=generation {
+        for key in key_hashes {
+            let mut rows = select.query((generation.cast_signed(), key.cast_signed()))?;
+            while let Some(row) = rows.next()? {
+                let get_u64 = |column| row.get::<_, i64>(column).map(i64::cast_unsigned);
+                found.push((*key, get_u64(0)?, get_u64(1)?));
+            }
+        }
     }
-    if state.key_count >= MAX_KEYS_PER_GENERATION {
-        tracing::warn!("too many idempotency keys on hot items: the oldest will expire early");
-        state.start_generation(connection)?;
-    }
-    let statement: &mut LazyStatement<'_> = &mut writer.statements.insert_evicted_key;
-    for key in keys {
-        statement.get()?.execute((
-            state.generation.cast_signed(),
-            key.idempotency.key_hash().cast_signed(),
-            key.idempotency.request_hash().cast_signed(),
-            key.written_at_us.cast_signed(),
-        ))?;
-    }
-    state.key_count += keys.len() as u64;
-    writer.evicted_keys = Some(state);
     Ok(())
 }
 
-/// Deletes one batch of expired idempotency keys, first starting a new generation (time bucket) if
-/// `rotate` is set. Returns whether more expired keys remain.
-pub fn expire_keys(writer: &mut WriterState<'_>, rotate: bool) -> rusqlite::Result<bool> {
-    let connection = writer.statements.connection;
-    let mut state = cached_state(writer)?;
-    if state.generation == 0 {
-        return Ok(false);
-    }
-    if rotate {
-        state.start_generation(connection)?;
-        writer.evicted_keys = Some(state);
-    }
-    let oldest_retained_generation =
-        state.generation.saturating_sub(RETENTION_PERIODS).cast_signed();
+/// Deletes one batch of the keys before a generation. Returns whether more remain.
+fn expire_legacy_keys(connection: &Connection, generation: i64) -> rusqlite::Result<bool> {
     let batch_end: Option<(i64, i64)> = connection
         .prepare_cached(
             "SELECT turn, key FROM older_keys WHERE turn < ?1 ORDER BY turn, key LIMIT 1 OFFSET ?2",
         )?
-        .query_row((oldest_retained_generation, EXPIRY_BATCH_SIZE), |row| {
-            Ok((row.get(0)?, row.get(1)?))
-        })
+        .query_row((generation, EXPIRY_BATCH_SIZE), |row| Ok((row.get(0)?, row.get(1)?)))
         .optional()?;
-    let (generation, key) = batch_end.unwrap_or((oldest_retained_generation - 1, i64::MAX));
     connection
         .prepare_cached("DELETE FROM older_keys WHERE (turn, key) <= (?1, ?2)")?
-        .execute((generation, key))?;
+        .execute(batch_end.unwrap_or((generation - 1, i64::MAX)))?;
     Ok(batch_end.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn open() -> Connection {
+        let connection = Connection::open_in_memory().unwrap();
+        connection.execute_batch(file::SCHEMA).unwrap();
+        connection
+    }
+
+    fn append(log: &EvictedKeyLog, connection: &Connection, hashes: std::ops::Range<u64>) {
+        let mut keys = PendingKeys::default();
+        keys.extend(hashes.map(|hash| to_evicted_key((hash, 2, 3))).collect());
+        log.append(&mut WriterState::new(connection, 1, 0), keys).unwrap();
+    }
+
+    fn has(log: &EvictedKeyLog, connection: &Connection, hash: u64) -> bool {
+        let found = log.find(connection, &[hash]).unwrap();
+        assert!(found.iter().all(|key| *key == to_evicted_key((hash, 2, 3))));
+        assert!(found.is_empty() || log.may_contain(&[found[0].idempotency]));
+        !found.is_empty()
+    }
+
+    #[test]
+    fn keys_survive_a_restart_but_not_a_rollback() {
+        let (connection, log) = (open(), EvictedKeyLog::default());
+        connection.execute_batch("BEGIN").unwrap();
+        append(&log, &connection, 100..101);
+        connection.execute_batch("ROLLBACK").unwrap();
+        assert!(!has(&log, &connection, 100));
+
+        append(&log, &connection, 0..40);
+        for log in [log, EvictedKeyLog::load(&connection).unwrap()] {
+            assert!((0..40).all(|hash| has(&log, &connection, hash)));
+            assert!(!has(&log, &connection, 100));
+        }
+    }
+
+    #[test]
+    fn corrupt_row_loses_only_its_own_keys() {
+        let connection = open();
+        append(&EvictedKeyLog::default(), &connection, 0..40);
+        connection.execute_batch("UPDATE evicted_keys SET keys = x'00' WHERE id = 1").unwrap();
+        let log = EvictedKeyLog::load(&connection).unwrap();
+        assert!((0..40).all(|hash| has(&log, &connection, hash) == (hash >= 16)));
+    }
+
+    #[test]
+    fn oldest_keys_expire_early_at_the_limit() {
+        let (connection, log) = (open(), EvictedKeyLog::default());
+        let limit = MAX_KEYS_PER_GENERATION as u64;
+        for generation in 0..=RETENTION_PERIODS {
+            append(&log, &connection, generation * limit..(generation + 1) * limit);
+        }
+        assert!(has(&log, &connection, 0));
+        append(&log, &connection, u64::MAX - 1..u64::MAX);
+        assert!(!log.expire(&connection, false).unwrap());
+        for log in [log, EvictedKeyLog::load(&connection).unwrap()] {
+            assert!(!has(&log, &connection, 0) && has(&log, &connection, limit));
+        }
+        let sql = "SELECT min(generation) FROM evicted_keys";
+        assert_eq!(connection.query_row(sql, [], |row| row.get(0)), Ok(2));
+    }
+
+    #[test]
+    fn keys_of_release_0_6_are_found_until_they_expire() {
+        let connection = open();
+        connection.execute_batch(SCHEMA.split_once(';').unwrap().1).unwrap();
+        connection.execute_batch("INSERT INTO older_keys VALUES(7, 1, 2, 3)").unwrap();
+        file::set_property(&connection, GENERATION_PROPERTY, 7).unwrap();
+        let log = EvictedKeyLog::load(&connection).unwrap();
+        for _ in 0..=RETENTION_PERIODS {
+            assert!(has(&log, &connection, 1));
+            log.expire(&connection, true).unwrap();
+        }
+        assert!(!has(&log, &connection, 1));
+        log.expire(&connection, false).unwrap();
+        assert!(!log.may_contain(&[IdempotencyRecord::from_hashes(1, 2)]));
+    }
 }

@@ -26,6 +26,7 @@ mod files;
 mod hasher;
 mod large_rows;
 mod leaf_storage;
+mod packed_rows;
 mod queue;
 mod read_path;
 pub mod scheduling;
@@ -46,6 +47,7 @@ use kinfold_protocol::effect::{ReadErrors, StoreError, StoreReply, StoreRequest,
 use kinfold_protocol::replica::Row;
 use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
 
+use self::evicted_keys::EvictedKeyLog;
 pub use self::files::archive::{archive_store, archive_strict_store, restore_strict_store};
 use self::files::corruption::{CorruptionTracker, is_corruption};
 pub use self::files::disk_full_marker::has_disk_full_marker;
@@ -133,9 +135,8 @@ pub(crate) struct SharedStoreState {
     leaf_indexes: Vec<Mutex<LeafIndex>>,
     /// Per database file: the change log sequence number of the last committed write.
     last_change_sequences: Vec<AtomicU64>,
-    /// Per database file: the generation (time bucket) to which evicted idempotency keys are
-    /// currently added.
-    evicted_key_generations: Vec<AtomicU64>,
+    /// Per database file: the idempotency keys that were evicted from its items.
+    evicted_keys: Vec<EvictedKeyLog>,
     /// Per database file: the bytes in free pages, which new writes can reuse.
     free_bytes: Vec<AtomicU64>,
     needs_rebuild: AtomicBool,
@@ -243,12 +244,11 @@ impl SqliteStore {
         let mut unindexed_rows = Vec::new();
         let mut leaf_indexes = Vec::new();
         let mut last_change_sequences = Vec::new();
-        let mut evicted_key_generations = Vec::new();
+        let mut evicted_keys = Vec::new();
         for ((connection, index_state, leaf_index), file) in databases.into_iter().zip(0..) {
             let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
             let last_change_sequence = change_log::open(&connection).map_err(sqlite_error)?;
-            evicted_key_generations
-                .push(evicted_keys::current_generation(&connection).map_err(sqlite_error)?.into());
+            evicted_keys.push(EvictedKeyLog::load(&connection).map_err(sqlite_error)?);
             connections.push((connection, index_state.next_row_id, last_change_sequence));
             unindexed_rows.push(index_state.unindexed_rows);
             leaf_indexes.push(Mutex::new(leaf_index));
@@ -270,7 +270,7 @@ impl SqliteStore {
             unindexed_rows,
             leaf_indexes,
             last_change_sequences,
-            evicted_key_generations,
+            evicted_keys,
             free_bytes: (0..file_count).map(|_| AtomicU64::new(0)).collect(),
             needs_rebuild: AtomicBool::new(needs_rebuild),
             generation_rounds: Rounds::new(generation),
@@ -548,7 +548,7 @@ impl Store for SqliteStore {
             StoreRequest::ReadForDedup { partition, key, keys, hash_only } => (
                 *partition,
                 key,
-                self.shared.projection_for_write(*partition, keys.clone(), *hash_only),
+                RowProjection::ForIdempotentWrite { keys: keys.clone(), hash_only: *hash_only },
             ),
             _ => return None,
         };

@@ -179,6 +179,7 @@ fn group_commit_messages() -> [Message; 2] {
             hash_only: false,
             keys: vec![IdempotencyRecord::from_hashes(4, 5), IdempotencyRecord::from_hashes(6, 7)],
             claims_keys: true,
+            known: None,
         },
         Message::ContestedReadResponse { id, response, key_hashes: vec![6] },
     ]

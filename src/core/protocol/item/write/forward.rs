@@ -59,6 +59,12 @@ impl ReceivedForwards {
 pub(in crate::item) struct ForwardBackoff(BTreeMap<NodeId, u64>);
 
 impl ForwardBackoff {
+    /// Returns whether a node is likely to accept a write.
+    fn is_ready(&self, io: &Io<'_>, node: NodeId) -> bool {
+        self.0.get(&node).is_none_or(|until_ms| io.now.monotonic_ms >= *until_ms)
+            && io.cluster.membership.disk_health(node) != DiskHealth::ReadErrors
+    }
+
     pub fn on_response(&mut self, io: &Io<'_>, from: NodeId, response: &Response) {
         if is_declined(response) {
             self.0.insert(from, io.now.monotonic_ms + NOT_READY_BACKOFF_MS);
@@ -111,7 +117,7 @@ fn candidates<'a>(
 
 impl Write {
     /// Forwards or rejects the write. Returns `None` if this node coordinates it.
-    pub(super) fn route(&mut self, io: &mut Io<'_>, backoff: &ForwardBackoff) -> Option<Next> {
+    pub(super) fn route(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Option<Next> {
         // Coordinate a request from a peer locally: forwarding it again could cause a loop.
         if !self.has_waiting_client() {
             return None;
@@ -121,6 +127,10 @@ impl Write {
         let Some(ring) = io.cluster.read_ring() else { return Some(Next::Wait) };
         let (target, routing) = (&self.envelope.target, &self.routing);
         let preference_list = ring.preference_list(target.partition);
+        if let Some(node) = self.contended_coordinator(io, shared, preference_list) {
+            self.forward(io, node);
+            return Some(Next::Wait);
+        }
         // Route every retry of a CRDT operation to the same coordinator, so that the coordinator
         // can detect duplicates. Skip this if the table's module detects duplicates itself.
         let needs_single_coordinator = self.change.idempotency.is_some()
@@ -147,10 +157,7 @@ impl Write {
         if is_local_coordinator && routing.local_error.is_none() {
             return None;
         }
-        let is_ready = |node: &NodeId| {
-            backoff.0.get(node).is_none_or(|until_ms| io.now.monotonic_ms >= *until_ms)
-                && io.cluster.membership.disk_health(*node) != DiskHealth::ReadErrors
-        };
+        let is_ready = |node: &NodeId| shared.backoff.is_ready(io, *node);
         let choose = |nodes: &[NodeId]| {
             let untried = || nodes.iter().copied().filter(|&node| routing.is_untried(io, node));
             untried().find(is_ready).or_else(|| untried().next())
@@ -167,6 +174,32 @@ impl Write {
         };
         self.forward(io, node);
         Some(Next::Wait)
+    }
+
+    /// Returns the first nearby primary, if it is another node and the item is
+    /// [contended](crate::item::contention). A write that could not be retried elsewhere, or that
+    /// needs no other replica, stays here.
+    fn contended_coordinator(
+        &self,
+        io: &Io<'_>,
+        shared: &SharedState,
+        preference_list: &[NodeId],
+    ) -> Option<NodeId> {
+        let target = &self.envelope.target;
+        if !shared.contention.contains(&target.key)
+            || !self.routing.forwarded_to.is_empty()
+            || target.w == 1
+            || !self.is_idempotent(io)
+        {
+            return None;
+        }
+        let mut primaries = preference_list.iter().take(target.table.replicas.read() as usize);
+        let first = primaries.find(|&&node| {
+            io.cluster.is_up(node)
+                && shared.backoff.is_ready(io, node)
+                && io.cluster.membership.latency_allowance_ms(node) == 0
+        });
+        first.copied().filter(|node| *node != io.me)
     }
 
     fn forward(&mut self, io: &mut Io<'_>, node: NodeId) {

@@ -60,7 +60,7 @@ impl Table {
             "store" => Table::Properties,
             "derived" => Table::LeafIndex,
             "leaf_journal" => Table::LeafJournal,
-            "older_keys" => Table::EvictedKeys,
+            "evicted_keys" | "older_keys" => Table::EvictedKeys,
             "changes" => Table::Changes,
             "turns" => Table::ChangePeriods,
             "agreed" => Table::SyncPoints,

@@ -140,12 +140,20 @@ impl InlineReaders {
         key: &ItemKey,
         projection: RowProjection,
     ) -> Option<Result<StoreReply, StoreError>> {
-        let cache_miss = match projection {
+        let digest_keys = match &projection {
+            RowProjection::StateHash => Some(&[][..]),
+            RowProjection::ForIdempotentWrite { keys, hash_only: true } => Some(&keys[..]),
             RowProjection::Full | RowProjection::ForIdempotentWrite { .. } => None,
-            RowProjection::StateHash => match self.shared.state_hash_cache.get(partition, key) {
-                Ok(state_hash) => return Some(Ok(StoreReply::StateHash(Some(state_hash)))),
-                Err(cache_miss) => Some(cache_miss),
-            },
+        };
+        let cached =
+            digest_keys.map(|keys| (self.shared.state_hash_cache.get(partition, key), keys));
+        let cache_miss = match cached {
+            Some((Ok(state_hash), keys))
+                if keys.is_empty() || !self.shared.evicted_keys_of(partition).may_contain(keys) =>
+            {
+                return Some(Ok(StoreReply::StateHash(Some(state_hash))));
+            }
+            cached => cached.and_then(|(state_hash, _)| state_hash.err()),
         };
         let reply = self.with_reader(partition, key, |connection, item| {
             self.shared.read(connection, item, &projection)

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use kinfold_causality::evicted_keys;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
@@ -30,9 +29,7 @@ use crate::row;
 use crate::sqlite::files::corruption::is_corruption;
 use crate::sqlite::files::file::{self, Database, to_store_error};
 use crate::sqlite::scheduling::{Sender, block_on, end_step};
-use crate::sqlite::{
-    OpenError, Responder, SharedStoreState, evicted_keys as keys, file_for_partition,
-};
+use crate::sqlite::{EvictedKeyLog, OpenError, Responder, SharedStoreState, file_for_partition};
 
 /// The lowest limit on the connections to one file. The files share [`MAX_CLIENT_THREADS`]
 /// connections, but each must have more than background work can occupy.
@@ -112,8 +109,7 @@ pub enum RowProjection {
     /// Only the state hash from the row header (a digest read).
     StateHash,
     /// Returns the data needed to deduplicate a retried write: the row, plus the idempotency key's
-    /// record if that was evicted from the row. Used only if the database file stores evicted
-    /// idempotency keys.
+    /// record if that was evicted from the row.
     ForIdempotentWrite {
         keys: Arc<[IdempotencyRecord]>,
         hash_only: bool,
@@ -444,20 +440,9 @@ impl SharedStoreState {
         }
     }
 
-    /// Chooses which parts of a row to read in order to deduplicate a write. Omits the lookup of
-    /// evicted idempotency keys if the database file has none.
-    pub fn projection_for_write(
-        &self,
-        partition: Partition,
-        keys: Arc<[IdempotencyRecord]>,
-        hash_only: bool,
-    ) -> RowProjection {
-        let file = file_for_partition(partition, self.file_count as usize);
-        match (self.evicted_key_generations[file as usize].load(Ordering::SeqCst), hash_only) {
-            (0, true) => RowProjection::StateHash,
-            (0, false) => RowProjection::Full,
-            _ => RowProjection::ForIdempotentWrite { keys, hash_only },
-        }
+    /// Returns the evicted idempotency keys of a partition's file.
+    pub fn evicted_keys_of(&self, partition: Partition) -> &EvictedKeyLog {
+        &self.evicted_keys[file_for_partition(partition, self.file_count as usize) as usize]
     }
 
     fn read_for_idempotent_write(
@@ -469,17 +454,22 @@ impl SharedStoreState {
     ) -> Result<StoreReply, StoreError> {
         // Read the row before the evicted idempotency keys, so that a key evicted in between is not
         // missed.
+        let log = self.evicted_keys_of(item.0);
+        if hash_only {
+            let state_hash = self.read_row(connection, item, row::state_hash)?;
+            if !log.may_contain(keys) {
+                return Ok(StoreReply::StateHash(state_hash));
+            }
+        }
         let row = self.read_row(connection, item, row::decode_with_hash)?;
         let hashes = row.as_ref().map(|(row, _)| evicted_keys::hashes_to_look_up(&row.set, keys));
-        let mut evicted_records = Vec::new();
-        if let Some(hashes) = hashes.filter(|hashes| !hashes.is_empty()) {
-            let file = file_for_partition(item.0, self.file_count as usize);
-            let generation = self.evicted_key_generations[file as usize].load(Ordering::SeqCst);
-            let statement = connection.prepare_cached(keys::SELECT_KEY_SQL);
-            evicted_records = statement
-                .and_then(|mut statement| keys::find_keys(&mut statement, generation, &hashes))
-                .map_err(|error| self.handle_sqlite_error(file, &error))?;
-        }
+        let evicted_records =
+            log.find(connection, &hashes.unwrap_or_default()).map_err(|error| {
+                self.handle_sqlite_error(
+                    file_for_partition(item.0, self.file_count as usize),
+                    &error,
+                )
+            })?;
         if hash_only && evicted_records.is_empty() {
             return Ok(StoreReply::StateHash(row.map(|(_, state_hash)| state_hash)));
         }

@@ -1,8 +1,6 @@
 //! The deduplication table of the Raft groups: stored responses by request id.
 //!
-//! Request ids are unordered, so a row or index entry per response would cost as much as writing
-//! the item. Instead, each transaction packs its responses into a few rows, and an in-memory index
-//! maps request ids to rows. Checking a new request, the common case, needs only a memory lookup.
+//! The responses are stored in [packed rows](crate::sqlite::packed_rows).
 //!
 //! Guarantees:
 //! - A lookup is at least as recent as any item that the reader has read before it.
@@ -12,7 +10,7 @@
 //!   is at most twice its live size.
 //! - While any row is corrupt, no request is reported as new.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -22,14 +20,11 @@ use kinfold_strict::entry::DedupRecord;
 use kinfold_strict::request::StrictRequestId;
 use rusqlite::{Connection, OptionalExtension};
 
-use super::encoding::{decode, encode};
 use crate::row::RowDecodeError;
 use crate::sqlite::hasher::KeyedHasher;
+use crate::sqlite::packed_rows::{self, MAX_RECORDS_PER_ROW, RowIndex};
 use crate::sqlite::write_path::statements::PreparedStatements;
 
-/// Maximum number of responses packed into one row. A lookup decodes the entire row, and so does the
-/// snapshot of each group that has a response in it.
-const MAX_RESPONSES_PER_ROW: usize = 16;
 /// Determines when a corrupt deduplication row, whose timestamps are unreadable, is deleted: once a
 /// row written at least this many rows later has expired.
 const CORRUPT_ROW_EXPIRY_DISTANCE: i64 = 64;
@@ -61,10 +56,7 @@ struct DedupIndex {
     /// garbage collection.
     cutoff_update_count: u64,
     /// The row id of each stored response, by hash of Raft group and request id.
-    row_by_hash: HashMap<u64, i64>,
-    /// Row ids displaced from `row_by_hash` by a later row with the same hash, usually earlier
-    /// responses to the same request.
-    collisions: BTreeMap<u64, Vec<i64>>,
+    rows: RowIndex<u64, i64>,
     /// The Raft groups present in each row, so that a snapshot of one group can skip unrelated
     /// rows.
     groups_by_row: BTreeMap<i64, GroupBitmap>,
@@ -79,10 +71,6 @@ pub struct DedupTable {
     index: RwLock<DedupIndex>,
 }
 
-fn checksum_context(row_id: i64) -> [u8; 8] {
-    row_id.to_le_bytes()
-}
-
 fn decode_error(row: i64, corruption: &RowDecodeError) -> StoreError {
     let message = format!("row {row} of the deduplication table: {corruption}");
     if corruption.is_newer_format() {
@@ -93,28 +81,6 @@ fn decode_error(row: i64, corruption: &RowDecodeError) -> StoreError {
 }
 
 impl DedupIndex {
-    fn add(&mut self, hash: u64, row_id: i64) {
-        if let Some(previous_row) = self.row_by_hash.insert(hash, row_id)
-            && previous_row != row_id
-        {
-            self.collisions.entry(hash).or_default().push(previous_row);
-        }
-    }
-
-    fn remove(&mut self, hash: u64, row_id: i64) {
-        let mut other_rows = self.collisions.remove(&hash).unwrap_or_default();
-        other_rows.retain(|other_row_id| *other_row_id != row_id);
-        if self.row_by_hash.get(&hash) == Some(&row_id) {
-            match other_rows.pop() {
-                Some(other_row_id) => self.row_by_hash.insert(hash, other_row_id),
-                None => self.row_by_hash.remove(&hash),
-            };
-        }
-        if !other_rows.is_empty() {
-            self.collisions.insert(hash, other_rows);
-        }
-    }
-
     /// Records which Raft groups have responses in a deduplication row. Adds to any existing bitmap
     /// for the row id, because an id can be reused after a rollback.
     fn add_row(&mut self, row_id: i64, batch: &[(Partition, DedupRecord)]) {
@@ -172,8 +138,8 @@ impl DedupTable {
         let mut index = self.write();
         while let Some(sql_row) = rows.next()? {
             let row_id = sql_row.get(0)?;
-            let batch: ResponseBatch = match decode(
-                &checksum_context(row_id),
+            let batch: ResponseBatch = match packed_rows::decode(
+                row_id,
                 sql_row.get_ref(1)?.as_blob()?,
             ) {
                 Ok(batch) => batch,
@@ -187,7 +153,7 @@ impl DedupTable {
             };
             index.add_row(row_id, &batch);
             for (group, response) in batch {
-                index.add(self.hash(group, response.request_id), row_id);
+                index.rows.add(self.hash(group, response.request_id), row_id);
             }
         }
         Ok(())
@@ -232,7 +198,7 @@ impl DedupTable {
         let index = self.read();
         index.expiry_cutoffs_us.contains_key(&group)
             && index.corrupt_rows.is_empty()
-            && !index.row_by_hash.contains_key(&self.hash(group, request_id))
+            && index.rows.find(self.hash(group, request_id)).next().is_none()
     }
 
     /// Returns the stored response for a request id, or `None` if there is no unexpired response.
@@ -244,26 +210,18 @@ impl DedupTable {
         request_id: StrictRequestId,
     ) -> rusqlite::Result<Result<Option<DedupRecord>, StoreError>> {
         let hash = self.hash(group, request_id);
-        let row_ids: Vec<i64> = {
-            let index = self.read();
-            let Some(newest_row_id) = index.row_by_hash.get(&hash) else {
-                let corruption = index.corrupt_rows.values().next();
-                return Ok(corruption.cloned().map_or(Ok(None), Err));
-            };
-            let older_row_ids = index.collisions.get(&hash).into_iter().flatten().rev();
-            std::iter::once(newest_row_id).chain(older_row_ids).copied().collect()
-        };
+        let index = self.read();
+        let row_ids = Vec::from_iter(index.rows.find(hash));
+        if row_ids.is_empty() {
+            return Ok(index.corrupt_rows.values().next().cloned().map_or(Ok(None), Err));
+        }
+        drop(index);
         let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
         for row_id in row_ids {
-            // Skip a missing row: it was either committed after this reader's snapshot or
-            // garbage-collected.
-            let mut sql_row = select.query([row_id])?;
-            let Some(sql_row) = sql_row.next()? else { continue };
-            let batch: ResponseBatch =
-                match decode(&checksum_context(row_id), sql_row.get_ref(0)?.as_blob()?) {
-                    Ok(batch) => batch,
-                    Err(corruption) => return Ok(Err(decode_error(row_id, &corruption))),
-                };
+            let batch: ResponseBatch = match packed_rows::read(&mut select, row_id)? {
+                Ok(batch) => batch,
+                Err(corruption) => return Ok(Err(decode_error(row_id, &corruption))),
+            };
             let matches_request = |(response_group, response): &(Partition, DedupRecord)| {
                 (*response_group, response.request_id) == (group, request_id)
             };
@@ -299,7 +257,7 @@ impl DedupTable {
             let mut sql_row = select.query([row_id])?;
             let Some(sql_row) = sql_row.next()? else { continue };
             let bytes = sql_row.get_ref(0)?.as_blob()?;
-            let batch: ResponseBatch = match decode(&checksum_context(row_id), bytes) {
+            let batch: ResponseBatch = match packed_rows::decode(row_id, bytes) {
                 Ok(batch) => batch,
                 Err(corruption) => return Ok(Err(decode_error(row_id, &corruption))),
             };
@@ -359,9 +317,9 @@ impl DedupWriter {
         responses: &[(Partition, DedupRecord)],
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<()> {
-        for batch in responses.chunks(MAX_RESPONSES_PER_ROW) {
+        for batch in responses.chunks(MAX_RECORDS_PER_ROW) {
             let row_id = self.next_row_id;
-            encode(&checksum_context(row_id), &batch, buffer);
+            packed_rows::encode(row_id, batch, buffer);
             let insert = statements.insert_dedup_row.get()?;
             insert.execute((row_id, &buffer[..]))?;
             self.next_row_id += 1;
@@ -369,7 +327,7 @@ impl DedupWriter {
             let mut index = table.write();
             index.add_row(row_id, batch);
             for (group, response) in batch {
-                index.add(table.hash(*group, response.request_id), row_id);
+                index.rows.add(table.hash(*group, response.request_id), row_id);
             }
             if self.gc_pass.is_none() && self.last_cutoff_update_count != index.cutoff_update_count
             {
@@ -407,7 +365,7 @@ impl DedupGcPass {
             return Ok(false);
         };
         self.last_visited_row_id = row;
-        let Ok(batch) = decode::<ResponseBatch>(&checksum_context(row), &bytes) else {
+        let Ok(batch) = packed_rows::decode(row, &bytes) else {
             self.corrupt_row_id = self.corrupt_row_id.or(Some(row));
             return Ok(true);
         };
@@ -418,11 +376,11 @@ impl DedupGcPass {
             return Ok(true);
         }
         for (group, response) in &expired_responses {
-            index.remove(table.hash(*group, response.request_id), row);
+            index.rows.remove(table.hash(*group, response.request_id), row);
         }
         let connection = statements.connection;
         if !live_responses.is_empty() {
-            encode(&checksum_context(row), &live_responses, buffer);
+            packed_rows::encode(row, &live_responses, buffer);
             return connection
                 .prepare_cached("UPDATE answers SET answers = ?2 WHERE id = ?1")?
                 .execute((row, &buffer[..]))

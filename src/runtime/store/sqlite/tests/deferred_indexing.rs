@@ -115,7 +115,7 @@ impl TestDatabase {
                 unindexed_rows: vec![UnindexedRows::new(UnindexedLimits { max_rows })],
                 leaf_indexes: vec![Mutex::new(leaf_index)],
                 last_change_sequences: vec![AtomicU64::new(0)],
-                evicted_key_generations: vec![AtomicU64::new(0)],
+                evicted_keys: vec![Default::default()],
                 free_bytes: vec![AtomicU64::new(0)],
                 needs_rebuild: AtomicBool::new(false),
                 generation_rounds: Default::default(),

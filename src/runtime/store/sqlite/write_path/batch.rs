@@ -23,11 +23,12 @@ use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
 use super::{change_log, indexing};
 use crate::leaf_index::{OldRow, RowChanges, RowFacts};
 use crate::row::{self, RowDecodeError};
+use crate::sqlite::SharedStoreState;
+use crate::sqlite::evicted_keys::PendingKeys;
 use crate::sqlite::files::file;
 use crate::sqlite::leaf_storage::FileStorage;
 use crate::sqlite::strict::writes::StrictBatch;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
-use crate::sqlite::{SharedStoreState, evicted_keys as evicted_key_table};
 
 /// Approximate limit on the row bytes read and written per transaction, whose dirty pages stay in
 /// memory until the commit.
@@ -50,6 +51,7 @@ pub struct WriteBatch<'t, 'c> {
     had_index_miss: bool,
     /// Buffered effects of the Raft log entries applied in this transaction.
     strict_batch: StrictBatch,
+    evicted_keys: PendingKeys,
 }
 
 /// A row's current state within the transaction.
@@ -110,6 +112,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             repaired_keys: Vec::new(),
             had_index_miss: false,
             strict_batch: StrictBatch::default(),
+            evicted_keys: PendingKeys::default(),
         }
     }
 
@@ -196,7 +199,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
                 Ok(Ok(StoreReply::Done))
             }
             WriteOp::ExpireEvictedKeys { rotate } => {
-                let has_more = evicted_key_table::expire_keys(self.writer, *rotate)?;
+                let log = &shared.evicted_keys[self.file_index as usize];
+                let has_more = log.expire(self.connection(), *rotate)?;
                 Ok(Ok(StoreReply::Count(has_more.into())))
             }
             WriteOp::SetProperty(name, number) => {
@@ -323,8 +327,9 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             match keys_to_check.filter(|keys_to_check| !keys_to_check.is_empty()) {
                 None => (cached_row, Vec::new()),
                 Some(keys_to_check) => {
-                    let evicted_records =
-                        evicted_key_table::look_up_evicted_keys(self.writer, &keys_to_check)?;
+                    let log = shared.evicted_keys_of(partition);
+                    let mut evicted_records = log.find(self.connection(), &keys_to_check)?;
+                    evicted_records.extend(self.evicted_keys.find(&keys_to_check));
                     let cached_row = self.row_cache.get_mut(&(partition, key.clone()));
                     (cached_row.expect("the row is cached"), evicted_records)
                 }
@@ -348,9 +353,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         if is_malformed {
             return Ok(Err(malformed_set_error(key)));
         }
-        if !newly_evicted_keys.is_empty() {
-            evicted_key_table::insert_evicted_keys(self.writer, &newly_evicted_keys)?;
-        }
+        self.evicted_keys.extend(newly_evicted_keys);
         if is_accepted(&outcome) {
             self.add_hints(partition, key, hint_targets)?;
         }
@@ -516,6 +519,8 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         }
         leaf_index.write_journal(&mut storage, &row_changes)?;
         drop(leaf_index);
+        let evicted_keys = std::mem::take(&mut self.evicted_keys);
+        shared.evicted_keys[self.file_index as usize].append(self.writer, evicted_keys)?;
 
         let strict_changes = self.strict_batch.flush(self.writer, self.unindexed_rows, shared)?;
         inserted_rows.extend(strict_changes.inserted_rows);
@@ -535,10 +540,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             had_index_miss: self.had_index_miss | strict_changes.had_index_miss,
             dedup_cutoffs: self.strict_batch.dedup_cutoffs,
             last_change_sequence: self.writer.last_change_sequence,
-            evicted_key_generation: self
-                .writer
-                .evicted_keys
-                .map(|evicted_keys| evicted_keys.generation),
         })
     }
 }

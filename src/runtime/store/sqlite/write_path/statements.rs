@@ -12,7 +12,6 @@ use rusqlite::{Connection, Statement};
 
 use super::batch::MAX_BATCH_BYTES;
 use super::corrupt_pages::Probe;
-use crate::sqlite::evicted_keys::{self, EvictedKeysState};
 use crate::sqlite::strict::raft_log;
 use crate::sqlite::strict::writes::StrictWriterState;
 use crate::sqlite::unindexed::IndexingCursor;
@@ -70,10 +69,8 @@ pub struct PreparedStatements<'c> {
     pub insert_dedup_row: LazyStatement<'c>,
     /// Selects the next row of the deduplication table, for garbage collection.
     pub select_next_dedup_row: LazyStatement<'c>,
-    /// Looks up an idempotency key that was evicted from an item's causal context.
-    pub select_evicted_key: LazyStatement<'c>,
-    /// Stores an idempotency key that was evicted from an item's causal context.
-    pub insert_evicted_key: LazyStatement<'c>,
+    /// Appends a row of evicted idempotency keys.
+    pub insert_evicted_keys: LazyStatement<'c>,
 }
 
 impl<'c> PreparedStatements<'c> {
@@ -109,8 +106,9 @@ impl<'c> PreparedStatements<'c> {
             select_next_dedup_row: lazy_statement(
                 "SELECT id, answers FROM answers WHERE id > ?1 ORDER BY id LIMIT 1",
             ),
-            select_evicted_key: lazy_statement(evicted_keys::SELECT_KEY_SQL),
-            insert_evicted_key: lazy_statement(evicted_keys::INSERT_KEY_SQL),
+            insert_evicted_keys: lazy_statement(
+                "INSERT INTO evicted_keys(id, generation, keys) VALUES(?1, ?2, ?3)",
+            ),
             insert_index_entry: lazy_statement(
                 "INSERT OR IGNORE INTO places(partition, key, id) VALUES(?1, ?2, ?3)",
             ),
@@ -133,8 +131,8 @@ pub struct WriterState<'c> {
     /// The tables whose writes are recorded in the change log.
     pub change_feed_tables: BTreeSet<TableId>,
     pub last_change_sequence: u64,
-    /// Cached state of the table of evicted idempotency keys. `None` until first use.
-    pub evicted_keys: Option<EvictedKeysState>,
+    /// Row id for the next evicted idempotency keys. `None` until first use.
+    pub next_evicted_keys_id: Option<i64>,
     /// The Raft group state, in the strict store only. `None` until first use.
     pub strict_state: Option<StrictWriterState>,
     pub probe: Probe,
@@ -158,7 +156,7 @@ impl<'c> WriterState<'c> {
             encode_buffer: Vec::new(),
             change_feed_tables: BTreeSet::new(),
             last_change_sequence,
-            evicted_keys: None,
+            next_evicted_keys_id: None,
             strict_state: None,
             probe: Probe::default(),
         }

@@ -145,9 +145,6 @@ pub struct CommitEffects {
     pub had_index_miss: bool,
     /// The latest change log sequence number after the transaction.
     pub last_change_sequence: u64,
-    /// The current generation (time bucket number) of evicted idempotency keys, or `None` if the
-    /// writer has not loaded it.
-    pub evicted_key_generation: Option<u64>,
     /// The Raft groups whose expiry cutoff for deduplication records changed, each with its new
     /// cutoff time.
     pub dedup_cutoffs: Vec<(Partition, u64)>,

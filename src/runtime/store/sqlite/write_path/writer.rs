@@ -312,7 +312,6 @@ impl<'c> Writer<'c> {
         // An ordered read has empty effects, which must not reset the sequence number.
         last_change_sequence.fetch_max(effects.last_change_sequence, Ordering::SeqCst);
         let unindexed_rows = &self.ctx.shared.unindexed_rows[self.ctx.file_index as usize];
-        let evicted_key_generation = effects.evicted_key_generation;
         let row_changes = std::mem::take(&mut effects.row_changes);
         self.ctx.shared.lock_leaf_index(self.ctx.file_index).apply_row_changes(row_changes);
         let dedup_table = &self.ctx.shared.dedup_table;
@@ -322,12 +321,6 @@ impl<'c> Writer<'c> {
             .publish(unindexed_rows, || self.ctx.inline_readers.advance_epoch(self.ctx.file_index));
         for (partition, key) in repaired_keys {
             self.ctx.shared.record_repaired_row(partition, &key);
-        }
-        // Publish the current time bucket number for evicted idempotency keys last, so that a
-        // reader that sees a new number also sees the commit that created the bucket.
-        if let Some(generation) = evicted_key_generation {
-            self.ctx.shared.evicted_key_generations[self.ctx.file_index as usize]
-                .store(generation, Ordering::SeqCst);
         }
     }
 
@@ -369,7 +362,7 @@ impl<'c> Writer<'c> {
         let rolled_back =
             self.connection.is_autocommit() || self.connection.execute_batch("ROLLBACK").is_ok();
         // Discard cached state, which may reflect writes that were rolled back.
-        self.state.evicted_keys = None;
+        self.state.next_evicted_keys_id = None;
         self.state.strict_state = None;
         let (error, at_commit) = match &failure {
             TransactionError::BeforeCommit(error) => (error, false),

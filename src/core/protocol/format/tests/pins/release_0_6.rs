@@ -94,6 +94,7 @@ pub(super) fn messages() -> Vec<Message> {
             hash_only: true,
             keys: vec![idempotency],
             claims_keys: false,
+            known: None,
         },
     ]
 }

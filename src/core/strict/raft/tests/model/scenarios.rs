@@ -297,7 +297,8 @@ fn sole_member_reads_acknowledged_writes() {
 
 #[test]
 fn sole_member_serves_without_a_disk_write_but_adds_no_peer() {
-    let mut state = State::new(ModelBounds { campaign_order: &[0, 0], max_crashes: 1, ..NO_CLIENTS });
+    let mut state =
+        State::new(ModelBounds { campaign_order: &[0, 0], max_crashes: 1, ..NO_CLIENTS });
     restarted_sole_member(&mut state);
     state.apply_action(&ModelAction::Campaign(0));
     assert!(state.nodes[0].raft.can_serve());
