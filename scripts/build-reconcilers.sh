@@ -69,7 +69,7 @@ encode() {
 for dir in built-in/*; do
     name=$(basename "$dir")
     case $name in
-    list | text | yjs) compile "kinfold-$name" ;;
+    json | list | text | yjs) compile "kinfold-$name" ;;
     # These recurse at most 64 levels deep. The rest of the default 1 MiB stack goes to their arena.
     *) compile "kinfold-$name" -Clink-arg=-zstack-size=65536 ;;
     esac

@@ -327,6 +327,15 @@ fn data_type_template_applies_operations() {
 }
 
 #[test]
+fn document_template_passes_its_tests() {
+    let Some(workspace) = ModuleWorkspace::new(&["articles", "--document"]) else { return };
+    workspace
+        .run("cargo", &["test"])
+        .assert_exit_code(0)
+        .assert_output_contains("test tests::longest_concurrent_title_wins ... ok");
+}
+
+#[test]
 fn strict_type_template_rejects_invalid_operations() {
     let Some(workspace) = push_template("till", "--strict") else { return };
     workspace

@@ -14,6 +14,7 @@ mod cli;
 mod config_files;
 mod config_modules;
 mod data_types;
+mod documents;
 mod dry_run;
 mod durability;
 mod expiry;

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::Args;
 use kinfold_api::reconcilers::MAX_MODULE_BYTES;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
-use kinfold_cluster::catalog::ModuleKind;
+use kinfold_cluster::catalog::{ModuleKind, ModuleOptions};
 use kinfold_reconcile::laws::{
     self, Counterexample, DEFAULT_CASES, Report, Samples, SamplesError, Settings, Verdict,
 };
@@ -19,6 +19,7 @@ use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimit
 use serde_json::{Value, json};
 
 use super::error::CliError;
+use super::table::read_options;
 use super::{GlobalArgs, item};
 
 const EXAMPLES: &str = "\
@@ -50,6 +51,9 @@ pub struct CheckArgs {
     /// Random seed, to reproduce an earlier run
     #[arg(long)]
     seed: Option<u64>,
+    /// The `reconciler_options` that the module receives
+    #[arg(long, value_name = "JSON|FILE")]
+    options: Option<String>,
 }
 
 /// An error that prevented the property tests of a merge module (the law check) from running.
@@ -95,13 +99,23 @@ pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
     let prepared_module = sandbox
         .prepare(&bytes)
         .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
+    let options = args.options.as_deref().map_or(Ok(Value::Null), read_options)?;
+    let invalid_options =
+        |error: &dyn std::fmt::Display| CliError::Usage(format!("--options: {error}"));
+    let options: Option<ModuleOptions> =
+        serde_json::from_value(options).map_err(|error| invalid_options(&error))?;
+    if let Some(options) = &options {
+        sandbox
+            .check_options(&prepared_module, options)
+            .map_err(|error| invalid_options(&error))?;
+    }
     let clock = SystemClock::new();
     let started_us = clock.now().wall_us;
     let template = "{bar:32} {human_pos} of {human_len} cases, {per_sec}, {eta} left";
     let bar = output.progress_bar(Some(args.cases), template);
     let report = laws::check(
         &sandbox,
-        &prepared_module,
+        prepared_module.with_options(options.as_ref()),
         &samples,
         Settings::new(seed, args.cases),
         &mut |completed_cases| {

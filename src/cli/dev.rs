@@ -46,6 +46,9 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The example tables, in config file syntax. `baskets` is the shopping cart of the Dynamo paper.
 /// Its module only merges on read, so users can observe the siblings and the merge.
 const EXAMPLE_TABLES: &str = r#"
+[tables.documents]
+reconciler = "json"
+
 [tables.carts]
 reconciler = "or-cart"
 
@@ -82,9 +85,10 @@ consistency = "strict"
 "#;
 
 const EXAMPLES: &str = "\
-Tables: carts (or-cart), profiles (lww), people (lww-map), counters (pn-counter), raw (none),
-events (lww, sort keys), baskets (cart-union, change feed), sessions (lww, 30-minute TTL),
-accounts (strict). --json prints the endpoints as one line when the nodes are ready.
+Tables: documents (json), carts (or-cart), profiles (lww), people (lww-map), counters
+(pn-counter), raw (none), events (lww, sort keys), baskets (cart-union, change feed), sessions
+(lww, 30-minute TTL), accounts (strict). --json prints the endpoints as one line when the nodes
+are ready.
 
 Examples:
   kinfold dev

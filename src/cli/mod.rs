@@ -218,7 +218,11 @@ enum Command {
     /// Delete an item
     Delete(delete::DeleteArgs),
     /// Apply an operation to an item in a data-type table
+    #[command(after_help = op::EXAMPLES, override_usage = "kinfold op [OPTIONS] TABLE KEY [SORT_KEY] JSON")]
     Op(op::OpArgs),
+    /// Change some fields of a JSON document
+    #[command(after_help = op::PATCH_EXAMPLES, override_usage = "kinfold patch [OPTIONS] TABLE KEY [SORT_KEY] JSON")]
+    Patch(op::OpArgs),
     /// List the items of a table or partition key
     List(Box<list::ListArgs>),
     /// Query a secondary index
@@ -358,7 +362,8 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Get(args) => get::run(global_args, args).await,
         Command::Put(args) => put::run(global_args, args).await,
         Command::Delete(args) => delete::run(global_args, args).await,
-        Command::Op(args) => op::run(global_args, args).await,
+        Command::Op(args) => op::run(global_args, args, false).await,
+        Command::Patch(args) => op::run(global_args, args, true).await,
         Command::List(args) => list::run(global_args, *args).await,
         Command::Query(args) => query::run(global_args, *args).await,
         Command::Batch(args) => batch::run(global_args, args).await,

@@ -1,16 +1,18 @@
-//! `kinfold op`: applies an operation to an item of a data-type table.
+//! `kinfold op` and `kinfold patch`: apply an operation to an item of a data-type table.
 
 use std::ffi::OsString;
 
 use clap::Args;
+use hyper::Method;
 use kinfold_base::text;
 use kinfold_client::Request;
+use kinfold_net::headers::{JSON_PATCH, MERGE_PATCH};
 
 use super::error::CliError;
 use super::item::{self, ContextArgs, ItemName, QuorumArgs, WriteArgs};
 use super::{GlobalArgs, get};
 
-const EXAMPLES: &str = "\
+pub const EXAMPLES: &str = "\
 Prints the item's new value. --json prints the same fields as `get --json`. If the
 --if-match or --if-absent condition fails, nothing is written and the exit code is 4.
 
@@ -20,12 +22,16 @@ Examples:
   kinfold op carts alice '{\"clear\":true}'
   kinfold op counters visits '{\"add\":1}'";
 
-/// Apply an operation to an item in a data-type table
+pub const PATCH_EXAMPLES: &str = "\
+An object is a JSON Merge Patch, in which null removes a field. An array is a JSON Patch.
+Prints the new document.
+
+Examples:
+  kinfold patch documents ada '{\"city\":\"London\",\"phone\":null}'
+  kinfold patch documents ada '[{\"op\":\"add\",\"path\":\"/tags/-\",\"value\":\"new\"}]'";
+
+/// The arguments of both commands.
 #[derive(Args, Debug)]
-#[command(
-    after_help = EXAMPLES,
-    override_usage = "kinfold op [OPTIONS] TABLE KEY [SORT_KEY] JSON"
-)]
 pub struct OpArgs {
     table: String,
     /// Partition key (arbitrary bytes)
@@ -49,7 +55,7 @@ pub struct OpArgs {
     quorum: QuorumArgs,
 }
 
-pub async fn run(global_args: &GlobalArgs, args: OpArgs) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, args: OpArgs, is_patch: bool) -> Result<(), CliError> {
     let output = global_args.output();
     let mut rest = args.rest;
     let operation = match rest.pop() {
@@ -66,8 +72,14 @@ pub async fn run(global_args: &GlobalArgs, args: OpArgs) -> Result<(), CliError>
         return Err(CliError::Usage(format!("the operation is not JSON: {error}")));
     }
     let name = ItemName { table: args.table, partition_key: args.key, sort_key: rest.pop() };
-    let path = format!("{}/operations", name.path());
-    let request = Request::post(path, operation).content_type("application/json")?;
+    let request = if is_patch {
+        let media_type =
+            if operation.trim_ascii_start().starts_with(b"[") { JSON_PATCH } else { MERGE_PATCH };
+        Request::new(Method::PATCH, name.path()).body(operation).content_type(media_type)?
+    } else {
+        Request::post(format!("{}/operations", name.path()), operation)
+            .content_type("application/json")?
+    };
     let request = item::with_expiry(request, args.expires.as_deref());
     let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;
     let request = args.context.apply_if_exists(args.quorum.apply(request))?;

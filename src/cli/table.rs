@@ -12,6 +12,7 @@ use kinfold_cluster::catalog::settings::{COPY_SOURCE_PREFIX, SETTINGS};
 use serde_json::Value;
 
 use self::set::SetArgs;
+pub use self::set::read_options;
 use super::GlobalArgs;
 use super::confirm::ConfirmArgs;
 use super::error::{CliError, expect_success};

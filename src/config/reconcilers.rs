@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kinfold_cluster::catalog::table_spec;
-use kinfold_reconcile::registry::{YJS, is_built_in};
+use kinfold_reconcile::registry::{JSON, YJS, is_built_in};
 use serde::Deserialize;
 
 use super::{InvalidSetting, invalid_setting};
@@ -29,8 +29,10 @@ pub(super) fn module_paths(
             let reason = format!("invalid module name; a name has {}", table_spec::NAME_RULE);
             return Err(invalid_setting(&["reconcilers", &name], reason));
         }
-        // A config file from before release 0.5 may have its own module of the newest built-in name.
-        if (is_built_in(&name) && name != YJS) || name == table_spec::NO_RECONCILER {
+        // A config file of an earlier release may have its own module of a name that is built in now.
+        if (is_built_in(&name) && ![JSON, YJS].contains(&&*name))
+            || name == table_spec::NO_RECONCILER
+        {
             let reason =
                 "this name is built in, so the file would never be uploaded; use another name";
             return Err(invalid_setting(&["reconcilers", &name], reason));

@@ -73,6 +73,7 @@ pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
         let mut definition = definition.clone();
         let is_pinned = definition.reconciler_digest.take().is_some();
         definition.reconciler.take_if(|name| is_pinned || !config.reconcilers.contains_key(name));
+        definition.reconciler_options.take_if(|_| definition.reconciler.is_none());
         definition.validator.take_if(|name| !config.reconcilers.contains_key(name));
         let change =
             CatalogChange::SetTable { name: name.clone(), definition, base: None, file_edit: None };

@@ -351,8 +351,16 @@ impl ConformanceRunner<'_> {
                 let change = |versions| union_with_entry(versions, &entry);
                 json!({"json": table.update(parse_key(args), change).await?})
             }
-            "operate" => {
-                let call = table.operate(parse_key(args), args["operation"].to_string());
+            "conflicts" => {
+                let conflicts = table.conflicts(parse_key(args)).await?.into_iter();
+                let fields = conflicts.map(|field| json!({"path": field.path, "removed": field.removed, "values": field.values}));
+                json!({"json": Vec::from_iter(fields)})
+            }
+            "operate" | "patch" => {
+                let call = match verb {
+                    "patch" => table.patch(parse_key(args), &args["operation"]),
+                    _ => table.operate(parse_key(args), args["operation"].to_string()),
+                };
                 let call = self.configure(call, args);
                 if args["minimal"] == true {
                     self.save_and_check_version(args, expected, &call.minimal().await?);

@@ -278,6 +278,31 @@ test('siblings are listed with their origin and can be resolved', async () => {
   await check();
 });
 
+test('the conflicts of a JSON document are resolved with a click', async () => {
+  await send(a, 'PUT', 'v1/tables/players', { reconciler: 'json' });
+  const path = itemPath('players', 'ada');
+  const save = (document, headers) =>
+    fetch(`${a.url}/${path}`, { method: 'PUT', headers, body: JSON.stringify(document) });
+  const created = await save({ home: { city: 'Rome' }, name: 'A', pet: 'cat' });
+  const context = { 'Kinfold-Context': created.headers.get('Kinfold-Context') };
+  await save({ home: { city: 'Oslo' }, name: '<b>Ada</b>' }, context);
+  await save({ name: 'Anne', pet: 'dog' }, context);
+
+  const { page, check } = await open(browser, a, '#/tables/players/items/ada');
+  const choice = (text) => page.getByRole('listitem').filter({ hasText: text }).first();
+  for (const [count, text] of [
+    ['3 conflicts', '<b>Ada</b>'],
+    ['2 conflicts', 'The field was removed.'],
+    ['1 conflict', 'The field was removed.'],
+  ]) {
+    await page.getByRole('heading', { name: count }).waitFor();
+    await choice(text).getByRole('button').click();
+  }
+  await page.getByRole('heading', { name: '1 conflict' }).waitFor({ state: 'detached' });
+  assert.deepEqual(await (await fetch(`${a.url}/${path}`)).json(), { name: '<b>Ada</b>' });
+  await check();
+});
+
 test('a sibling names the replicas that were not read', async () => {
   await send(a, 'PUT', `${itemPath('raw', 'everywhere')}?w=3`, 1);
   const { page, check } = await open(browser, a, '#/tables/raw/items/everywhere');

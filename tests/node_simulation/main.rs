@@ -2,7 +2,8 @@
 //!
 //! `cluster` runs the production server on simulated machines. `scenario` draws the config files, the
 //! clients and the faults from a seed. In every fifth seed, an `operator` follows the manual instead.
-//! One seed in 25 runs the `stream_procedures`, and one has `disks` that stay full or bad.
+//! One seed in 25 runs the `stream_procedures`, one edits `json_documents`, and one has `disks` that
+//! stay full or bad.
 
 #![cfg(target_os = "linux")]
 
@@ -18,6 +19,7 @@ mod eventual;
 mod expiry;
 mod faults;
 mod items;
+mod json_documents;
 mod lockstep;
 mod loss_reports;
 mod modules;
@@ -51,6 +53,10 @@ fn run_seed(seed: u64) -> u64 {
         cluster::simulate(seed, operator::run)
     } else if std::env::var("KINFOLD_ONLY").map_or(seed % 25 == 24, |only| only == "streams") {
         cluster::simulate(seed, stream_procedures::run)
+    } else if std::env::var("KINFOLD_ONLY").map_or(seed % 25 == 14, |only| only == "json") {
+        cluster::simulate(seed, |cluster| {
+            scenario::run_with_faults(cluster, |site| Box::pin(json_documents::run(site)))
+        })
     } else if has_bad_disks(seed) {
         cluster::simulate(seed, disks::run)
     } else {

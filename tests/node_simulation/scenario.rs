@@ -46,6 +46,13 @@ pub async fn run_only(cluster: Cluster, activity: Activity) {
     run_activities(&site, vec![activity]).await;
 }
 
+/// Runs one activity under faults.
+pub async fn run_with_faults(cluster: Cluster, activity: Activity) {
+    let site = Site::new(cluster, true);
+    crate::config_files::bootstrap(&site, site.choose(&CLUSTER_SIZES)).await;
+    run_activities(&site, vec![activity]).await;
+}
+
 async fn run_activities(site: &Site, activities: Vec<Activity>) {
     let Site { cluster, has_faults, .. } = site.clone();
     let activities =

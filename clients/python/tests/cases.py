@@ -165,6 +165,12 @@ class CaseRunner:
     async def _operate(self, params: dict[str, Any]) -> Any:
         return await self._call("operate", params, params["operation"])
 
+    async def _patch(self, params: dict[str, Any]) -> Any:
+        return await self._call("patch", params, params["operation"])
+
+    async def _conflicts(self, params: dict[str, Any]) -> Any:
+        return {"versions": [[vars(field) for field in await self._call("conflicts", params)]]}
+
     async def _count(self, params: dict[str, Any]) -> Any:
         name = "set" if "set" in params else "add"
         options = {"min": params["min"]} if "min" in params else {}

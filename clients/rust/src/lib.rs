@@ -17,6 +17,7 @@ mod client;
 mod cluster_time;
 mod data_types;
 mod definitions;
+mod documents;
 mod endpoint;
 mod endpoint_health;
 mod error;
@@ -57,6 +58,7 @@ pub use client::{
 };
 pub use data_types::{Carts, Counters, Maps, Quantities, Sets};
 // The server reuses the connection pool for replication. This is not a stable API.
+pub use documents::FieldConflict;
 #[doc(hidden)]
 pub use endpoint::Endpoint;
 pub use endpoint::servers;

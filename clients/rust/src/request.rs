@@ -56,7 +56,7 @@ impl Request {
             }
             _ if !is_single_item => RequestClass::Bulk,
             Method::GET | Method::HEAD => RequestClass::Read,
-            Method::POST => RequestClass::Operate,
+            Method::POST | Method::PATCH => RequestClass::Operate,
             _ => RequestClass::Write,
         }
     }

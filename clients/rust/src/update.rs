@@ -28,6 +28,8 @@ fn max_attempts_for(problem: &Problem, item: &Item) -> usize {
         // Retry: concurrent writers created too many siblings, which the next attempt reads and
         // merges.
         "too_many_siblings" => true,
+        // The document has changed too much since the read.
+        "version_too_old" => true,
         // Retry only if the item may have expired since the read. The next attempt then finds the
         // item absent.
         "bad_request" => {
@@ -45,7 +47,7 @@ impl Table {
     /// and several if it has siblings, and is called again on each retry.
     ///
     /// Concurrent updates are not lost: they become siblings, which the next update merges. In an
-    /// `lww` table only one of them survives, so use a data type such as `lww-map` instead. The
+    /// `lww` table only one of them survives, so use `json`, which merges them by field. The
     /// item's expiry time is preserved.
     pub async fn update<T>(
         &self,

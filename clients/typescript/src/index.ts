@@ -10,6 +10,7 @@ export type {
 export type { ChangesOptions } from "./changes.js";
 export { Client, type ClientOptions } from "./client.js";
 export type { Cart, Counter, LwwMap, OrSet } from "./datatypes.js";
+export type { FieldConflict, MergePatch, PatchOperation } from "./documents.js";
 export {
   Conflict,
   DeduplicationExpired,

@@ -2,6 +2,7 @@
 
 import { type ChangesOptions, changes, durationMs, readCursor } from "./changes.js";
 import { type Delivery, pause, type Request } from "./delivery.js";
+import type { FieldConflict, MergePatch, PatchOperation } from "./documents.js";
 import { Rejected } from "./errors.js";
 import { type HotKeys, type HotKeysOptions, readHotKeys } from "./hotkeys.js";
 import {
@@ -209,7 +210,7 @@ export class Table<T = unknown> {
    * which the next update merges with `fold`.
    *
    * In an `lww` table, concurrent updates can overwrite each other. Use a table without a
-   * reconciler, or a data type such as `lww-map`, to avoid lost updates.
+   * reconciler, or `json`, which merges by field, to avoid lost updates.
    *
    * The item keeps its expiry time unless `expires` is given.
    *
@@ -242,6 +243,7 @@ export class Table<T = unknown> {
         if (code === "stored_before") return value;
         const isRetryable =
           code === "too_many_siblings" ||
+          code === "version_too_old" ||
           (code === "bad_request" && putOptions.expires === undefined && mayHaveExpired(item));
         const limit = isRetryable ? MAX_UPDATE_ATTEMPTS : 0;
         if (tries >= (code === "precondition_failed" ? MAX_STRICT_UPDATE_ATTEMPTS : limit))
@@ -263,16 +265,46 @@ export class Table<T = unknown> {
     operation: unknown,
     options: ConditionalOperateOptions & { minimal?: boolean | undefined } = {},
   ): Promise<Item<T>> {
-    checkOptionNames(options, { ...OPERATE, minimal: true });
-    const { body, contentType } =
+    const encoded =
       operation instanceof Uint8Array
         ? encode(operation, undefined)
         : { body: toJson(operation), contentType: JSON_TYPE };
+    return this.#operate(key, "POST", encoded, options);
+  }
+
+  /** Changes a JSON document and returns the result. An array is a JSON Patch (RFC 6902), whose
+   * indexes refer to the version of `context`. An object is a merge patch (RFC 7396). */
+  async patch(
+    key: Key,
+    patch: MergePatch<T> | readonly PatchOperation[],
+    options: ConditionalOperateOptions & { minimal?: boolean | undefined } = {},
+  ): Promise<Item<T>> {
+    const contentType = `application/${Array.isArray(patch) ? "json" : "merge"}-patch+json`;
+    return this.#operate(key, "PATCH", { body: toJson(patch), contentType }, options);
+  }
+
+  /** Returns the conflicts of a JSON document. An absent item has none. */
+  async conflicts(key: Key, options: ReadOptions = {}): Promise<FieldConflict[]> {
+    checkOptionNames(options, READ);
+    const { r, quorum, timeoutMs, signal } = options;
+    const path = query({ view: "conflicts", r, quorum, timeout_ms: timeoutMs });
+    const reply = await this.#send(key, { method: "GET", kind: "read", path, signal });
+    return parseItem<FieldConflict[]>(reply, this.name).value ?? [];
+  }
+
+  async #operate(
+    key: Key,
+    method: "POST" | "PATCH",
+    { body, contentType }: ReturnType<typeof encode>,
+    options: ConditionalOperateOptions & { minimal?: boolean | undefined },
+  ): Promise<Item<T>> {
+    checkOptionNames(options, { ...OPERATE, minimal: true });
     const { expires, w, quorum, timeoutMs, signal } = options;
+    const parameters = query({ expires: formatExpiry(expires), w, quorum, timeout_ms: timeoutMs });
     const request: Request = {
-      method: "POST",
+      method,
       kind: "operate",
-      path: `/operations${query({ expires: formatExpiry(expires), w, quorum, timeout_ms: timeoutMs })}`,
+      path: (method === "POST" ? "/operations" : "") + parameters,
       headers: {
         ...writeHeaders(options),
         ...conditionHeaders(options, 0),

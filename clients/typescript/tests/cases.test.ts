@@ -82,6 +82,8 @@ type Verb =
   | "list"
   | "batch"
   | "changes"
+  | "patch"
+  | "conflicts"
   | "explain"
   | "hot_keys"
   | "yjs"
@@ -306,8 +308,11 @@ async function run(step: Step, suffix: string): Promise<unknown> {
         fold: union,
         expires,
       });
+    case "conflicts":
+      return table.conflicts(keyIn(call));
+    case "patch":
     case "operate": {
-      const item = await table.operate(keyIn(call), call.operation, optionsIn(call));
+      const item = await table[verb](keyIn(call), call.operation, optionsIn(call));
       return keep(item, call, step.gives).value;
     }
     case "count": {

@@ -20,8 +20,14 @@ fn root() -> PathBuf {
 /// Generates the Rust bindings for one WIT world.
 fn generate(world: &str, export_macro: &str) -> String {
     // wit-bindgen rejects mappings for types that a world does not use.
-    let uses_types = !["strict-exporter", "meaning-exporter", "sampling-exporter", "sync-exporter"]
-        .contains(&world);
+    let uses_types = ![
+        "strict-exporter",
+        "meaning-exporter",
+        "sampling-exporter",
+        "sync-exporter",
+        "options-exporter",
+    ]
+    .contains(&world);
     let mut resolve = Resolve::default();
     let (package, _) = resolve.push_path(root().join("wit")).expect("a WIT");
     let world = resolve.select_world(&[package], Some(world)).expect("the world is there");
@@ -71,6 +77,8 @@ fn committed_bindings_match_wit() {
         ("validator", "validator.rs", "export_validator"),
         ("validate-ttl-exporter", "validate_ttl.rs", "export_validate_ttl"),
         ("sync-exporter", "sync.rs", "export_sync"),
+        ("options-exporter", "options.rs", "export_options"),
+        ("document-exporter", "document.rs", "export_document"),
         ("sampling-exporter", "sampling.rs", "export_sampling"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);

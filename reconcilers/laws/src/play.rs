@@ -1,10 +1,14 @@
 //! Checks the data type law on a history in which replicas apply operations, merge each other's
 //! states and delete the item. A strict data type has a single replica.
 //!
+//! With an editable type, every second operation becomes the save of a client that has applied it to
+//! the replica's previous version.
+//!
 //! Each step is checked as it runs. At the end, the merge laws are checked on the final states and
 //! some stale ones, and the replicas sync in two different orders to check convergence.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use crate::case::{
     Action, History, MAX_REPLICAS, SiblingSet, default_item, dot, infer_content_type,
@@ -12,7 +16,7 @@ use crate::case::{
 use crate::finding::{Law, Side, Violation};
 use crate::probe::{BoxedViolation, CaseOutcome, check_merge_laws};
 use crate::subject::{
-    Answer, Event, Failure, Item, Kind, Outcome, Sibling, Subject, View, results_equivalent,
+    Answer, Dot, Event, Failure, Item, Kind, Outcome, Sibling, Subject, View, results_equivalent,
     stand_in, values_equivalent,
 };
 
@@ -45,6 +49,9 @@ pub(crate) fn run_history(
         has_skipped_merge: Cell::new(false),
     };
     let mut now_us = 1;
+    // Each replica's writes, and its state and writes before its latest step.
+    let mut writes = vec![BTreeSet::<Dot>::new(); MAX_REPLICAS];
+    let mut previous = vec![(None::<Sibling>, BTreeSet::new()); MAX_REPLICAS];
     for (index, step) in history.steps.iter().enumerate() {
         now_us += step.delay_us;
         let ours = runner.replicas[step.replica].clone();
@@ -56,6 +63,14 @@ pub(crate) fn run_history(
             dot: dot(step.replica, index as u64 + 1),
             written_at_us: seen_us.max(now_us + history.clock_skew_us[step.replica]),
         };
+        let current = (ours.clone(), writes[step.replica].clone());
+        let (read, seen) = std::mem::replace(&mut previous[step.replica], current);
+        let unseen = Vec::from_iter(writes[step.replica].difference(&seen).cloned());
+        let new_writes = match &step.action {
+            Action::Merge(other) => writes[*other].clone(),
+            _ => BTreeSet::from([event.dot.clone()]),
+        };
+        writes[step.replica].extend(new_writes);
         let next = match &step.action {
             Action::Delete => ours.map(|_| Sibling {
                 value: None,
@@ -67,7 +82,17 @@ pub(crate) fn run_history(
                 let theirs = runner.replicas[*other].clone();
                 runner.merge_and_render(ours, theirs)?
             }
-            Action::Apply(operation) => runner.apply(ours, operation, &event)?,
+            Action::Apply(operation) => {
+                let is_save =
+                    index % 2 == 1 && ours.as_ref().is_some_and(|ours| ours.value.is_some());
+                match read
+                    .filter(|_| is_save)
+                    .and_then(|read| runner.edited(&read, operation, &event))
+                {
+                    Some(document) => runner.apply(ours, &document, Some(&unseen), &event)?,
+                    None => runner.apply(ours, operation, None, &event)?,
+                }
+            }
         };
         if let Some(next) = &next
             && !runner.past_states.contains(next)
@@ -246,14 +271,28 @@ impl HistoryRunner<'_> {
         Ok(Some(stand_in(&inputs, value)))
     }
 
+    /// Returns the view of `read` after an operation, or `None` if no client could save that.
+    fn edited(&self, read: &Sibling, operation: &[u8], event: &Event) -> Option<Vec<u8>> {
+        let state =
+            read.value.as_deref().filter(|_| self.subject.is_editable() && !self.is_strict())?;
+        let state = self.subject.apply(self.item, Some(state), operation, event).ok()?;
+        Some(self.subject.render(&state).ok()?.body)
+    }
+
+    /// Applies an operation or, with `unseen`, saves it as a document.
     fn apply(
         &mut self,
         ours: Option<Sibling>,
         operation: &[u8],
+        unseen: Option<&[Dot]>,
         event: &Event,
     ) -> Result<Option<Sibling>, BoxedViolation> {
         let before = ours.as_ref().and_then(|ours| ours.value.clone());
-        let apply_to = |item: &Item| self.subject.apply(item, before.as_deref(), operation, event);
+        let apply_to = |item: &Item| match before.as_deref().zip(unseen) {
+            Some((state, unseen)) => self.subject.edit(item, state, operation, unseen, event),
+            None => self.subject.apply(item, before.as_deref(), operation, event),
+        };
+        let function = if unseen.is_some() { "edit" } else { "apply" };
         let applied = apply_to(self.item);
         // An intervening operation on another item must not affect the result.
         if !self.applied {
@@ -269,7 +308,7 @@ impl HistoryRunner<'_> {
         }
         let operation_text = crate::text::display_value(operation);
         let formula = match &before {
-            Some(_) => format!("apply(a, {operation_text})"),
+            Some(_) => format!("{function}(a, {operation_text})"),
             None => format!("apply(nothing, {operation_text})"),
         };
         let siblings = || ours.clone().into_iter().collect::<Vec<_>>();
@@ -306,7 +345,7 @@ impl HistoryRunner<'_> {
         };
         self.check_render(&after, &format!("the state after {operation_text}"))?;
         if !self.is_strict() {
-            self.check_inflationary(ours.as_ref(), &after, &operation_text)?;
+            self.check_inflationary(ours.as_ref(), &after, &formula)?;
         }
         Ok(Some(after))
     }
@@ -317,7 +356,7 @@ impl HistoryRunner<'_> {
         &self,
         before: Option<&Sibling>,
         after: &Sibling,
-        operation: &str,
+        formula: &str,
     ) -> Result<(), BoxedViolation> {
         let Some(before) = before.filter(|before| before.value.is_some()) else {
             return Ok(());
@@ -331,8 +370,7 @@ impl HistoryRunner<'_> {
         {
             return Ok(());
         }
-        let left =
-            side(&format!("b = apply(a, {operation})"), "the state after the operation", expected);
+        let left = side(&format!("b = {formula}"), "the state after the operation", expected);
         let formula = if inputs[0] == before { "fold(a, b)" } else { "fold(b, a)" };
         let right = side(formula, "merged with the previous state", joined);
         let siblings = vec![before.clone(), after.clone()];

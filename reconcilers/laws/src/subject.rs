@@ -153,6 +153,24 @@ pub trait Subject {
         Err(Failure::Refused("this module does not support operations".to_owned()))
     }
 
+    /// Returns whether the data type has [`Subject::edit`].
+    fn is_editable(&self) -> bool {
+        false
+    }
+
+    /// Saves a whole document for a client that has not seen the writes in `unseen`, which are ascending.
+    fn edit(
+        &self,
+        item: &Item,
+        state: &[u8],
+        document: &[u8],
+        unseen: &[Dot],
+        event: &Event,
+    ) -> Result<Vec<u8>, Failure> {
+        let _unused = (item, state, document, unseen, event);
+        Err(Failure::Refused("this module does not support edits".to_owned()))
+    }
+
     /// Converts a state to its client-visible representation.
     fn render(&self, state: &[u8]) -> Result<View, Failure> {
         let _unused = state;

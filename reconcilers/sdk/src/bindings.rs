@@ -3,6 +3,8 @@
 #[rustfmt::skip]
 pub mod data_type;
 #[rustfmt::skip]
+pub mod document;
+#[rustfmt::skip]
 pub mod editing;
 #[rustfmt::skip]
 pub mod meaning;
@@ -10,6 +12,8 @@ pub mod meaning;
 pub mod migration;
 #[rustfmt::skip]
 pub mod once;
+#[rustfmt::skip]
+pub mod options;
 #[rustfmt::skip]
 pub mod reconciler;
 #[rustfmt::skip]

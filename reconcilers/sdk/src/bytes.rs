@@ -101,6 +101,20 @@ fn copy_ends<const N: usize>(target: &mut [MaybeUninit<u8>], bytes: &[u8]) {
     target[tail..].write_copy_of_slice(&bytes[tail..]);
 }
 
+/// Returns a hash that is the same in every release, so that states may depend on it. It does not
+/// resist deliberate collisions.
+pub fn hash(seed: u64, bytes: &[u8]) -> u64 {
+    let mix = |state: u64, word: u64| {
+        let product = (state ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (product ^ product >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9).rotate_left(32)
+    };
+    let (words, rest) = bytes.as_chunks::<8>();
+    let state = words
+        .iter()
+        .fold(mix(seed, bytes.len() as u64), |state, word| mix(state, u64::from_le_bytes(*word)));
+    mix(state, rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

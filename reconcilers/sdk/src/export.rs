@@ -179,6 +179,54 @@ macro_rules! export_migration {
     };
 }
 
+/// Makes the module [take options](crate::options).
+#[macro_export]
+macro_rules! export_options {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn assert_options<M: $crate::options::Configurable>() {}
+            assert_options::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::options::export_options!(
+                Exported with_types_in $crate::bindings::options
+            );
+        };
+    };
+}
+
+/// Adds [documents](crate::document) to the exports of a data type.
+#[macro_export]
+macro_rules! export_document_type {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn assert_document_type<M: $crate::document::DocumentType>() {}
+            assert_document_type::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::document::export_document!(
+                Exported with_types_in $crate::bindings::document
+            );
+        };
+    };
+}
+
 /// Adds [synchronization with clients](crate::Syncable) to the exports of a data type.
 #[macro_export]
 macro_rules! export_sync {
@@ -505,6 +553,82 @@ mod sync {
 
         fn inspect(view: Vec<u8>) -> Result<Vec<u8>, String> {
             P::Merge::inspect(&view)
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod options {
+    use super::Package;
+    use crate::bindings::options::exports::kinfold::reconciler::options;
+    use crate::options::Configurable;
+
+    impl<P: Package<Merge: Configurable>> options::Guest for P {
+        fn check(options: Vec<u8>) -> Result<(), String> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            P::Merge::check_options(&options)
+        }
+
+        fn set(options: Vec<u8>) {
+            crate::options::set(&options);
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod document {
+    use super::Package;
+    use crate::bindings::document::exports::kinfold::reconciler::document as wit;
+    use crate::document::{Base, DocumentType, Format, Write, WriteError};
+    use crate::{Dot, Event, Span};
+
+    impl<P: Package<Merge: DocumentType>> wit::Guest for P {
+        fn write(
+            state: Option<Vec<u8>>,
+            request: wit::Request,
+            dot: Dot,
+            written_at: u64,
+        ) -> Result<Vec<u8>, wit::Failure> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            let wit::Request { body, format, base, incarnation, predates_deletion, is_strict } =
+                request;
+            let format = match format {
+                wit::Format::Whole => Format::Whole,
+                wit::Format::MergePatch => Format::MergePatch,
+                wit::Format::JsonPatch => Format::JsonPatch,
+                wit::Format::Patch => Format::Patch,
+            };
+            let span = |wit::Span { actor, first, last }| Span { actor, first, last };
+            let base = match base {
+                wit::Base::Current => Base::Current,
+                wit::Base::Read(unseen) => Base::Read(unseen.into_iter().map(span).collect()),
+                wit::Base::Lost => Base::Lost,
+            };
+            let write = Write { body, format, base, incarnation, predates_deletion, is_strict };
+            P::Merge::write(state.as_deref(), &write, &Event { dot, written_at }).map_err(|error| {
+                match error {
+                    WriteError::Invalid(reason) => wit::Failure::Invalid(reason),
+                    WriteError::Conflict(reason) => wit::Failure::Conflict(reason),
+                    WriteError::Unprocessable(reason) => wit::Failure::Unprocessable(reason),
+                    WriteError::VersionTooOld => wit::Failure::VersionTooOld,
+                    WriteError::Deleted => wit::Failure::Deleted,
+                }
+            })
+        }
+
+        fn read(state: Vec<u8>) -> Result<wit::View, String> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            P::Merge::read(&state)
+                .map(|view| wit::View { body: view.body, conflicts: view.conflicts })
+        }
+
+        fn conflicts(state: Vec<u8>) -> Result<Vec<u8>, String> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            P::Merge::conflicts(&state)
         }
     }
 }

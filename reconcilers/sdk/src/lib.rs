@@ -15,7 +15,8 @@
 //!
 //! A module can also implement [`Editable`] for collaborative editing, [`SemanticEq`] for semantic
 //! equality and [`Migration`] to change its state format. A [`JsonValidator`] or [`Validator`]
-//! accepts or rejects writes, and needs no merge.
+//! accepts or rejects writes, and needs no merge. Any merge can read its table's [`options`]. For JSON
+//! documents that merge by field, with a rule of your own, see the crate `kinfold-document`.
 //!
 //! For an observed-remove [`DataType`], [`causal`] provides the state, [`operation`] parses
 //! operations, and [`json::text`] canonicalizes JSON. [`causal::encoded`], [`sorted_map`], [`bytes`]
@@ -61,10 +62,12 @@ pub mod bindings;
 pub mod bytes;
 pub mod causal;
 pub mod dice;
+pub mod document;
 mod export;
 pub mod json;
 pub mod names;
 pub mod operation;
+pub mod options;
 pub mod sorted_map;
 pub mod strict;
 #[cfg(not(target_arch = "wasm32"))]

@@ -27,7 +27,8 @@ use kinfold_laws::{self as laws, Kind, Samples, Settings, Subject, Verdict};
 
 use crate::strict::Only;
 use crate::{
-    DataType, Dot, Event, Item, JsonStrictType, Outcome, Reconciler, SemanticEq, Sibling, Validator,
+    DataType, Dot, Editable, Event, Item, JsonStrictType, Outcome, Reconciler, SemanticEq, Sibling,
+    Validator,
 };
 
 pub use replica::{Replica, join, meet, view};
@@ -71,7 +72,21 @@ pub fn check_by_meaning<M: Reconciler + SemanticEq>() {
 /// Like [`check_by_meaning`], for a data type. Equivalent states must render the same view.
 #[track_caller]
 pub fn check_data_type_by_meaning<D: DataType + SemanticEq>() {
-    let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), PhantomData);
+    let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), None, PhantomData);
+    conclude(&run_law_check(&subject, seed(), cases()));
+}
+
+/// Like [`check_data_type`], and also saves documents with [`Editable::edit`].
+#[track_caller]
+pub fn check_editable<D: Editable>() {
+    let subject = DataTypeSubject::<D>(Kind::DataType, None, Some(D::edit), PhantomData);
+    conclude(&run_law_check(&subject, seed(), cases()));
+}
+
+/// Like [`check_editable`], but compares states with [`SemanticEq`].
+#[track_caller]
+pub fn check_editable_by_meaning<D: Editable + SemanticEq>() {
+    let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), Some(D::edit), PhantomData);
     conclude(&run_law_check(&subject, seed(), cases()));
 }
 
@@ -105,12 +120,12 @@ pub fn report<M: Reconciler>(seed: u64, cases: u64) -> Report {
 
 /// Like [`report`], for a data type.
 pub fn report_data_type<D: DataType>(seed: u64, cases: u64) -> Report {
-    run_law_check(&DataTypeSubject::<D>(Kind::DataType, None, PhantomData), seed, cases)
+    run_law_check(&DataTypeSubject::<D>(Kind::DataType, None, None, PhantomData), seed, cases)
 }
 
 /// Like [`report`], for a strict data type.
 pub fn report_strict_type<S: JsonStrictType>(seed: u64, cases: u64) -> Report {
-    run_law_check(&DataTypeSubject::<Only<S>>(Kind::Strict, None, PhantomData), seed, cases)
+    run_law_check(&DataTypeSubject::<Only<S>>(Kind::Strict, None, None, PhantomData), seed, cases)
 }
 
 /// Checks the merge laws on the given siblings (at least one), and returns any violation as an

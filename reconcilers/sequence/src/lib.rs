@@ -17,6 +17,7 @@
 //! | `array` | parsing the JSON arrays of lists |
 //! | `save` | applying full documents |
 //! | `entry` | the identity and merging of list entries |
+//! | `embedded` | texts and diffs inside another data type |
 //! | `types` | the two data types |
 //!
 //! The merge laws hold because a state is a grow-only set of elements, each with a grow-only set of
@@ -29,6 +30,7 @@ mod array;
 mod change;
 mod diff;
 mod draft;
+pub mod embedded;
 mod entry;
 mod run;
 mod save;

@@ -56,6 +56,7 @@ files![
     "api.js",
     "changes.js",
     "cluster.js",
+    "conflicts.js",
     "counterexample.js",
     "create-table.js",
     "dom.js",

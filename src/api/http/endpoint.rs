@@ -107,7 +107,7 @@ impl Endpoint {
             (Handler::Item, &Method::HEAD) => EndpointKind::Head,
             (Handler::Item, &Method::PUT) => EndpointKind::Put,
             (Handler::Item, &Method::DELETE) => EndpointKind::Delete,
-            (Handler::Item, &Method::POST) => EndpointKind::Operation,
+            (Handler::Item, &Method::POST | &Method::PATCH) => EndpointKind::Operation,
             _ => EndpointKind::Other(self.metric_label),
         }
     }

@@ -1,13 +1,13 @@
 //! ETags, which are identical in GET, scan and batch responses.
 //!
-//! Guarantees: ETags are strong. The same state, rendered by the same module in the same media
-//! type, always gives the same bytes.
+//! Guarantees: ETags are strong. The same state, rendered by the same module with the same
+//! options in the same media type, always gives the same bytes.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_cluster::catalog::{Digest, Table};
+use kinfold_cluster::catalog::{Digest, ModuleOptions, Table};
 use kinfold_protocol::message::ValueResponse;
 use kinfold_strict::request::Version;
 use sha2::{Digest as _, Sha256};
@@ -29,12 +29,14 @@ impl EntityTag {
                 table.module.as_ref().map(|module| module.digest).filter(|_| table.is_data_type())
             }
         };
-        Self::new(&value.hash.0, module_digest, "")
+        let options =
+            table.definition.reconciler_options.as_ref().filter(|_| module_digest.is_some());
+        Self::new(&value.hash.0, module_digest, options.map_or(&[], ModuleOptions::as_bytes))
     }
 
     /// Computes the ETag of unmerged siblings returned as `media_type`.
     pub fn for_siblings(set: &SiblingSet, media_type: &str) -> Self {
-        Self::new(&set.hash().0, None, media_type)
+        Self::new(&set.hash().0, None, media_type.as_bytes())
     }
 
     /// Computes the ETag of a strict item from its version and a hash of its key, so that it never
@@ -57,11 +59,11 @@ impl EntityTag {
         (etag.as_str().as_bytes()[1..33] == *unquoted.unwrap_or(text)).then_some(version)
     }
 
-    fn new(state_hash: &[u8; 16], module_digest: Option<Digest>, media_type: &str) -> Self {
+    fn new(state_hash: &[u8; 16], module_digest: Option<Digest>, variant: &[u8]) -> Self {
         let mut hash = Sha256::new();
         hash.update(state_hash);
         hash.update(module_digest.map_or([0; 32], |digest| digest.0));
-        hash.update(media_type.as_bytes());
+        hash.update(variant);
         let mut truncated_hash = [0; 16];
         truncated_hash.copy_from_slice(&hash.finalize()[..16]);
         Self::from_bytes(&truncated_hash)

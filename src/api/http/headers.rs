@@ -10,8 +10,8 @@ use hyper::header::{
 use crate::problem::{ErrorCode, Problem};
 
 pub use kinfold_net::headers::{
-    ATTEMPT, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, RECONCILE_ERROR, RECONCILER, REQUEST_ID, SENT,
-    SIBLINGS, VERSION, WARNING,
+    ATTEMPT, CONFLICTS, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, RECONCILE_ERROR, RECONCILER, REQUEST_ID,
+    SENT, SIBLINGS, VERSION, WARNING,
 };
 
 /// The `Prefer` request header (RFC 7240).
@@ -90,6 +90,7 @@ pub fn is_unknown_kinfold_header(name: &str) -> bool {
             CONTEXT,
             EXPIRES,
             SIBLINGS,
+            CONFLICTS,
             RECONCILER,
             RECONCILE_ERROR,
             WARNING,

@@ -195,6 +195,8 @@ pub struct ItemJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    conflicts: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     written_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
@@ -338,6 +340,7 @@ impl<'a> ItemJson<'a> {
         self.context = Some(context_token::encode_for_read(key, &value.context));
         self.etag = Some(EntityTag::for_value(table, value));
         self.siblings = Some(value.siblings);
+        self.conflicts = Some(value.conflicts).filter(|conflicts| *conflicts > 0);
         self.written_at = value.written_at_us.map(rfc3339);
         self.expires = value.expires_at_us.and_then(format_expiry);
     }

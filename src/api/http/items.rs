@@ -6,6 +6,7 @@
 //! other methods.
 
 pub(super) mod clear;
+pub(super) mod documents;
 pub(super) mod edits;
 mod endpoint;
 pub(super) mod removal_warning;
@@ -14,7 +15,6 @@ mod unsupported_headers;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, VARY};
 use hyper::{HeaderMap, Method, Response, StatusCode};
@@ -46,7 +46,7 @@ use crate::response_body::no_content;
 use crate::siblings::{self, rfc3339};
 use crate::{
     ApiRequest, ApiResult, Body, accept, context_token, explain, idempotency, index_warnings,
-    json_body, large_items, path, scans, strict, write_checks,
+    large_items, path, scans, strict, write_checks,
 };
 
 const MULTIPART: &str = "multipart/mixed";
@@ -98,7 +98,7 @@ async fn execute(
     if target.table.definition.is_strict() {
         return strict::handle(node, target, request, permit).await;
     }
-    if target.is_operation {
+    if target.is_operation || request.parts.method == Method::PATCH {
         return apply_operation(node, target, request, permit).await;
     }
     match request.parts.method {
@@ -263,7 +263,8 @@ async fn get(
     request: &ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    const READ_PARAMS: [&str; 6] = ["r", "w", "quorum", "timeout_ms", "siblings", "explain"];
+    const READ_PARAMS: [&str; 7] =
+        ["r", "w", "quorum", "timeout_ms", "siblings", "explain", "view"];
     let (parts, header_flags) = (request.parts, request.header_flags);
     let query = Query::parse(parts.uri.query(), &READ_PARAMS).map_err(|problem| {
         let has_scan_params = scans::has_scan_params(parts.uri.query().unwrap_or_default());
@@ -277,7 +278,8 @@ async fn get(
             problem
         }
     })?;
-    let raw = query.flag("siblings")?;
+    let wants_conflicts = documents::wants_conflicts(&target.table, &query)?;
+    let raw = query.flag("siblings")? || wants_conflicts;
     let is_explain = query.flag("explain")?;
     if raw && is_explain {
         return Err(Problem::bad_request(
@@ -289,7 +291,11 @@ async fn get(
     reject_preconditions(header_flags, &parts.headers, &[IF_MATCH, IF_UNMODIFIED_SINCE])?;
     let item_op = if is_explain { ItemOperation::Explain } else { ItemOperation::Get { raw } };
     target.reserve_memory(node, permit, &mut quorum).await?;
-    let result = target.submit(node, quorum, item_op).await;
+    let mut result = target.submit(node, quorum, item_op).await;
+    if wants_conflicts {
+        result =
+            Box::pin(documents::read_conflicts(node, &target.table, &target.key, result)).await;
+    }
     let unreserved_bytes = large_items::large_response_size(&result);
     if unreserved_bytes > 0 && permit.reservation.is_empty() {
         Box::pin(permit.reserve_large_item(unreserved_bytes, &mut quorum.timeout_ms)).await?;
@@ -434,11 +440,11 @@ async fn apply_operation(
     let (expires_text, expires_at_us) =
         expires::from_request(node, &query, &parts.headers)?.unzip();
     reject_conditional_write(header_flags, &parts.headers)?;
-    write_checks::ensure_accepts_operations(&target.table)?;
+    let format = documents::check_operation(&target.table, request)?;
     reject_partial_content(header_flags, &parts.headers)?;
     permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
     let operation = Box::pin(request.body.read(target.max_body_bytes())).await?;
-    let operation = json_body::strip_operation_bom(&operation).map_or(operation, Bytes::from);
+    let operation = documents::to_operation(format, operation);
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
     let fingerprint_parts: [&[u8]; 2] = [b"POST", &operation];
@@ -581,6 +587,9 @@ fn value_response(
     response_headers.insert(headers::CONTEXT, token);
     headers::set_etag(response_headers, etag.to_header_value());
     response_headers.insert(headers::SIBLINGS, headers::sibling_count(value.siblings as usize));
+    if value.conflicts > 0 {
+        response_headers.insert(headers::CONFLICTS, value.conflicts.into());
+    }
     if let Some((name, digest)) = &value.merged_by {
         response_headers
             .insert(headers::RECONCILER, headers::sanitized_value(&format!("{name}@{digest}")));

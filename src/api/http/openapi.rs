@@ -246,7 +246,7 @@ fn setting_schema(setting: &SettingInfo) -> Value {
             "examples": [{"by_email": "/email", "by_day": ["/customer", "/day"]}],
         }),
         SettingType::JsonSchema => json!({"type": ["object", "boolean", "string", "null"]}),
-        SettingType::Schema => json!({"type": ["object", "null"]}),
+        SettingType::Schema | SettingType::Options => json!({"type": ["object", "null"]}),
         SettingType::Limits => component_ref("schemas", "Limits"),
     };
     schema["description"] = json!(setting.help);

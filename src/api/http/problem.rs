@@ -82,6 +82,7 @@ error_codes! {
         "The outcome of the request is no longer known";
     OperationRejected => CONFLICT, "operation_refused",
         "The item's state does not allow the operation";
+    VersionTooOld => CONFLICT, "version_too_old", "The edited version is no longer available";
     EditAlreadyApplied => CONFLICT, "stored_before",
         "The edit is stored, but its context is not available";
     BatchIncomplete => CONFLICT, "batch_incomplete", "Some requests of the batch failed";
@@ -351,6 +352,9 @@ impl From<Rejection> for Problem {
             Rejection::NotReady(_) => ErrorCode::NotReady,
             Rejection::TooManySiblings { .. } => ErrorCode::TooManySiblings,
             Rejection::BadOperation(_) => ErrorCode::BadOperation,
+            Rejection::PatchConflict(_) => ErrorCode::OperationRejected,
+            Rejection::VersionTooOld => ErrorCode::VersionTooOld,
+            Rejection::ItemDeleted => ErrorCode::NotFound,
             Rejection::ReconcileFailed(_) => ErrorCode::ReconcileFailed,
             Rejection::Quarantined(_) => ErrorCode::Quarantined,
             Rejection::KeyReused => ErrorCode::IdempotencyKeyReused,

@@ -143,6 +143,8 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
         "editable": module.kind == ModuleKind::EditableType,
         "validates": module.interfaces.validate,
         "migrates": module.interfaces.migration,
+        "takes_options": module.interfaces.options,
+        "document": module.interfaces.document,
         "eager": module.merges_eagerly(),
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),

@@ -144,6 +144,7 @@ impl Endpoint {
         "reason": {"type": "string", "description": "Why the reconciler did not merge them."},
         "context": {"type": "string"}, "etag": {"type": "string"},
         "siblings": {"type": "integer", "description": "The number of siblings merged into the value."},
+        "conflicts": {"type": "integer", "description": "How many fields of a JSON document have a conflict."},
         "version": {"type": "integer", "description": "Of an item in a strict table."},
         "written_at": {"type": "string", "format": "date-time"},
         "expires": {

@@ -11,11 +11,14 @@ use crate::problem::{ErrorCode, Problem};
 
 /// The `Allow` header for items in a table of plain values.
 const VALUE_TABLE_METHODS: &str = "GET, HEAD, PUT, DELETE";
+const DOCUMENT_METHODS: &str = "GET, HEAD, PUT, PATCH, DELETE";
 const DATA_TYPE_METHODS: &str = "GET, HEAD, DELETE";
 
 /// Returns the HTTP methods that this table's items support.
 pub fn allowed_methods(table: &Table) -> &'static str {
-    if table.is_data_type() && !table.is_editable() {
+    if table.has_documents() {
+        DOCUMENT_METHODS
+    } else if table.is_data_type() && !table.is_editable() {
         DATA_TYPE_METHODS
     } else {
         VALUE_TABLE_METHODS
@@ -119,7 +122,7 @@ fn moved_error(table: &Table, successor: &str) -> Problem {
 
 /// Rejects a PUT if the table accepts only operations or its reconciler was deleted.
 pub fn ensure_accepts_values(table: &Table) -> Result<(), Problem> {
-    if table.is_data_type() && !table.is_editable() {
+    if table.is_data_type() && !table.is_editable() && !table.has_documents() {
         return Err(Problem::new(
             ErrorCode::OperationsOnly,
             "the table's reconciler is a data type, which keeps a state of its own: POST an \

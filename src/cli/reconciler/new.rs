@@ -22,6 +22,7 @@ Examples:
   kinfold reconciler new wish-list
   kinfold reconciler new wish-list --lang ts
   kinfold reconciler new tally --data-type --path merges/tally
+  kinfold reconciler new articles --document
   kinfold reconciler new purse --strict
   kinfold reconciler new balance-rules --validator";
 
@@ -35,8 +36,10 @@ const RESERVED_NAMES: &[&str] = &[
     "build",
     "examples",
     "incremental",
+    "kinfold-document",
     "kinfold-laws",
     "kinfold-reconciler",
+    "kinfold-sequence",
     "none",
     "proc-macro",
     "serde",
@@ -71,6 +74,9 @@ pub struct NewArgs {
     /// Use the validator template, which accepts or rejects each write to a table
     #[arg(long, conflicts_with_all = ["data_type", "strict"])]
     validator: bool,
+    /// Use the template for JSON documents, whose one function resolves the conflicts of a field
+    #[arg(long, conflicts_with_all = ["data_type", "strict", "validator"])]
+    document: bool,
     /// Directory to create [default: ./NAME]
     #[arg(long, value_name = "DIR")]
     path: Option<PathBuf>,
@@ -110,10 +116,10 @@ pub enum NewCrateError {
 
 pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     check_name(&args.name)?;
-    if args.lang != Language::Rust && (args.data_type || args.strict) {
+    if args.lang != Language::Rust && (args.data_type || args.strict || args.document) {
         return Err(CliError::Usage(
-            "--data-type and --strict require --lang rust; TypeScript and JavaScript support \
-             merge functions and --validator"
+            "--document, --data-type and --strict require --lang rust; TypeScript and JavaScript \
+             support merge functions and --validator"
                 .to_owned(),
         ));
     }
@@ -121,6 +127,7 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     let kind = match (args.strict, args.data_type) {
         (true, _) => ModuleKind::StrictType,
         (_, true) => ModuleKind::DataType,
+        _ if args.document => ModuleKind::EditableType,
         _ if args.validator => ModuleKind::Validator,
         _ => ModuleKind::Reconciler,
     };
@@ -237,7 +244,13 @@ fn render_files(name: &str, kind: ModuleKind, language: Language) -> Vec<(String
             "kinfold op things one '{\"deposit\":10}'\n\
              kinfold op things one '{\"withdraw\":11}'",
         ),
-        ModuleKind::DataType | ModuleKind::EditableType => (
+        ModuleKind::EditableType => (
+            include_str!("template/document.rs"),
+            "JSON documents that merge by field, with a rule of your own",
+            "kinfold put things one '{\"title\":\"Notes\"}'\n\
+             kinfold patch things one '{\"year\":1843}'",
+        ),
+        ModuleKind::DataType => (
             include_str!("template/data_type.rs"),
             "a data type, whose clients send operations",
             "kinfold op things one '{\"vote\":\"fig\"}'",
@@ -268,8 +281,15 @@ fn render_files(name: &str, kind: ModuleKind, language: Language) -> Vec<(String
     } else {
         (javascript::templates(kind, source_path), javascript::SDK)
     };
+    let (dependency, document_crates) = match kind {
+        ModuleKind::EditableType => {
+            ("kinfold-document = { path = \"kinfold/document\" }\n", vendored::DOCUMENT_CRATES)
+        }
+        _ => ("", &[][..]),
+    };
     let generated_files = templates.into_iter().map(|(path, template)| {
         let text = template
+            .replace("DEPENDENCY\n", dependency)
             .replace("KIND", description)
             .replace("FLAGS", table_flags(kind))
             .replace("TRY", example_commands)
@@ -278,7 +298,7 @@ fn render_files(name: &str, kind: ModuleKind, language: Language) -> Vec<(String
             .replace("NAME", name);
         (path.to_owned(), text)
     });
-    let vendored = sdk.iter().chain([&vendored::WIT_INTERFACE]);
+    let vendored = sdk.iter().chain(document_crates).chain([&vendored::WIT_INTERFACE]);
     let vendored = vendored.map(|(path, text)| (format!("kinfold/{path}"), (*text).to_owned()));
     generated_files.chain(vendored).collect()
 }
@@ -382,6 +402,7 @@ mod tests {
         let kinds = [
             ModuleKind::Reconciler,
             ModuleKind::DataType,
+            ModuleKind::EditableType,
             ModuleKind::StrictType,
             ModuleKind::Validator,
         ];
@@ -390,7 +411,9 @@ mod tests {
             .flat_map(|language| kinds.map(|kind| render_files("wish-list", kind, *language)));
         for (path, text) in projects.flatten() {
             if !path.starts_with("kinfold/") {
-                for placeholder in ["NAME", "KIND", "TRY", "FLAGS", "VERSION", "SOURCE"] {
+                for placeholder in
+                    ["NAME", "KIND", "TRY", "FLAGS", "VERSION", "SOURCE", "DEPENDENCY"]
+                {
                     assert!(!text.contains(placeholder), "{path} has {placeholder}");
                 }
             }

@@ -1,6 +1,6 @@
 //! The embedded copy of the module SDK, which `kinfold reconciler new` vendors into each new crate.
 //!
-//! Guarantees: the copy has all files of `reconcilers/sdk`, `reconcilers/laws` and `wit` (a test
+//! Guarantees: the copy has all files of its crates in `reconcilers/`, and of `wit` (a test
 //! checks this), so a new crate uses the same law check as this binary's nodes. Relative paths are
 //! preserved, so the manifests work unchanged.
 //!
@@ -37,10 +37,12 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/arena.rs"
         "src/bindings.rs"
         "src/bindings/data_type.rs"
+        "src/bindings/document.rs"
         "src/bindings/editing.rs"
         "src/bindings/meaning.rs"
         "src/bindings/migration.rs"
         "src/bindings/once.rs"
+        "src/bindings/options.rs"
         "src/bindings/reconciler.rs"
         "src/bindings/sampling.rs"
         "src/bindings/strict.rs"
@@ -52,6 +54,7 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/causal/clear.rs"
         "src/causal/encoded.rs"
         "src/dice.rs"
+        "src/document.rs"
         "src/export.rs"
         "src/json.rs"
         "src/json/text.rs"
@@ -63,6 +66,7 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/names.rs"
         "src/names/list.rs"
         "src/operation.rs"
+        "src/options.rs"
         "src/sorted_map.rs"
         "src/strict.rs"
         "src/testing.rs"
@@ -87,6 +91,47 @@ pub const CRATES: &[VendoredFile] = files! {
         "src/tell.rs"
         "src/text.rs"
         "src/validator.rs";
+};
+
+/// The further crates that a document type needs.
+pub const DOCUMENT_CRATES: &[VendoredFile] = files! {
+    "document":
+        "src/codec.rs"
+        "src/conflicts.rs"
+        "src/edit.rs"
+        "src/edit/arrays.rs"
+        "src/edit/limits.rs"
+        "src/history.rs"
+        "src/lib.rs"
+        "src/options.rs"
+        "src/patch.rs"
+        "src/position.rs"
+        "src/state.rs"
+        "src/sum.rs"
+        "src/tree.rs"
+        "src/types.rs"
+        "src/version.rs"
+        "src/view.rs"
+        "src/write.rs";
+    "sequence":
+        "src/array.rs"
+        "src/change.rs"
+        "src/diff/align.rs"
+        "src/diff/mod.rs"
+        "src/diff/text.rs"
+        "src/diff/tokens.rs"
+        "src/draft/deque.rs"
+        "src/draft/list_dedup.rs"
+        "src/draft/mod.rs"
+        "src/draft/separators.rs"
+        "src/draft/text_dedup.rs"
+        "src/embedded.rs"
+        "src/entry.rs"
+        "src/lib.rs"
+        "src/run.rs"
+        "src/save.rs"
+        "src/state.rs"
+        "src/types.rs";
 };
 
 #[cfg(test)]
@@ -116,11 +161,12 @@ mod tests {
     fn all_sdk_files_are_vendored() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers");
         let mut paths_on_disk = Vec::new();
-        for name in ["sdk", "laws"] {
+        for name in ["sdk", "laws", "document", "sequence"] {
             collect_files(&root.join(name), name, &mut paths_on_disk);
         }
         paths_on_disk.sort();
-        let mut vendored_paths: Vec<&str> = CRATES.iter().map(|(path, _)| *path).collect();
+        let mut vendored_paths: Vec<&str> =
+            CRATES.iter().chain(DOCUMENT_CRATES).map(|(path, _)| *path).collect();
         vendored_paths.sort_unstable();
         assert_eq!(vendored_paths, paths_on_disk, "`CRATES` must list every SDK file");
     }
@@ -129,7 +175,9 @@ mod tests {
     /// from.
     #[test]
     fn vendored_manifests_do_not_inherit_from_workspace() {
-        for (path, text) in CRATES.iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {
+        for (path, text) in
+            CRATES.iter().chain(DOCUMENT_CRATES).filter(|(path, _)| path.ends_with("Cargo.toml"))
+        {
             assert!(
                 !text.contains("workspace =") && !text.contains(".workspace"),
                 "{path} inherits something"

@@ -30,6 +30,7 @@ and --drop-index keep the others.
 Examples:
   kinfold table set wishes --reconciler cart-union
   kinfold table set carts --n 3 --r 2 --w 2 --reconciler or-cart --quorum strict
+  kinfold table set players --reconciler json --reconciler-options '{\"fields\":{\"/coins\":\"sum\"}}'
   kinfold table set raw --reconciler none
   kinfold table set locks --consistency strict
   kinfold table set users --add-index by_email=/email --drop-index by_name
@@ -118,6 +119,7 @@ fn setting_flag(setting: &SettingInfo) -> Arg {
             .value_name("NAME=/FIELD[+/FIELD],…")
             .value_parser(text.try_map(|text| parse_indexes(&text))),
         SettingType::JsonSchema => flag.value_name("FILE").value_parser(text.map(Value::from)),
+        SettingType::Options => flag.value_name("JSON|FILE").value_parser(text.map(Value::from)),
         SettingType::Schema => {
             flag.hide(true).value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text)))
         }
@@ -266,11 +268,24 @@ impl SetArgs {
         if let Some(schema) = settings.get_mut(JSON_SCHEMA_SETTING) {
             *schema = read_json_schema(schema.as_str().unwrap_or_default())?;
         }
+        if let Some(options) = settings.get_mut("reconciler_options") {
+            *options = read_options(options.as_str().unwrap_or_default())?;
+        }
         Ok(settings)
     }
 }
 
-/// Reads a complete table definition from a JSON file.
+/// Reads a module's options from a JSON object or a file. Returns null for `none`.
+pub fn read_options(text: &str) -> Result<Value, CliError> {
+    match text.trim_start() {
+        "" | "none" => Ok(Value::Null),
+        json if json.starts_with('{') => serde_json::from_str(json)
+            .map_err(|error| CliError::Usage(format!("the options are not JSON: {error}"))),
+        _ => read_definition(Path::new(text)).map(Value::Object),
+    }
+}
+
+/// Reads a JSON object, such as a complete table definition, from a file.
 fn read_definition(file: &Path) -> Result<Map<String, Value>, CliError> {
     match read_json(file)? {
         Value::Object(definition) => Ok(definition),

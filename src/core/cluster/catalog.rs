@@ -44,6 +44,7 @@ mod history;
 mod indexes;
 mod json_schema;
 mod keys;
+mod module_options;
 mod modules;
 mod replica_counts;
 mod setting_serde;
@@ -71,6 +72,7 @@ pub use indexes::{
 pub use json_schema::{JsonSchema, MAX_JSON_SCHEMA_BYTES};
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
+pub use module_options::{MAX_OPTIONS_BYTES, ModuleOptions};
 pub use modules::{
     LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
     STRICT_TYPES_FORMAT_VERSION,

@@ -13,12 +13,14 @@
 
 mod clear;
 pub mod deletion;
+pub mod documents;
 
 use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context, MAX_CLOUD_DOTS};
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::format::token::{MAX_ISSUED_CHARS, min_token_chars};
 use kinfold_causality::idempotency::{IdempotencyRecord, is_idempotency_key};
+use kinfold_causality::incarnation::{INCARNATION_ACTOR, ItemIncarnation};
 use serde::{Deserialize, Serialize};
 
 use crate::message::Rejection;
@@ -45,16 +47,18 @@ pub struct DotRange {
 }
 
 /// The metadata that a WASM module needs to reconstruct the document state that the client edited.
-#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct EditBase {
     pub is_full_document: bool,
     /// The item's writes that the client had not seen, in ascending order.
     pub unseen_writes: Vec<DotRange>,
+    /// What only a document type receives.
+    pub document: documents::DocumentBase,
 }
 
-/// Returns the context's entries for nodes, skipping idempotency keys.
+/// Returns the context's entries for nodes, skipping idempotency keys and the incarnation.
 fn node_entries(context: &Context) -> impl Iterator<Item = (Actor, &ActorCounters)> {
-    context.iter().filter(|(actor, _)| !is_idempotency_key(*actor))
+    context.iter().filter(|(actor, _)| !is_idempotency_key(*actor) && *actor != INCARNATION_ACTOR)
 }
 
 impl DocumentEdit {
@@ -115,6 +119,7 @@ impl DocumentEdit {
         Ok(EditBase {
             is_full_document: self.is_full_document,
             unseen_writes: unseen_writes.collect(),
+            ..EditBase::default()
         })
     }
 
@@ -182,6 +187,9 @@ pub(crate) fn context_after(
     // The writes of truncated actors count as seen.
     copy.retain(|actor| !is_idempotency_key(actor) && item_context.max_counter(actor) > 0);
     copy.add(dot, written_at_us);
+    if let ItemIncarnation(timestamp @ 1..) = ItemIncarnation::recorded_in(item_context) {
+        copy.add(Dot { actor: INCARNATION_ACTOR, counter: 1 }, timestamp);
+    }
     let chars = min_token_chars(&copy);
     let is_too_long = chars > MAX_ISSUED_CHARS && {
         // With a large `max_actors`, the context of a read is long too.

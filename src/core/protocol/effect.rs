@@ -49,8 +49,8 @@ pub use self::leaf_index::{
     TableTree, TreePage,
 };
 pub use self::module_calls::{
-    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, RenderedView,
-    ResourceLimit, SchemaCheck, SyncCall, ValidatedWrite,
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
+    OperationFault, RenderedView, ResourceLimit, SchemaCheck, SyncCall, ValidatedWrite,
 };
 pub(crate) use self::typed_replies::{LeafBatch, RowBatch, RowOrHash, SessionRead};
 use crate::changes::{

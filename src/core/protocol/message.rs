@@ -272,6 +272,12 @@ pub struct ValueResponse {
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub written_at_us: Option<u64>,
+    /// The number of a document's fields that have a conflict.
+    #[serde(
+        skip_serializing_if = "format::before::<9, _>",
+        deserialize_with = "format::since::<9, _, _>"
+    )]
+    pub conflicts: u32,
 }
 
 /// The reason why a request failed.
@@ -326,6 +332,18 @@ pub enum Rejection {
          siblings; try again in a moment, or give the request more time with timeout_ms"
     )]
     MergeTimedOut,
+    /// This and the next two occur only in tables of documents, which need format version 9.
+    #[error("the patch does not apply, and nothing was written: {0}")]
+    PatchConflict(String),
+    #[error(
+        "the item no longer has the version that the Kinfold-Context names, and nothing was \
+         written; read it again and repeat the change, or send the change as a merge patch"
+    )]
+    VersionTooOld,
+    #[error(
+        "the item was deleted, and nothing was written; a PUT without a context creates a new one"
+    )]
+    ItemDeleted,
 }
 
 impl Rejection {

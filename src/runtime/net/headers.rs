@@ -6,6 +6,8 @@ use hyper::header::HeaderName;
 pub const CONTEXT: HeaderName = HeaderName::from_static("kinfold-context");
 /// Number of siblings that the response was built from.
 pub const SIBLINGS: HeaderName = HeaderName::from_static("kinfold-siblings");
+/// Number of a document's fields that have a conflict. Absent if there is none.
+pub const CONFLICTS: HeaderName = HeaderName::from_static("kinfold-conflicts");
 /// The module that merged the siblings, as `name@sha256:…`.
 pub const RECONCILER: HeaderName = HeaderName::from_static("kinfold-reconciler");
 /// Reason why the module failed to merge the siblings.
@@ -26,6 +28,11 @@ pub const SENT: HeaderName = HeaderName::from_static("kinfold-sent");
 pub const PREFER: HeaderName = HeaderName::from_static("prefer");
 /// Identifies a request in logs. Nodes set it on every response.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+
+/// The media type of RFC 7396.
+pub const MERGE_PATCH: &str = "application/merge-patch+json";
+/// The media type of RFC 6902.
+pub const JSON_PATCH: &str = "application/json-patch+json";
 
 /// Returns true for `application/json` and for media types with the `+json` suffix (RFC 6839).
 pub fn is_json(content_type: &str) -> bool {

@@ -209,6 +209,7 @@ impl CatalogAdmin {
         } else {
             CatalogChange::SetReconciler { name: name.into(), module: added_module }
         };
+        self.preflight.check_options(&change).await?;
         let mut coverage = Coverage::default();
         if !options.is_confirmed {
             if !options.keep_current_version {

@@ -265,6 +265,8 @@ enum StorageFormat<'c> {
     PlainValues,
     /// Items hold the internal state of the named data type, such as a CRDT.
     DataTypeStates(&'c str),
+    /// Items hold the states of a document type, or plain JSON values.
+    Documents,
     /// The table's reconciler was deleted, so the format is unknown.
     Unknown,
 }
@@ -279,6 +281,7 @@ fn storage_format<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Sto
         entry.module(digest)
     });
     match module.map(|module| module.kind) {
+        _ if module.is_some_and(|module| module.interfaces.document) => StorageFormat::Documents,
         Some(ModuleKind::Reconciler) => StorageFormat::PlainValues,
         Some(ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
             StorageFormat::DataTypeStates(name)
@@ -294,7 +297,10 @@ pub fn makes_items_unreadable(
     old_definition: &TableDefinition,
     new_definition: &TableDefinition,
 ) -> bool {
-    storage_format(catalog, old_definition) != storage_format(catalog, new_definition)
+    match [old_definition, new_definition].map(|definition| storage_format(catalog, definition)) {
+        [StorageFormat::PlainValues, StorageFormat::Documents] => false,
+        [old, new] => old != new,
+    }
 }
 
 #[cfg(test)]

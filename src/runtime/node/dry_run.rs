@@ -282,6 +282,8 @@ fn prepare_dry_run(
     if let Some(reason) = candidate.incompatibility(&table.definition) {
         let advice = if candidate.kind == ModuleKind::Validator {
             "setting or pushing a table's validator tests it on stored items"
+        } else if table.definition.reconciler_options.is_some() && !candidate.interfaces.options {
+            "the table has reconciler_options"
         } else if table.definition.is_strict() {
             "a strict table takes data types, whose operations are executed serially"
         } else {
@@ -373,7 +375,11 @@ impl BatchMerger {
         let progress = self.progress.clone();
         let is_client_connected = move || !progress.is_closed();
         cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
-            comparator.sandbox.check_laws(candidate, seed);
+            comparator.sandbox.check_laws(
+                candidate,
+                comparator.candidate_table.definition.reconciler_options.as_ref(),
+                seed,
+            );
         });
         self.progress.send_modify(|progress| progress.is_checking_merge_laws = false);
         self.throttle.record_work(elapsed_since(&*self.clock, start_us).min(MAX_PAGE_DELAY));

@@ -16,16 +16,16 @@ use bytes::Bytes;
 use kinfold_base::clock::Stopwatch;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::NodeId;
-use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleOptions};
 use kinfold_protocol::effect::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
 };
 
-use crate::laws::{self, Samples};
+use crate::laws::{self, Counterexample, Samples, Verdict};
 use crate::registry::describe_module;
 use crate::wasm::{
-    CallContext, CallError, InvalidModule, LoadedModule, MergeOutcome, Sandbox, SandboxError,
-    SandboxLimits, run_blocking, take_debug_output, thread_fuel_consumed,
+    CallContext, CallError, ConfiguredModule, InvalidModule, LoadedModule, MergeOutcome, Sandbox,
+    SandboxError, SandboxLimits, run_blocking, take_debug_output, thread_fuel_consumed,
 };
 
 /// An error preparing a module for a dry run.
@@ -60,17 +60,50 @@ impl DryRunSandbox {
 
     /// Property-tests a prepared module's merge laws, as is done for uploads, and records the result
     /// in `info`. May block for several seconds.
-    pub fn check_laws(&self, info: &mut ModuleInfo, seed: u64) {
+    pub fn check_laws(&self, info: &mut ModuleInfo, options: Option<&ModuleOptions>, seed: u64) {
         let Some(module) = self.modules.get(&info.digest) else { return };
         let report = laws::check(
             &self.sandbox,
-            module,
+            module.with_options(options),
             &Samples::Module,
             laws::node_settings(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
         info.law_check = laws::to_law_check_result(&report.verdict);
         info.is_law_check_cut_short = report.is_cut_short;
+    }
+
+    /// Fails unless a prepared module accepts these options. If the module has passed the law check,
+    /// repeats that with them, and returns any counterexample. May block for several seconds.
+    pub fn check_options(
+        &self,
+        info: &ModuleInfo,
+        options: &ModuleOptions,
+        seed: u64,
+    ) -> Result<Option<Box<Counterexample>>, CallError> {
+        let module = &self.modules[&info.digest];
+        self.sandbox.check_options(module, options)?;
+        if !matches!(info.law_check, LawCheckResult::NoCounterexample { .. }) {
+            return Ok(None);
+        }
+        let (module, settings) = (
+            module.with_options(Some(options)),
+            laws::node_settings(seed, laws::TABLE_VALUE_CASES),
+        );
+        let report = laws::check(&self.sandbox, module, &Samples::Module, settings, &mut |_| {
+            ControlFlow::Continue(())
+        });
+        Ok(match report.verdict {
+            Verdict::Violated(counterexample) => Some(counterexample),
+            _ => None,
+        })
+    }
+
+    /// Returns whether a prepared module considers two values equivalent.
+    pub fn values_equal(&self, digest: Digest, one: &[u8], other: &[u8]) -> bool {
+        self.modules
+            .get(&digest)
+            .is_some_and(|module| self.sandbox.values_equal(module, one, other) == Ok(true))
     }
 
     /// Computes the result that a read would return: merges multiple siblings, passes a single one
@@ -138,14 +171,14 @@ impl DryRunSandbox {
     fn run_measured(
         &self,
         request: &ModuleRequest,
-        work: impl FnOnce(&CallContext<'_>, &LoadedModule) -> Result<ModuleResponse, CallError>,
+        work: impl FnOnce(&CallContext<'_>, ConfiguredModule<'_>) -> Result<ModuleResponse, CallError>,
     ) -> (ModuleResponse, ModuleCost) {
         let Some(module) = self.modules.get(&request.digest) else {
             return (ModuleResponse::Missing, ModuleCost::default());
         };
         let call = CallContext::new(&request.table, &request.key, request.max_read_bytes());
         let (stopwatch, fuel_before) = (Stopwatch::start(), thread_fuel_consumed());
-        let reply = match work(&call, module) {
+        let reply = match work(&call, module.with_options(request.options.as_ref())) {
             Ok(reply) => reply,
             Err(CallError::Busy) => ModuleResponse::Overloaded,
             Err(failure) => failure.into(),
@@ -160,7 +193,7 @@ impl DryRunSandbox {
     fn fold(
         &self,
         request: &ModuleRequest,
-        module: &LoadedModule,
+        module: ConfiguredModule<'_>,
         call: &CallContext<'_>,
         siblings: &[ModuleSibling],
     ) -> Result<ModuleResponse, CallError> {
@@ -174,7 +207,7 @@ impl DryRunSandbox {
     fn render(
         &self,
         request: &ModuleRequest,
-        module: &LoadedModule,
+        module: ConfiguredModule<'_>,
         value: Option<Bytes>,
     ) -> Result<ModuleResponse, CallError> {
         let view: Option<RenderedView> = match &value {

@@ -20,10 +20,11 @@ use kinfold_causality::dot::{self, Actor};
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::{LawCheckResult, ModuleKind};
+use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{ModuleSibling, Operation, ValidatedWrite};
 
 use crate::cancellation;
-use crate::wasm::{CallContext, CallError, LoadedModule, MergeOutcome, Sandbox};
+use crate::wasm::{CallContext, CallError, ConfiguredModule, MergeOutcome, Sandbox};
 
 #[cfg(test)]
 mod tests;
@@ -33,8 +34,8 @@ pub const DEFAULT_CASES: u64 = 1_000;
 /// The total WebAssembly fuel budget of one merge law check, about 20 seconds of CPU time. The
 /// budget scales up for more than [`DEFAULT_CASES`] test cases.
 const MAX_CHECK_FUEL: u64 = 20_000_000_000;
-/// The number of test cases with values of the module's tables. They get this share of the budget.
-const TABLE_VALUE_CASES: u64 = 250;
+/// The number of test cases with the values or the options of the module's tables. They get this share of the budget.
+pub(crate) const TABLE_VALUE_CASES: u64 = 250;
 /// The number of test cases on a simulated node, where every run uploads the same few modules.
 const SIMULATED_CASES: u64 = 5;
 /// Size limit of a module's output during the merge law check, equal to a table's default value
@@ -61,13 +62,14 @@ pub fn to_law_check_result(verdict: &Verdict) -> LawCheckResult {
 
 /// Searches for a counterexample to the merge laws. Periodically calls `on_progress` with the
 /// number of completed cases; the callback can stop the search.
-pub fn check(
+pub fn check<'m>(
     sandbox: &Sandbox,
-    loaded_module: &LoadedModule,
+    loaded_module: impl Into<ConfiguredModule<'m>>,
     samples: &Samples,
     settings: Settings,
     on_progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Report {
+    let loaded_module = loaded_module.into();
     let fuel_multiplier = settings.cases.div_ceil(DEFAULT_CASES).max(1);
     let module = SandboxedModule {
         sandbox,
@@ -96,12 +98,13 @@ pub fn check(
 
 /// Searches for a counterexample among values of the tables that use a reconciler. Returns `None` if
 /// the module accepts too few of them.
-pub fn check_table_values(
+pub fn check_table_values<'m>(
     sandbox: &Sandbox,
-    loaded_module: &LoadedModule,
+    loaded_module: impl Into<ConfiguredModule<'m>>,
     values: &[Vec<u8>],
     seed: u64,
 ) -> Option<Report> {
+    let loaded_module = loaded_module.into();
     let module = SandboxedModule {
         sandbox,
         loaded_module,
@@ -114,11 +117,12 @@ pub fn check_table_values(
 }
 
 /// Checks the merge laws on the given siblings only.
-pub fn check_siblings(
+pub fn check_siblings<'m>(
     sandbox: &Sandbox,
-    loaded_module: &LoadedModule,
+    loaded_module: impl Into<ConfiguredModule<'m>>,
     siblings: &[Sibling],
 ) -> Verdict {
+    let loaded_module = loaded_module.into();
     let module = SandboxedModule {
         sandbox,
         loaded_module,
@@ -133,11 +137,12 @@ pub fn check_siblings(
 
 /// Merges `siblings`. Returns `None` if the result is a deletion. A single sibling is returned
 /// unchanged.
-pub fn fold(
+pub fn fold<'m>(
     sandbox: &Sandbox,
-    loaded_module: &LoadedModule,
+    loaded_module: impl Into<ConfiguredModule<'m>>,
     siblings: &[Sibling],
 ) -> Result<Option<Vec<u8>>, CallError> {
+    let loaded_module = loaded_module.into();
     if let [only_sibling] = siblings {
         return Ok(only_sibling.value.clone());
     }
@@ -153,11 +158,12 @@ pub fn fold(
 }
 
 /// Migrates a data type's state and returns the body of its view.
-pub fn render(
+pub fn render<'m>(
     sandbox: &Sandbox,
-    loaded_module: &LoadedModule,
+    loaded_module: impl Into<ConfiguredModule<'m>>,
     state: Vec<u8>,
 ) -> Result<Vec<u8>, CallError> {
+    let loaded_module = loaded_module.into();
     let state = sandbox.migrate(loaded_module, &call_context(&sample_item()), state.into())?;
     Ok(sandbox.render(loaded_module, &state, MAX_OUTPUT_BYTES)?.body.into())
 }
@@ -169,7 +175,7 @@ fn sample_item() -> Item {
 /// Adapts a sandboxed module to the law checker's `Subject` trait.
 struct SandboxedModule<'a> {
     sandbox: &'a Sandbox,
-    loaded_module: &'a LoadedModule,
+    loaded_module: ConfiguredModule<'a>,
     fuel_before: u64,
     max_fuel: u64,
 }
@@ -202,7 +208,9 @@ fn to_law_failure(failure: CallError) -> kinfold_laws::Failure {
     use kinfold_laws::Failure as LawFailure;
     let text = failure.to_string();
     match failure {
-        CallError::Rejected(reason) => LawFailure::Refused(reason),
+        CallError::Rejected(reason) | CallError::BadOperation(_, reason) => {
+            LawFailure::Refused(reason)
+        }
         CallError::Trapped(_) | CallError::Malformed(_) => LawFailure::Trapped(text),
         CallError::OutOfFuel { .. } => LawFailure::Limit(Limit::Fuel, text),
         CallError::OutOfMemory { .. } => LawFailure::Limit(Limit::Memory, text),
@@ -230,6 +238,16 @@ fn to_store_dot(dot: &Dot) -> dot::Dot {
     let length = dot.actor.len().min(16);
     actor[..length].copy_from_slice(&dot.actor[..length]);
     dot::Dot { actor: Actor::from_bytes(actor), counter: dot.counter }
+}
+
+fn to_operation(body: &[u8], event: &Event) -> Operation {
+    Operation {
+        edit_base: None,
+        body: Bytes::copy_from_slice(body),
+        dot: to_store_dot(&event.dot),
+        written_at_us: event.written_at_us,
+        operation_id: None,
+    }
 }
 
 fn to_module_sibling(sibling: &Sibling) -> ModuleSibling {
@@ -296,16 +314,10 @@ impl Subject for SandboxedModule<'_> {
         event: &Event,
     ) -> Result<Vec<u8>, kinfold_laws::Failure> {
         check_cancelled()?;
-        let operation = Operation {
-            edit_base: None,
-            body: Bytes::copy_from_slice(operation),
-            dot: to_store_dot(&event.dot),
-            written_at_us: event.written_at_us,
-            operation_id: None,
-        };
+        let operation = to_operation(operation, event);
         let apply_result =
             self.sandbox.apply(self.loaded_module, &call_context(item), state, &operation);
-        if let Err(CallError::Rejected(_)) = &apply_result {
+        if let Err(CallError::BadOperation(..)) = &apply_result {
             // Call the module's validation function on the rejected operation, as a node would, so
             // that this function is tested too.
             self.sandbox
@@ -313,6 +325,32 @@ impl Subject for SandboxedModule<'_> {
                 .map_err(to_law_failure)?;
         }
         apply_result.map(Vec::from).map_err(to_law_failure)
+    }
+
+    fn is_editable(&self) -> bool {
+        self.loaded_module.kind() == ModuleKind::EditableType
+    }
+
+    fn edit(
+        &self,
+        item: &Item,
+        state: &[u8],
+        document: &[u8],
+        unseen: &[Dot],
+        event: &Event,
+    ) -> Result<Vec<u8>, kinfold_laws::Failure> {
+        check_cancelled()?;
+        let range = |dot::Dot { actor, counter }| DotRange {
+            actor,
+            first_counter: counter,
+            last_counter: counter,
+        };
+        let unseen_writes = unseen.iter().map(to_store_dot).map(range).collect();
+        let base = EditBase { is_full_document: true, unseen_writes, ..EditBase::default() };
+        let operation = Operation { edit_base: Some(base), ..to_operation(document, event) };
+        let result =
+            self.sandbox.apply(self.loaded_module, &call_context(item), Some(state), &operation);
+        result.map(Vec::from).map_err(to_law_failure)
     }
 
     fn render(&self, state: &[u8]) -> Result<View, kinfold_laws::Failure> {

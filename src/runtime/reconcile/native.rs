@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{
-    ModuleRequest, ModuleResponse, Operation, RenderedView, ResourceLimit,
+    ModuleRequest, ModuleResponse, Operation, OperationFault, RenderedView, ResourceLimit,
 };
 
 use crate::{ModuleCallback, ModuleRunner};
@@ -52,10 +52,11 @@ impl NativeModuleRunner {
                 Some(ResourceLimit::Output),
             );
         }
-        let view = state
-            .as_ref()
-            .filter(|_| request.render)
-            .map(|state| RenderedView { body: state.clone(), content_type: "text/plain".into() });
+        let view = state.as_ref().filter(|_| request.render).map(|state| RenderedView {
+            body: state.clone(),
+            content_type: "text/plain".into(),
+            conflicts: 0,
+        });
         ModuleResponse::Done { value: state, view }
     }
 }
@@ -100,7 +101,7 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
         let Ok(amount) = text.trim().parse::<i64>() else {
             return ModuleResponse::BadOperation {
                 reason: "not a whole number".to_owned(),
-                is_always_invalid: false,
+                fault: OperationFault::Other,
             };
         };
         let actor = format!("{:?}", operation.dot.actor);
@@ -121,6 +122,7 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
     ModuleResponse::Done {
         value: Some(state.into()),
         view: request.render.then(|| RenderedView {
+            conflicts: 0,
             body: counter_value(&actor_totals).to_string().into(),
             content_type: "text/plain".into(),
         }),

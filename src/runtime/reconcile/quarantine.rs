@@ -111,7 +111,7 @@ impl RequestSummary {
         }
         let operation = request.operation.as_ref();
         operation.map(|op| (&op.body, &op.edit_base)).hash(&mut input_hash);
-        request.task.hash(&mut input_hash);
+        (&request.task, &request.options).hash(&mut input_hash);
         RequestSummary {
             digest: request.digest,
             call_kind: match request.task {
@@ -121,7 +121,10 @@ impl RequestSummary {
                 _ if request.stored_bytes() as u64 > request.max_output_bytes => {
                     CallKind::SizeLimitedMerge
                 }
-                ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::Sync(_) => CallKind::Merge,
+                ModuleTask::Merge
+                | ModuleTask::Conflicts
+                | ModuleTask::Migrate
+                | ModuleTask::Sync(_) => CallKind::Merge,
             },
             table: request.table.clone(),
             key: request.key.clone(),

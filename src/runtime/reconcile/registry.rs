@@ -20,8 +20,8 @@ use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
 use serde_json::{Value, json};
 
 use self::built_in::built_in_binary;
+pub use self::built_in::{JSON, YJS, built_ins, describe_built_ins, is_built_in};
 pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of, renders_every_state};
-pub use self::built_in::{YJS, built_ins, describe_built_ins, is_built_in};
 use crate::laws::{self, Counterexample, Samples, Verdict};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 
@@ -340,7 +340,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let registry = registry(&dir);
         for (name, info) in describe_built_ins() {
-            assert_eq!(info.is_large_built_in(), name == YJS);
+            assert_eq!(info.is_large_built_in(), [JSON, YJS].contains(&name));
             let module = registry.load(info.digest).expect("a built-in module");
             assert_eq!(describe_module(&module, LawCheckResult::BuiltIn), info);
         }

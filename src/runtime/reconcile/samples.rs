@@ -9,6 +9,7 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleSibling, ModuleTask, Operati
 /// Builds a request to merge the siblings of item `k` in table `t`.
 pub fn merge(digest: Digest, siblings: Vec<ModuleSibling>) -> ModuleRequest {
     ModuleRequest {
+        options: None,
         digest,
         table: "t".into(),
         key: ItemKey::new(TableId(1), b"k", None),

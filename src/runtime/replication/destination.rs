@@ -119,6 +119,7 @@ impl TablePlan {
     ) -> Result<(), Error> {
         self.definition.reconciler = source.definition.reconciler.clone();
         self.definition.reconciler_digest = source.definition.reconciler_digest;
+        self.definition.reconciler_options = source.definition.reconciler_options.clone();
         if let Some(name) = &source.definition.reconciler {
             let module = source.module.as_ref();
             self.digest =

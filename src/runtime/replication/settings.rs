@@ -60,6 +60,9 @@ pub(crate) fn copy(
         json_schema: source.json_schema.clone(),
         ..local.clone()
     };
+    if local.reconciler == source.reconciler {
+        copy.reconciler_options.clone_from(&source.reconciler_options);
+    }
     Ttl::of(source).apply(&mut copy, now_us);
     let (Some(mut schema), Some(source)) = (copy.schema.clone(), &source.schema) else {
         return copy;
@@ -84,6 +87,7 @@ pub(crate) fn differences(table: &Table, source: &TableDescription) -> Vec<Strin
         ("validator", source.has_other_validator(table)),
         ("check_values", local.check_values != copy.check_values),
         ("reconciler", source.module_difference(table).is_some()),
+        ("reconciler_options", local.reconciler_options != source.definition.reconciler_options),
         ("max_value_bytes", local.max_value_bytes != copy.max_value_bytes),
         ("max_siblings", local.max_siblings != copy.max_siblings),
         ("max_actors", local.max_actors != copy.max_actors),

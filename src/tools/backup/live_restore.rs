@@ -114,7 +114,8 @@ pub fn restore_items(
             &mut ModuleCache::default(),
         )
     };
-    let data_type_resolver = module.map(resolver).transpose()?;
+    let data_type_resolver =
+        module.map(resolver).transpose()?.filter(|resolver| !resolver.has_documents());
     let index_warning = |item: &BackupItem| {
         index_warnings::for_value(item.value.as_ref()?.as_bytes(), item.content_type.as_deref()?)
             .map(|warning| format!("{}: {warning}", item.name()))

@@ -82,6 +82,11 @@ impl ValueResolver {
         Ok(ValueResolver { table: Table { module, ..Table::detached(name, definition) }, sandbox })
     }
 
+    /// Returns whether the table holds JSON documents, which a client can write like plain values.
+    pub fn has_documents(&self) -> bool {
+        self.table.has_documents()
+    }
+
     /// Builds the backup row for an item's sibling set.
     pub fn backup_item(
         &self,
@@ -167,6 +172,7 @@ impl ValueResolver {
         let request = ModuleRequest {
             digest: module.digest,
             table: self.table.name.clone(),
+            options: self.table.definition.reconciler_options.clone(),
             key: key.clone(),
             siblings: Vec::new(),
             operation: None,

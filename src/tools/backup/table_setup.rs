@@ -122,6 +122,7 @@ pub fn create_table(
         None => {
             table_settings.remove("reconciler");
             table_settings.remove("reconciler_digest");
+            table_settings.remove("reconciler_options");
         }
         // Do not pin a built-in reconciler's digest: every node has that reconciler, with the same
         // merge behaviour.

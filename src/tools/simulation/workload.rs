@@ -607,6 +607,9 @@ fn may_be_stored(rejection: &Rejection) -> bool {
         | Rejection::KeyReused
         | Rejection::CursorExpired
         | Rejection::MergeTimedOut
+        | Rejection::PatchConflict(_)
+        | Rejection::VersionTooOld
+        | Rejection::ItemDeleted
         | Rejection::ValueRejected(_)
         | Rejection::Storage(_) => false,
     }

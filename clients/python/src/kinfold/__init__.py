@@ -19,7 +19,7 @@ from .errors import (
     Unavailable,
 )
 from .hot_keys import HotKey, HotKeys
-from .items import Change, Entry, HistoryRecord, Item, Written
+from .items import Change, Entry, FieldConflict, HistoryRecord, Item, Written
 from .keys import Key
 from .paging import Page
 from .raw import Response
@@ -47,6 +47,7 @@ __all__ = [
     "DeduplicationExpired",
     "Delete",
     "Entry",
+    "FieldConflict",
     "Get",
     "HistoryRecord",
     "HotKey",

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, overload
 
-from .calls import Change as ChangeValue
 from .calls import Fold, TableCalls
 from .delivery import Delivery
 from .hot_keys import HotKeys, read_hot_keys
-from .items import Change, Entry, HistoryRecord, Item, Written
+from .items import Change, Entry, FieldConflict, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
 from .options import (
@@ -104,11 +103,11 @@ class AsyncTable:
     async def update(
         self,
         key: Key,
-        change: ChangeValue,
+        change: Callable[[Any], T],
         *,
         fold: Fold | None = None,
         **options: Unpack[UpdateOptions],
-    ) -> Any:
+    ) -> T:
         """Performs a read-modify-write: see `Table.update`. `change` and `fold` must be synchronous
         functions."""
         return await self._run(self._calls.update(key, change, fold, **options))
@@ -118,6 +117,16 @@ class AsyncTable:
     ) -> Item:
         """Applies an operation to an item of a data type: see `Table.operate`."""
         return await self._run(self._calls.operate(key, operation, minimal=minimal, **options))
+
+    async def patch(
+        self, key: Key, patch: Any, *, minimal: bool = False, **options: Unpack[OperateOptions]
+    ) -> Item:
+        """Changes a JSON document: see `Table.patch`."""
+        return await self._run(self._calls.patch(key, patch, minimal=minimal, **options))
+
+    async def conflicts(self, key: Key, **options: Unpack[QuorumOptions]) -> Sequence[FieldConflict]:
+        """See `Table.conflicts`."""
+        return await self._run(self._calls.conflicts(key, **options))
 
     async def list(
         self, partition_key: Part | None = None, **options: Unpack[ListOptions]

@@ -10,9 +10,9 @@ from typing import Any
 
 from .delivery import Delivery
 from .errors import SORT_KEY_HINT, PreconditionFailed, Rejected, error_from_reply, json_body
-from .items import Item, Written, parse_item, parse_write_result
+from .items import FieldConflict, Item, Written, parse_item, parse_write_result
 from .keys import Key, item_path, parts, with_query
-from .messages import Pause, Reply, Request, RequestKind, Steps, check_headers
+from .messages import Pause, Reply, Request, RequestKind, Steps, T, check_headers
 from .options import Quorum
 from .times import Expiry, format_expiry, seconds
 from .values import JSON, encode, to_json
@@ -36,11 +36,11 @@ MAX_CLOCK_SKEW = timedelta(minutes=1)
 KIND_BY_METHOD = {
     "GET": RequestKind.READ,
     "POST": RequestKind.OPERATE,
+    "PATCH": RequestKind.OPERATE,
     "PUT": RequestKind.WRITE,
     "DELETE": RequestKind.WRITE,
 }
 
-Change = Callable[[Any], Any]
 Fold = Callable[[list[Any]], Any]
 
 
@@ -161,10 +161,30 @@ class TableCalls:
             )
         )
 
-    def operate(
+    def operate(self, key: Key, operation: object, **options: Any) -> Steps[Item]:
+        is_binary = isinstance(operation, bytes)
+        body, content_type = encode(operation, None) if is_binary else (to_json(operation), JSON)
+        return self._operate("POST", key, body, content_type, **options)
+
+    def patch(self, key: Key, patch: object, **options: Any) -> Steps[Item]:
+        kind = "json" if isinstance(patch, (list, tuple)) else "merge"
+        content_type = f"application/{kind}-patch+json"
+        return self._operate("PATCH", key, to_json(patch), content_type, **options)
+
+    def conflicts(self, key: Key, **options: Any) -> Steps[list[FieldConflict]]:
+        item = parse_item((yield from self._send("GET", key, {"view": "conflicts", **options})))
+        return [
+            FieldConflict(path=field["path"], values=field["values"], removed=field.get("removed"))
+            for field in item.value or []
+        ]
+
+    def _operate(
         self,
+        method: str,
         key: Key,
-        operation: object,
+        body: bytes,
+        content_type: str,
+        /,
         expires: Expiry | None = None,
         w: Quorum | None = None,
         quorum: str | None = None,
@@ -175,7 +195,8 @@ class TableCalls:
         if_absent: bool = False,
         minimal: bool = False,
     ) -> Steps[Item]:
-        headers = {"content-type": JSON} | write_headers(idempotency_key, context_token(context))
+        headers = write_headers(idempotency_key, context_token(context))
+        headers["content-type"] = content_type
         headers |= precondition_headers(if_match, if_absent)
         if minimal:
             headers["prefer"] = "return=minimal"
@@ -185,24 +206,21 @@ class TableCalls:
             "quorum": quorum,
             "timeout_ms": timeout_ms,
         }
-        if isinstance(operation, bytes):
-            body, headers["content-type"] = encode(operation, None)
-        else:
-            body = to_json(operation)
-        suffix, has_generated_key = "/operations", idempotency_key is None
+        suffix = "/operations" if method == "POST" else ""
+        has_generated_key = idempotency_key is None
         return parse_item(
-            (yield from self._send("POST", key, query, headers, body, suffix, has_generated_key))
+            (yield from self._send(method, key, query, headers, body, suffix, has_generated_key))
         )
 
     def update(
         self,
         key: Key,
-        change: Change,
+        change: Callable[[Any], T],
         fold: Fold | None = None,
         expires: Expiry | None = None,
         w: Quorum | None = None,
         content_type: str | None = None,
-    ) -> Steps[Any]:
+    ) -> Steps[T]:
         for name, function in (("change", change), ("fold", fold or max)):
             if not callable(function):
                 raise TypeError(
@@ -231,7 +249,7 @@ class TableCalls:
                     # The edit of a text or list is stored, and the caller needs no new context.
                     return value
                 tries += 1
-                is_retryable = error.code == "too_many_siblings" or (
+                is_retryable = error.code in ("too_many_siblings", "version_too_old") or (
                     error.code == "bad_request" and expires is None and may_have_expired(item)
                 )
                 limit = MAX_UPDATE_ATTEMPTS if is_retryable else 0

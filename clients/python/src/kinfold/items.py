@@ -52,6 +52,18 @@ class Item:
         return self.versions[0] if self.versions else None
 
 
+@dataclass(frozen=True, kw_only=True)
+class FieldConflict:
+    """A field of a JSON document that clients have changed concurrently. Writing it resolves it."""
+
+    path: str
+    """A JSON Pointer."""
+    values: Sequence[Any]
+    """The concurrent values, with the winner first."""
+    removed: int | None = None
+    """The index of the value that stands for the field's removal, if any."""
+
+
 class Written(str):
     """The result of a write. Its string value is the causal context for the next write."""
 

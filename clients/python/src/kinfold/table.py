@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, overload
 
-from .calls import Change as ChangeValue
 from .calls import Fold, TableCalls
 from .delivery import Delivery
 from .hot_keys import HotKeys, read_hot_keys
-from .items import Change, Entry, HistoryRecord, Item, Written
+from .items import Change, Entry, FieldConflict, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
 from .options import (
@@ -131,11 +130,11 @@ class Table:
     def update(
         self,
         key: Key,
-        change: ChangeValue,
+        change: Callable[[Any], T],
         *,
         fold: Fold | None = None,
         **options: Unpack[UpdateOptions],
-    ) -> Any:
+    ) -> T:
         """Performs a read-modify-write and returns the new value.
 
         `change` receives the current value, or None if the item does not exist, and returns the new
@@ -143,7 +142,7 @@ class Table:
 
         In a table without a reconciler, concurrent updates create siblings. `fold` merges a list of
         their values into one; without `fold`, siblings raise `Conflict`. In an `lww` table,
-        concurrent updates can overwrite each other. Use `lww-map` or a table without a reconciler
+        concurrent updates can overwrite each other. Use `json`, which merges them by field,
         to avoid lost updates.
 
         The item keeps its expiry time unless `expires` is given.
@@ -168,6 +167,18 @@ class Table:
         `idempotency_key`.
         """
         return self._run(self._calls.operate(key, operation, minimal=minimal, **options))
+
+    def patch(
+        self, key: Key, patch: Any, *, minimal: bool = False, **options: Unpack[OperateOptions]
+    ) -> Item:
+        """Changes a JSON document and returns the result. A dict is a merge patch (RFC 7396), in
+        which None removes a field. A list is a JSON Patch (RFC 6902), whose indexes refer to the
+        version of `context`. The options are those of `operate`."""
+        return self._run(self._calls.patch(key, patch, minimal=minimal, **options))
+
+    def conflicts(self, key: Key, **options: Unpack[QuorumOptions]) -> Sequence[FieldConflict]:
+        """Returns the conflicts of a JSON document. An absent item has none."""
+        return self._run(self._calls.conflicts(key, **options))
 
     def list(
         self, partition_key: Part | None = None, **options: Unpack[ListOptions]

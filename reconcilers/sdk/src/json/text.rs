@@ -23,7 +23,7 @@
 //!
 //! Input is limited by [`MAX_DEPTH`] and [`MAX_BYTES`].
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::ops::Range;
 
 mod checked;
@@ -32,7 +32,7 @@ mod order;
 mod recognize;
 
 pub use checked::{Canonical, Sorter};
-pub use order::{Ordered, items, members, unquoted};
+pub use order::{Ordered, depth, items, members, unquoted};
 pub use recognize::is_plain;
 
 /// The maximum nesting depth of arrays and objects. The parser is recursive, and a module's stack
@@ -49,11 +49,23 @@ pub fn canonical(json: &[u8]) -> Result<String, String> {
         let length = json.len();
         return Err(format!("input has {length} bytes, but at most {MAX_BYTES} are allowed"));
     }
+    parse(json, number::put)
+}
+
+/// Like [`canonical`], but accepts input of any size, and keeps every digit of a number.
+pub fn canonical_exact(json: &[u8]) -> Result<String, String> {
+    parse(json, number::put_exact)
+}
+
+/// Appends the canonical form of a number.
+type PutNumber = fn(&mut Vec<u8>, &str) -> Result<(), String>;
+
+fn parse(json: &[u8], put_number: PutNumber) -> Result<String, String> {
     let text = str::from_utf8(json).map_err(|error| {
         let offset = error.valid_up_to();
         format!("at byte {offset}: invalid UTF-8")
     })?;
-    let mut reader = Parser { text: text.as_bytes(), offset: 0 };
+    let mut reader = Parser { source: text, text: text.as_bytes(), offset: 0, put_number };
     let mut out = Vec::with_capacity(text.len());
     reader.skip_whitespace();
     reader.value(&mut out, 0)?;
@@ -112,9 +124,15 @@ fn put_escaped(out: &mut Vec<u8>, byte: u8) {
 }
 
 struct Parser<'a> {
+    source: &'a str,
+    /// The bytes of `source`.
     text: &'a [u8],
     offset: usize,
+    put_number: PutNumber,
 }
+
+/// An object's member, with the offset of its key in the input, and its range in the output.
+type Member<'a> = (Cow<'a, str>, usize, Range<usize>);
 
 impl<'a> Parser<'a> {
     fn error(&self, message: &str) -> String {
@@ -194,13 +212,11 @@ impl<'a> Parser<'a> {
         self.offset += 1;
         out.push(b'{');
         let start = out.len();
-        // The byte range of each member in `out`, by key.
-        let mut member_ranges: BTreeMap<String, Range<usize>> = BTreeMap::new();
-        let mut ascending = true;
+        let mut members = Vec::new();
         self.skip_whitespace();
         if !self.consume(b'}') {
             loop {
-                self.member(out, depth, start, &mut member_ranges, &mut ascending)?;
+                members.push(self.member(out, depth, start)?);
                 self.skip_whitespace();
                 if self.consume(b'}') {
                     break;
@@ -211,9 +227,17 @@ impl<'a> Parser<'a> {
                 self.skip_whitespace();
             }
         }
-        if !ascending {
+        if !members.is_sorted_by(|one: &Member<'_>, next| one.0 < next.0) {
+            members.sort_unstable_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
+            let duplicates = members.windows(2).filter(|pair| pair[0].0 == pair[1].0);
+            if let Some((key, key_at, _)) =
+                duplicates.map(|pair| &pair[1]).min_by_key(|member| member.1)
+            {
+                self.offset = *key_at;
+                return Err(self.error(&format!("the key {} is duplicated", clipped(&quoted(key)))));
+            }
             let unsorted = out.split_off(start);
-            for range in member_ranges.into_values() {
+            for (_, _, range) in members {
                 if out.len() > start {
                     out.push(b',');
                 }
@@ -229,21 +253,12 @@ impl<'a> Parser<'a> {
         out: &mut Vec<u8>,
         depth: usize,
         start: usize,
-        member_ranges: &mut BTreeMap<String, Range<usize>>,
-        ascending: &mut bool,
-    ) -> Result<(), String> {
+    ) -> Result<Member<'a>, String> {
         if self.peek() != Some(b'"') {
             return Err(self.error("expected a quoted object key"));
         }
         let key_at = self.offset;
         let key = self.string()?;
-        if member_ranges.contains_key(&key) {
-            self.offset = key_at;
-            return Err(self.error(&format!("the key {} is duplicated", clipped(&quoted(&key)))));
-        }
-        if let Some((last, _)) = member_ranges.last_key_value() {
-            *ascending &= *last < key;
-        }
         if out.len() > start {
             out.push(b',');
         }
@@ -256,14 +271,13 @@ impl<'a> Parser<'a> {
         self.skip_whitespace();
         out.push(b':');
         self.value(out, depth + 1)?;
-        member_ranges.insert(key, from..out.len());
-        Ok(())
+        Ok((key, key_at, from..out.len()))
     }
 
-    fn string(&mut self) -> Result<String, String> {
+    fn string(&mut self) -> Result<Cow<'a, str>, String> {
         if let Some((contents, _)) = recognize::split_string(&self.text[self.offset..]) {
             self.offset += contents.len() + 2;
-            return Ok(String::from_utf8(contents.to_vec()).expect("pieces of UTF-8"));
+            return Ok(self.source[self.offset - 1 - contents.len()..self.offset - 1].into());
         }
         self.offset += 1;
         let mut string = Vec::new();
@@ -274,7 +288,7 @@ impl<'a> Parser<'a> {
             match byte {
                 b'"' => {
                     self.offset += 1;
-                    return Ok(String::from_utf8(string).expect("pieces of UTF-8"));
+                    return Ok(String::from_utf8(string).expect("pieces of UTF-8").into());
                 }
                 b'\\' => {
                     let character = self.escape()?;
@@ -370,7 +384,7 @@ impl<'a> Parser<'a> {
             self.digits()?;
         }
         let text = str::from_utf8(&self.text[start..self.offset]).expect("digits and signs");
-        number::put(out, text).map_err(|message| {
+        (self.put_number)(out, text).map_err(|message| {
             self.offset = start;
             self.error(&message)
         })

@@ -7,7 +7,7 @@ use std::sync::Once;
 
 use kinfold_laws::{self as laws, Failure, Kind, Subject};
 
-use crate::{DataType, Dot, Event, Item, Outcome, Reconciler, Sibling};
+use crate::{Change, DataType, Dot, Event, Item, Outcome, Reconciler, Sibling, Span};
 
 thread_local! {
     /// True while this thread runs the code under test.
@@ -137,8 +137,11 @@ impl<M: Reconciler> Subject for ReconcilerSubject<M> {
     }
 }
 
+/// The signature of [`Editable::edit`](crate::Editable::edit).
+pub type Edit = fn(&Item, Option<&[u8]>, &Change, &Event) -> Result<Vec<u8>, String>;
+
 /// Adapts an eventual or strict `DataType` to the law check.
-pub struct DataTypeSubject<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
+pub struct DataTypeSubject<D>(pub Kind, pub Option<Equal>, pub Option<Edit>, pub PhantomData<D>);
 
 impl<D: DataType> Subject for DataTypeSubject<D> {
     fn kind(&self) -> Kind {
@@ -171,6 +174,33 @@ impl<D: DataType> Subject for DataTypeSubject<D> {
         let item = from_laws_item(item);
         let event = Event { dot: from_laws_dot(&event.dot), written_at: event.written_at_us };
         catch_panic(|| D::apply(&item, state, operation, &event))
+    }
+
+    fn is_editable(&self) -> bool {
+        self.2.is_some()
+    }
+
+    fn edit(
+        &self,
+        item: &laws::Item,
+        state: &[u8],
+        document: &[u8],
+        unseen: &[laws::Dot],
+        event: &laws::Event,
+    ) -> Result<Vec<u8>, Failure> {
+        let span = |dot: &laws::Dot| Span {
+            actor: dot.actor.clone(),
+            first: dot.counter,
+            last: dot.counter,
+        };
+        let change = Change {
+            body: document.to_vec(),
+            is_whole: true,
+            unseen: unseen.iter().map(span).collect(),
+        };
+        let event = Event { dot: from_laws_dot(&event.dot), written_at: event.written_at_us };
+        let edit = self.2.expect("the type is editable");
+        catch_panic(|| edit(&from_laws_item(item), Some(state), &change, &event))
     }
 
     fn render(&self, state: &[u8]) -> Result<laws::View, Failure> {

@@ -290,3 +290,9 @@ proptest! {
         let _result = node.edit(&BTreeSet::from([(1, 1), (1, 3)]), r#"["a",1]"#, true);
     }
 }
+
+#[test]
+fn saves_obey_the_laws() {
+    kinfold_reconciler::testing::check_editable::<Text>();
+    kinfold_reconciler::testing::check_editable::<List>();
+}

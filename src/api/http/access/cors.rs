@@ -36,7 +36,7 @@ const ALLOWED_HEADERS: HeaderValue = HeaderValue::from_static(
 );
 const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static(
     "kinfold-context, kinfold-expires, etag, kinfold-version, kinfold-siblings, kinfold-reconciler, \
-     kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id, x-amzn-requestid, x-amz-crc32",
+     kinfold-conflicts, kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id, x-amzn-requestid, x-amz-crc32",
 );
 const ALLOWED_METHODS: HeaderValue =
     HeaderValue::from_static("GET, HEAD, PUT, PATCH, POST, DELETE");

@@ -536,9 +536,9 @@ impl EntryFields<'_> {
                 let operation = self.operation(table)?;
                 let idempotency = idempotency(&[b"POST", &operation]);
                 let is_clear = clear::recognize(node, table, &operation)?;
-                if context.is_some() && !is_clear {
+                if context.is_some() && !is_clear && !table.has_documents() {
                     return Err(Problem::bad_request(
-                        "context cannot be combined with an operation other than clear",
+                        "context cannot be combined with an operation other than clear or a patch",
                     ));
                 }
                 (edits::build_operation(operation, context, false), idempotency)

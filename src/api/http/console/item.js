@@ -2,6 +2,7 @@
  * The item page: the value that reads return, the item's siblings and the state of each replica.
  */
 import { fetchJson, hasDotSegment, apiPath, send, sendJson } from './api.js';
+import { renderConflicts } from './conflicts.js';
 import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
 import { fetchTableDefinition, renderItemPreview } from './items.js';
 import { compact, isJson } from './json.js';
@@ -22,7 +23,7 @@ import {
 import { showStrictItem } from './strict.js';
 import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
 import { renderEmbeddedValue, renderBytesValue, renderTextValue } from './value.js';
-import { openOperationDialog, openDeleteDialog, usesDataType, openEditDialog } from './write.js';
+import { openOperationDialog, openDeleteDialog, fetchReconciler, openEditDialog } from './write.js';
 
 /** @typedef {import('./types.js').ExplainedSibling} ExplainedSibling */
 /** @typedef {import('./types.js').Explanation} Explanation */
@@ -177,15 +178,16 @@ async function showEventualItem(view, definition, keys, container) {
   const { name } = definition;
   const path = apiPath(name, keys);
   const quorumParam = view.query.get('all') ? '&r=all' : '';
-  const [explanation, stored, isDataType] = await Promise.all([
+  const [explanation, stored, module] = await Promise.all([
     /** @type {Promise<Explanation>} */ (
       fetchJson(`${path}?explain=true${quorumParam}`, { signal })
     ),
     /** @type {Promise<{ siblings?: StoredSibling[] }>} */ (
       fetchJson(`${path}?siblings=true`, { signal, allowedStatuses: [404, 503] })
     ),
-    usesDataType(definition, signal),
+    fetchReconciler(definition, signal),
   ]);
+  const isDataType = module.kind === 'data-type';
   const { siblings, outcome, reconciler, fuel, time_us: elapsedUs } = explanation;
   const [severity, message] = OUTCOMES[outcome] ?? ['idle', outcome];
   announce(message);
@@ -214,7 +216,7 @@ async function showEventualItem(view, definition, keys, container) {
   const buttons = h(
     'div',
     { class: 'buttons' },
-    isDataType
+    isDataType && !module.document
       ? !isYjs &&
           h(
             'button',
@@ -252,6 +254,7 @@ async function showEventualItem(view, definition, keys, container) {
   const value =
     (isYjs && hasValue && (await renderYjsDocument(name, keys, signal))) ||
     (await renderExactValue(explanation, onlySibling, () => readItem(name, keys, signal)));
+  const conflicts = module.document && hasValue && (await renderConflicts(name, keys, signal, refresh));
   const expiresAt = stored.siblings?.find((sibling) => sibling.expires)?.expires;
   const resultSection = section(
     'Read result',
@@ -295,6 +298,7 @@ async function showEventualItem(view, definition, keys, container) {
     buttons,
     problems,
     resultSection,
+    conflicts,
     siblingCards.length > 0 &&
       section(
         siblingCards.length === 1 ? 'Last write' : `${siblingCards.length} siblings`,

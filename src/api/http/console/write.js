@@ -21,7 +21,7 @@ const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
 });
 
 /** Generates a random 128-bit idempotency key. */
-function newIdempotencyKey() {
+export function newIdempotencyKey() {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
 }
@@ -180,15 +180,25 @@ function valueFields({ value = '', type = 'application/json', expires = '' }) {
 }
 
 /**
- * Returns whether the table's reconciler is a data type, which is updated through operations.
+ * Describes the table's reconciler. The result is empty if it has none, or the user may not see it.
+ * @param {Table} definition
+ * @param {AbortSignal} signal
+ * @returns {Promise<{ kind?: string, document?: boolean }>}
+ */
+export async function fetchReconciler({ reconciler }, signal) {
+  if (!reconciler || reconciler === 'none') return {};
+  const path = `v1/reconcilers/${encodeURIComponent(reconciler)}`;
+  return fetchJson(path, { signal, allowedStatuses: [403, 404] });
+}
+
+/**
+ * Returns whether the table's reconciler is a data type that is updated only through operations.
  * @param {Table} definition
  * @param {AbortSignal} signal
  */
-export async function usesDataType({ reconciler }, signal) {
-  if (!reconciler || reconciler === 'none') return false;
-  const path = `v1/reconcilers/${encodeURIComponent(reconciler)}`;
-  const module = await fetchJson(path, { signal, allowedStatuses: [403, 404] });
-  return module.kind === 'data-type';
+export async function usesDataType(definition, signal) {
+  const module = await fetchReconciler(definition, signal);
+  return module.kind === 'data-type' && !module.document;
 }
 
 /**
@@ -235,7 +245,7 @@ export function openCreateDialog(
   const isStrict = consistency === 'strict';
   const existingItemNote = isStrict
     ? 'The write fails if the item already exists. To replace an item, open it and choose Edit.'
-    : 'If the item already exists, this value becomes a sibling. To replace an item, open it and choose Edit.';
+    : 'If the item already exists, this value is merged with it or becomes a sibling. To replace an item, open it and choose Edit.';
   confirmAction({
     title: `Create item in ${name}`,
     content: [
@@ -281,7 +291,7 @@ export function openEditDialog(table, keys, current) {
   const { tag } = current;
   const concurrent =
     current.context && current.siblingCount > 0
-      ? `Replaces ${replaced} shown. Concurrent writes are kept as siblings.`
+      ? `Replaces ${replaced} shown. Concurrent writes are merged or kept as siblings.`
       : 'There is no existing value to replace.';
   const conditional = 'The write fails if another client changes the item first.';
   confirmAction({

@@ -14,7 +14,7 @@ use kinfold_cluster::catalog::Table;
 use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 
-use super::{AccessKind, ItemTarget, set_context_header, to_http_response};
+use super::{AccessKind, ItemTarget, documents, set_context_header, to_http_response};
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::no_content;
 use crate::{ApiRequest, ApiResult, context_token, headers};
@@ -29,7 +29,7 @@ pub fn build_put(
 ) -> ItemOperation {
     if table.is_editable() {
         ItemOperation::Edit(DocumentEdit {
-            body: value,
+            body: if table.has_documents() { documents::to_operation(None, value) } else { value },
             is_full_document: true,
             client_context,
             minimal_response: !return_representation,

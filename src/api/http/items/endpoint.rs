@@ -6,7 +6,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler};
 impl Endpoint {
     /// Reads, writes and deletes single items, and applies operations to them.
     pub const ITEMS: Self = Endpoint {
-        methods: "GET, HEAD, PUT, DELETE, POST",
+        methods: "GET, HEAD, PUT, PATCH, DELETE, POST",
         category: EndpointCategory::Items,
         permission: RequiredPermission::Item,
         // This metric label is used only for unsupported HTTP methods; other item requests are
@@ -22,7 +22,7 @@ impl Endpoint {
     "summary": "Read an item; in tables with sort keys, list those of a partition key",
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "siblings", "explain", "limit", "cursor", "keys_only",
-      "prefix", "start", "end", "reverse", "background", "stale", "wait_for_item",
+      "prefix", "start", "end", "reverse", "background", "stale", "wait_for_item", "item_view",
       "If-None-Match", "If-Match"
     ],
     "responses": {
@@ -34,7 +34,7 @@ impl Endpoint {
         ],
         "headers": [
           "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
-          "Kinfold-Expires"
+          "Kinfold-Expires", "Kinfold-Conflicts"
         ],
         "content": {
           "application/json": {"description": "Any JSON, as a value may be."},
@@ -61,8 +61,8 @@ impl Endpoint {
     "tags": ["items"], "operationId": "putItem", "summary": "Write an item",
     "description": [
       "Supersedes the siblings that Kinfold-Context covers, or none without it. In strict",
-      "tables it replaces the current value, if the conditions hold. In a table of `text` or",
-      "`list` it applies the difference between the version of Kinfold-Context and this value."
+      "tables it replaces the current value, if the conditions hold. In a table of `json`,",
+      "`text` or `list` it applies the difference between the version of Kinfold-Context and this value."
     ],
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "expires", "Kinfold-Context", "If-Match",
@@ -100,11 +100,49 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`operations_only`: the table's reconciler is a data type",
       "408": "`request_timeout`",
-      "409": "`read_only`, `too_many_siblings`, `stored_before`; in strict tables `outcome_forgotten`",
+      "409": "`read_only`, `too_many_siblings`, `stored_before`, `version_too_old`; in strict tables `outcome_forgotten`",
       "412": "Unmet", "413": "`too_large`",
       "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`, `value_refused` in a table with `check_values`",
       "429": "Throttled", "503": "Unavailable", "504": "MaybeStored", "507": "`storage_full`"
+    }
+  },
+  "patch": {
+    "tags": ["items"], "operationId": "patchItem", "summary": "Change a JSON document",
+    "description": [
+      "Applies a JSON Merge Patch (RFC 7396) or a JSON Patch (RFC 6902) atomically, in a table of",
+      "`json`. With Kinfold-Context, array indexes refer to that version."
+    ],
+    "parameters": [
+      "r", "w", "quorum", "timeout_ms", "expires", "Kinfold-Context", "If-Match",
+      "If-None-Match", "Prefer", "Idempotency-Key", "Kinfold-Attempt", "Kinfold-Sent"
+    ],
+    "requestBody": {
+      "required": true,
+      "content": {
+        "application/merge-patch+json": "JsonValue", "application/json-patch+json": "JsonValue"
+      }
+    },
+    "responses": {
+      "200": {
+        "description": "The new document.",
+        "headers": [
+          "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Conflicts", "Kinfold-Expires",
+          "Kinfold-Warning"
+        ],
+        "content": {"application/json": {"description": "Any JSON."}}
+      },
+      "204": {
+        "description": "Applied. The client lacks read permission, or prefers return=minimal.",
+        "headers": ["Kinfold-Context", "Kinfold-Warning"]
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
+      "405": "`method_not_allowed`: the table does not hold JSON documents",
+      "409": "`operation_refused`, `version_too_old`, `read_only`, `stored_before`, `outcome_forgotten`",
+      "412": "Unmet", "413": "`too_large`", "415": "`unsupported_media_type`",
+      "422": "`idempotency_key_reused`, `value_refused`", "429": "Throttled",
+      "500": "`reconcile_failed`", "503": "Unavailable", "504": "MaybeStored",
+      "507": "`storage_full`"
     }
   },
   "delete": {
@@ -250,7 +288,7 @@ impl Endpoint {
   "get": {
     "operationId": "getSortedItem", "summary": "Read an item",
     "parameters": [
-      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "wait_for_item",
+      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "wait_for_item", "item_view",
       "If-None-Match", "If-Match"
     ],
     "responses": {
@@ -263,7 +301,8 @@ impl Endpoint {
       }
     }
   },
-  "put": {"operationId": "putSortedItem"}, "delete": {"operationId": "deleteSortedItem"}
+  "put": {"operationId": "putSortedItem"}, "patch": {"operationId": "patchSortedItem"},
+  "delete": {"operationId": "deleteSortedItem"}
 }"#,
             ),
             (
@@ -301,7 +340,7 @@ impl Endpoint {
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`method_not_allowed`: the table's reconciler is not a data type",
-      "409": "`read_only`, `stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
+      "409": "`read_only`, `stored_before`, `version_too_old`, `operation_refused`; in strict tables `outcome_forgotten`",
       "412": "Unmet",
       "413": "`too_large`", "422": "`idempotency_key_reused`", "429": "Throttled",
       "500": "`reconcile_failed`", "503": "Unavailable", "504": "MaybeStored",

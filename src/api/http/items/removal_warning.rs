@@ -10,7 +10,9 @@ use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::editing::deletion::removes_observed_contents;
+use kinfold_protocol::effect::ModuleResponse;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response, ValueResponse};
+use kinfold_protocol::read_request;
 
 use super::clear;
 use crate::query::QuorumOptions;
@@ -42,8 +44,8 @@ pub enum Removal<'a> {
 /// Starts to read the item of a removal that returned `result`. The future yields the warning, if
 /// any. Reads nothing if the table's removals are always complete.
 pub fn start_check<'a>(
-    node: &Node,
-    (table, key): (&'a Table, &ItemKey),
+    node: &'a Node,
+    (table, key): (&'a Table, &'a ItemKey),
     quorum: QuorumOptions,
     removal: Removal<'a>,
     result: &'a Response,
@@ -75,7 +77,17 @@ pub fn start_check<'a>(
     };
     async move {
         let (read, written) = check?;
-        warning(table, removal, written, &read.await)
+        let item = read.await;
+        let warning = warning(table, removal, written, &item)?;
+        if let Response::Siblings { set, .. } = &item
+            && let Some(module) = table.module.as_ref().filter(|_| table.has_documents())
+        {
+            // The module decides whether a delete wins over the concurrent edits.
+            let merged = node.modules.call(read_request(table, key, module, set)).await;
+            return (!matches!(merged, ModuleResponse::Done { value: None, .. }))
+                .then_some(warning);
+        }
+        Some(warning)
     }
 }
 

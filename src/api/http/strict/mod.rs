@@ -18,7 +18,6 @@ pub mod writes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::header::IF_NONE_MATCH;
 use hyper::{Method, StatusCode};
 
@@ -33,13 +32,12 @@ use kinfold_strict::request::{RequestAttempt, RequestKind, Response as NodeRespo
 
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
-use crate::items::{ItemTarget, prefers_representation, reject_partial_content};
+use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
 use crate::{
-    ApiRequest, ApiResult, change_feed, expires, headers, index_warnings, json_body, path,
-    write_checks,
+    ApiRequest, ApiResult, change_feed, expires, headers, index_warnings, path, write_checks,
 };
 
 /// The only accepted value of each quorum parameter, because strict tables always use a majority.
@@ -54,7 +52,7 @@ pub async fn handle(
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    if target.is_operation {
+    if target.is_operation || request.parts.method == Method::PATCH {
         return Box::pin(apply_operation(node, target, request, permit)).await;
     }
     match request.parts.method {
@@ -143,11 +141,13 @@ async fn get(
     request: &ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    let allowed_params = ["r", "w", "quorum", "timeout_ms", "stale", "siblings", "explain", "wait"];
+    let allowed_params =
+        ["r", "w", "quorum", "timeout_ms", "stale", "siblings", "explain", "wait", "view"];
     let query = Query::parse(request.parts.uri.query(), &allowed_params)?;
     check_quorum(|name| query.get(name))?;
     reject_siblings(&query)?;
     let is_explain = query.flag("explain")?;
+    let wants_conflicts = documents::wants_conflicts(&target.table, &query)?;
     let if_match = condition::parse_if_match(request, &target.key)?;
     let is_stale = query.flag("stale")?;
     if is_stale && is_explain {
@@ -160,10 +160,14 @@ async fn get(
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     let wait_ms = change_feed::parse_wait_ms(&query)?;
     if wait_ms > 0 {
-        if is_stale || is_explain || !request.parts.headers.contains_key(IF_NONE_MATCH) {
+        if is_stale
+            || is_explain
+            || wants_conflicts
+            || !request.parts.headers.contains_key(IF_NONE_MATCH)
+        {
             return Err(Problem::bad_request(
                 "wait requires If-None-Match with your current ETag, and responds when the item \
-                 changes. It cannot be combined with stale=true or explain=true",
+                 changes. It cannot be combined with stale=true, explain=true or view",
             ));
         }
         // Box the long poll, so that it does not enlarge the future of plain reads.
@@ -172,10 +176,14 @@ async fn get(
     }
     let result = submit(node, target, read_kind, None, timeout_ms).await;
     if is_explain {
-        Ok(explain::explanation_response(node, target, result))
-    } else {
-        response::for_read(target, request, &if_match, result)
+        return Ok(explain::explanation_response(node, target, result));
     }
+    let mut response = response::for_read(target, request, &if_match, result)?;
+    if wants_conflicts && response.status() == StatusCode::OK {
+        // Writes to a strict table are never concurrent.
+        *response.body_mut() = "[]".into();
+    }
+    Ok(response)
 }
 
 /// Long-polls an item: responds once it no longer matches `If-None-Match`, or with 304 after
@@ -248,11 +256,17 @@ async fn put(
     let value = Box::pin(request.body.read(target.max_body_bytes())).await?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(value.len()))?;
+    let (returns_item, is_document) =
+        (should_return_item(target, request), target.table.has_documents());
     let echoed_value =
-        should_return_item(target, request).then(|| (value.clone(), content_type.clone()));
-    let warning = index_warnings::for_put(&target.table, &value, &content_type);
+        (returns_item && !is_document).then(|| (value.clone(), content_type.clone()));
+    let mut warning = index_warnings::for_put(&target.table, &value, &content_type);
     let write = options.put(&target.table, &target.key, value, content_type)?;
-    let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    let mut result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    if is_document {
+        warning = index_warnings::for_operation(&target.table, &result);
+        result = if returns_item { result } else { without_view(result) };
+    }
     response::for_write(target, request, &write.precondition, echoed_value, result)
         .map(|response| index_warnings::attach(response, warning))
 }
@@ -266,11 +280,11 @@ async fn apply_operation(
     let (query, timeout_ms) = parse_write_params(request, true)?;
     let expires = expires::from_request(node, &query, &request.parts.headers)?;
     let options = WriteOptions::from_request(node, request, &target.key, expires)?;
-    write_checks::ensure_accepts_operations(&target.table)?;
+    let format = documents::check_operation(&target.table, request)?;
     reject_partial_content(request.header_flags, &request.parts.headers)?;
     permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
     let operation = Box::pin(request.body.read(target.max_body_bytes())).await?;
-    let operation = json_body::strip_operation_bom(&operation).map_or(operation, Bytes::from);
+    let operation = documents::to_operation(format, operation);
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
     let write = options.apply_operation(&target.table, &target.key, operation)?;

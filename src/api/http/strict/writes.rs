@@ -10,10 +10,12 @@ use kinfold_causality::expiry::{NEVER_EXPIRES_US, parse_duration_ms};
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
+use kinfold_protocol::editing::documents::BodyFormat;
 use kinfold_strict::request::{ExpiryPolicy, RequestAttempt, RequestKind};
 
 use super::attempt::RetryInfo;
 use super::condition::{Precondition, RawPreconditions};
+use crate::items::documents;
 use crate::problem::Problem;
 use crate::{ApiRequest, idempotency};
 
@@ -56,7 +58,7 @@ impl<'a> WriteOptions<'a> {
         })
     }
 
-    /// Builds a put of `value`.
+    /// Builds a put of `value`. A document passes through its table's module.
     pub fn put(
         self,
         table: &Table,
@@ -65,11 +67,12 @@ impl<'a> WriteOptions<'a> {
         content_type: Arc<str>,
     ) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item_key, &[b"PUT", content_type.as_bytes(), &value])?;
-        let kind = RequestKind::Put {
-            value,
-            content_type,
-            expiry: self.expiry(table),
-            condition: self.precondition.condition.clone(),
+        let (expiry, condition) = (self.expiry(table), self.precondition.condition.clone());
+        let kind = if table.has_documents() {
+            let operation = documents::to_operation(Some(BodyFormat::Whole), value);
+            RequestKind::ApplyOperation { operation, expiry, condition }
+        } else {
+            RequestKind::Put { value, content_type, expiry, condition }
         };
         Ok(self.into_write(kind, attempt))
     }

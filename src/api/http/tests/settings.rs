@@ -62,6 +62,7 @@ fn markdown_row(setting: &SettingInfo) -> String {
         SettingType::Digest => "`\"sha256:…\"`".to_owned(),
         SettingType::Indexes => "[up to 20](../queries.md)".to_owned(),
         SettingType::JsonSchema => "[up to 64 KiB](../validation.md)".to_owned(),
+        SettingType::Options => "[up to 16 KiB](../module-reference.md#options)".to_owned(),
         SettingType::Schema => "[a DynamoDB schema](../dynamodb.md)".to_owned(),
         SettingType::Limits => {
             "`{reads_per_second, writes_per_second, bytes_per_second}`".to_owned()

@@ -315,6 +315,10 @@ impl Catalog {
         definition: &TableDefinition,
     ) -> Result<Option<Digest>, CatalogChangeError> {
         let Some(reconciler) = &definition.reconciler else {
+            if definition.reconciler_options.is_some() {
+                let reason = "reconciler_options: the table has no reconciler; name one, or remove the options";
+                return Err(CatalogChangeError::InvalidTable(reason.to_owned()));
+            }
             return Ok(None);
         };
         let Some(existing) = self.reconciler(reconciler) else {

@@ -106,6 +106,7 @@ impl TableDefinition {
                 expire_after: self.expire_after,
                 reconciler: self.reconciler,
                 reconciler_digest: self.reconciler_digest,
+                reconciler_options: self.reconciler_options,
                 limits: self.limits,
                 changes: self.changes,
                 restoring: self.restoring,

@@ -13,6 +13,9 @@ use super::{Catalog, Digest, Register, Table, TableDefinition};
 pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
 /// The format version that introduced [`ModuleInterfaces`] and [`ModuleKind::Validator`].
 const INTERFACES_FORMAT_VERSION: u32 = 6;
+/// The format version that introduced `reconciler_options` and document types.
+pub(super) const OPTIONS_FORMAT_VERSION: u32 = 9;
+const DOCUMENT_FEATURE: (&str, u32) = ("a data type of JSON documents", OPTIONS_FORMAT_VERSION);
 /// The size above which a built-in module is large. Those of releases before 0.5 are smaller.
 const MAX_SMALL_BUILT_IN_BYTES: u64 = 256 << 10;
 /// The feature of a large built-in module, and the format version that introduced it.
@@ -44,6 +47,18 @@ pub struct ModuleInterfaces {
     pub validate: bool,
     /// Whether the module converts states that its other versions wrote.
     pub migration: bool,
+    /// Whether the module receives its table's `reconciler_options`.
+    #[serde(
+        skip_serializing_if = "format::needs::<OPTIONS_FORMAT_VERSION, _>",
+        deserialize_with = "format::since::<OPTIONS_FORMAT_VERSION, _, _>"
+    )]
+    pub options: bool,
+    /// Whether the module's view is a JSON document that clients PUT and PATCH.
+    #[serde(
+        skip_serializing_if = "format::needs::<OPTIONS_FORMAT_VERSION, _>",
+        deserialize_with = "format::since::<OPTIONS_FORMAT_VERSION, _, _>"
+    )]
+    pub document: bool,
 }
 
 impl ModuleKind {
@@ -146,7 +161,11 @@ impl ModuleInfo {
     /// Returns the newest feature that the module uses and the format version that introduced it,
     /// or `None` if all releases support the module.
     pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {
-        if self.is_law_check_cut_short {
+        if self.interfaces.document {
+            Some(DOCUMENT_FEATURE)
+        } else if self.interfaces.options {
+            Some(("a module that exports `options`", OPTIONS_FORMAT_VERSION))
+        } else if self.is_law_check_cut_short {
             Some(("a module whose law check was cut short", Self::CUT_SHORT_FORMAT_VERSION))
         } else if self.is_large_built_in() {
             Some(LARGE_BUILT_IN_FEATURE)
@@ -173,6 +192,8 @@ impl ModuleInfo {
     ) -> Option<(String, &'static str)> {
         let advice = if self.kind == ModuleKind::Validator {
             "name it in the setting `validator` instead"
+        } else if self.ignores_options_of(table) {
+            "remove the table's reconciler_options"
         } else if table.is_strict() {
             "leave it out, or name a data type, which takes operations, or set check_values"
         } else {
@@ -188,6 +209,7 @@ impl ModuleInfo {
     pub fn incompatibility(&self, table: &TableDefinition) -> Option<&'static str> {
         match self.kind {
             ModuleKind::Validator => Some("only validates writes"),
+            _ if self.ignores_options_of(table) => Some("takes no options"),
             ModuleKind::StrictType if !table.is_strict() => {
                 Some("is for strict tables only, because its states do not merge")
             }
@@ -196,6 +218,10 @@ impl ModuleInfo {
             }
             _ => None,
         }
+    }
+
+    fn ignores_options_of(&self, table: &TableDefinition) -> bool {
+        table.reconciler_options.is_some() && !self.interfaces.options
     }
 }
 
@@ -236,6 +262,9 @@ impl Catalog {
     pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<(&'static str, u32)> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
         let modules = &reconciler.value.as_ref()?.modules;
+        if modules.iter().any(|module| module.interfaces.document) {
+            return Some(DOCUMENT_FEATURE);
+        }
         if modules.iter().any(ModuleInfo::is_large_built_in) {
             return Some(LARGE_BUILT_IN_FEATURE);
         }
@@ -256,6 +285,18 @@ impl Table {
     pub fn is_editable(&self) -> bool {
         let kind = self.module.as_ref().map(|module| module.kind);
         kind == Some(ModuleKind::EditableType) && !self.definition.is_strict()
+    }
+
+    /// Returns whether the table's items are JSON documents that clients PUT and PATCH.
+    pub fn has_documents(&self) -> bool {
+        self.module.as_ref().is_some_and(|module| module.interfaces.document)
+    }
+
+    /// Returns whether writes record an item's [incarnation](kinfold_causality::incarnation).
+    pub fn has_incarnations(&self) -> bool {
+        // The catalog entry of `yjs` is from a release without the interface `document`.
+        let is_built_in = self.module.as_ref().is_some_and(|module| module.built_in);
+        self.has_documents() || is_built_in && self.definition.reconciler.as_deref() == Some("yjs")
     }
 }
 

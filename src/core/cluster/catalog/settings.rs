@@ -18,8 +18,11 @@ use serde::{Deserialize, Serialize};
 
 use super::api::{MAX_STREAM_SHARDS, STREAM_LOG_FORMAT_VERSION};
 use super::consistency::{self, Consistency};
+use super::modules::OPTIONS_FORMAT_VERSION;
 use super::validation::VALIDATION_FORMAT_VERSION;
-use super::{Digest, Indexes, JsonSchema, QuorumSize, TableApi, setting_serde, table_spec};
+use super::{
+    Digest, Indexes, JsonSchema, ModuleOptions, QuorumSize, TableApi, setting_serde, table_spec,
+};
 use crate::access::RateLimits;
 use crate::format::{self, FIRST_VERSION};
 
@@ -54,6 +57,8 @@ pub struct TableDefinition {
     /// Pins the table to this module version instead of the reconciler's current one.
     #[serde(with = "setting_serde::digest", skip_serializing_if = "Option::is_none")]
     pub reconciler_digest: Option<Digest>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reconciler_options: Option<ModuleOptions>,
     #[serde(deserialize_with = "setting_serde::bytes")]
     pub max_value_bytes: u64,
     /// Sibling count above which a write merges the item's stored siblings. Defaults to 16, or to 1
@@ -139,6 +144,7 @@ impl Default for TableDefinition {
             w: QuorumSize::Quorum,
             reconciler: None,
             reconciler_digest: None,
+            reconciler_options: None,
             max_value_bytes: 1 << 20,
             fold_above: None,
             max_siblings: 100,
@@ -207,6 +213,8 @@ pub enum SettingType {
     Schema,
     /// A [`JsonSchema`] document.
     JsonSchema,
+    /// A JSON object; see [`ModuleOptions`].
+    Options,
     /// A duration between the given minimum and maximum.
     Duration(&'static str, &'static str),
 }
@@ -243,6 +251,12 @@ pub const SETTINGS: &[SettingInfo] = &[
         min_version: FIRST_VERSION,
         kind: SettingType::Digest,
         help: "Merge with this version of the module instead of its current one",
+    },
+    SettingInfo {
+        name: "reconciler_options",
+        min_version: OPTIONS_FORMAT_VERSION,
+        kind: SettingType::Options,
+        help: "A JSON object that configures the module, such as the field policies of `json`",
     },
     SettingInfo {
         name: "max_value_bytes",

@@ -111,8 +111,8 @@ pub fn format_diff(before: &TableDefinition, after: &TableDefinition) -> String 
     let old = before.to_json();
     let descriptions = diff(before, after).into_iter().map(|(name, new_value)| {
         let old = old.get(&name).unwrap_or(&Value::Null);
-        if name == "json_schema" {
-            // A schema is too large for a log line.
+        if name == "json_schema" || name == "reconciler_options" {
+            // These are too large for a log line.
             let summarize = |schema: &Value| match schema {
                 Value::Null => "null".to_owned(),
                 schema => Digest::of(schema.to_string().as_bytes()).to_string(),

@@ -152,6 +152,7 @@ fn numeric_value_and_max(setting: &SettingInfo, object: &Map<String, Value>) -> 
         | SettingType::Text
         | SettingType::Digest
         | SettingType::JsonSchema
+        | SettingType::Options
         | SettingType::Duration(..) => return None,
         SettingType::Limits | SettingType::Indexes | SettingType::Schema => return None,
     };

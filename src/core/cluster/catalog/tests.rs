@@ -371,7 +371,7 @@ fn built_in_strict_modules_are_omitted_from_older_formats() {
 }
 
 fn validator_only_module(text: &str) -> ModuleInfo {
-    let interfaces = ModuleInterfaces { validate: true, migration: false };
+    let interfaces = ModuleInterfaces { validate: true, ..Default::default() };
     ModuleInfo { kind: ModuleKind::Validator, interfaces, ..module(text) }
 }
 
@@ -398,7 +398,7 @@ fn law_check_that_was_cut_short_is_stored_in_format_8() {
 
 #[test]
 fn validate_and_migration_interfaces_require_format_6() {
-    let interfaces = ModuleInterfaces { validate: false, migration: true };
+    let interfaces = ModuleInterfaces { migration: true, ..Default::default() };
     for module in [validator_only_module("a"), ModuleInfo { interfaces, ..strict_type_module("b") }]
     {
         let change = CatalogChange::SetReconciler { name: "m".into(), module };

@@ -10,7 +10,7 @@ use super::{Catalog, CatalogChangeError, JsonSchema, ModuleInfo, TableApi, Table
 
 /// The first format version with `json_schema`, `validator`, and `check_values` in strict tables.
 pub(super) const VALIDATION_FORMAT_VERSION: u32 = 6;
-/// Maximum total size of all tables' JSON Schemas, because the catalog must fit into one frame.
+/// Maximum total size of all tables' JSON Schemas and options, because the catalog must fit into one frame.
 const MAX_TOTAL_SCHEMA_BYTES: usize = 8 << 20;
 
 impl TableDefinition {
@@ -94,19 +94,22 @@ impl Catalog {
         }
     }
 
-    /// Rejects a definition that grows the total size of all JSON Schemas beyond the limit.
+    /// Rejects a definition that grows the total size of all JSON Schemas and options beyond the limit.
     pub(super) fn check_json_schema_capacity(
         &self,
         name: &str,
         definition: &TableDefinition,
     ) -> Result<(), CatalogChangeError> {
-        let size =
-            |table: &TableDefinition| table.json_schema.as_ref().map_or(0, JsonSchema::size_bytes);
+        let size = |table: &TableDefinition| {
+            table.json_schema.as_ref().map_or(0, JsonSchema::size_bytes)
+                + table.reconciler_options.as_ref().map_or(0, |options| options.as_bytes().len())
+        };
         let growth = size(definition).saturating_sub(self.table(name).map_or(0, size));
         let total: usize = self.tables().map(|(_, table)| size(table)).sum();
         if growth > 0 && total + growth > MAX_TOTAL_SCHEMA_BYTES {
             return Err(CatalogChangeError::InvalidTable(format!(
-                "json_schema: the schemas of all tables would exceed {} MiB; remove or shorten one",
+                "json_schema: the schemas and reconciler_options of all tables would exceed {} MiB; \
+                 remove or shorten one",
                 MAX_TOTAL_SCHEMA_BYTES >> 20
             )));
         }

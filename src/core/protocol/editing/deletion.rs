@@ -14,7 +14,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use kinfold_causality::context::Context;
-use kinfold_causality::incarnation::INCARNATION_ACTOR;
 use kinfold_causality::restore::is_restored;
 use kinfold_cluster::catalog::Table;
 
@@ -42,8 +41,7 @@ pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context
     {
         return Arc::from("");
     }
-    let entries = node_entries(context)
-        .filter(|(actor, counters)| *actor != INCARNATION_ACTOR && counters.contiguous > 0);
+    let entries = node_entries(context).filter(|(_, counters)| counters.contiguous > 0);
     let mut seen = Vec::from_iter(
         entries.map(|(actor, counters)| (actor.to_bytes().to_vec(), counters.contiguous)),
     );

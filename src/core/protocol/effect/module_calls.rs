@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::Version;
-use kinfold_cluster::catalog::{Digest, Table};
+use kinfold_cluster::catalog::{Digest, ModuleOptions, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::editing::EditBase;
@@ -40,6 +40,8 @@ pub struct ModuleRequest {
     pub digest: Digest,
     /// The table's name.
     pub table: Arc<str>,
+    /// The table's `reconciler_options`.
+    pub options: Option<ModuleOptions>,
     pub key: ItemKey,
     /// The siblings in dot order; empty for a new item. The module's `fold` export is not called
     /// for a single sibling.
@@ -69,7 +71,10 @@ impl ModuleRequest {
     /// Returns the total size of the values that this request passes to its module.
     pub fn input_bytes(&self) -> usize {
         let task_bytes = match &self.task {
-            ModuleTask::Merge | ModuleTask::Migrate | ModuleTask::CheckValue => 0,
+            ModuleTask::Merge
+            | ModuleTask::Migrate
+            | ModuleTask::Conflicts
+            | ModuleTask::CheckValue => 0,
             ModuleTask::Validate(write) => write.old.iter().chain(&write.new).map(Bytes::len).sum(),
             ModuleTask::Sync(call) => call.input_bytes(),
         };
@@ -99,6 +104,7 @@ impl ModuleRequest {
         ModuleRequest {
             digest,
             table,
+            options: None,
             key,
             siblings: Vec::new(),
             operation: None,
@@ -120,6 +126,8 @@ pub enum ModuleTask {
     /// Like `Merge`, but returns the state in the module's current format even without an
     /// operation.
     Migrate,
+    /// Like `Merge`, but the view lists the conflicts of a document.
+    Conflicts,
     /// Checks that the module's merge function accepts the single sibling as a valid value.
     CheckValue,
     /// Validates a write. The response is `Done` without a value, or `Rejected` with the module's
@@ -246,9 +254,8 @@ pub enum ModuleResponse {
     Done { value: Option<Bytes>, view: Option<RenderedView> },
     /// The module declined to resolve the conflict.
     Unresolved,
-    /// The module rejected the operation. `is_always_invalid` means that the operation is invalid
-    /// whatever the item's state.
-    BadOperation { reason: String, is_always_invalid: bool },
+    /// The module rejected the operation.
+    BadOperation { reason: String, fault: OperationFault },
     /// This node does not have the module yet.
     Missing,
     /// The module rejected a sibling or a write as invalid. This does not count as a module failure.
@@ -263,9 +270,28 @@ pub enum ModuleResponse {
     Quarantined(String),
 }
 
+/// Why a module has rejected an operation. Only document types report the last four.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OperationFault {
+    /// The operation is invalid whatever the item's state.
+    Malformed,
+    /// The operation may be valid for another state.
+    Other,
+    /// The patch does not apply to the client's version.
+    Conflict,
+    /// The table's options forbid a value.
+    Unprocessable,
+    /// The module can no longer restore the client's version.
+    VersionTooOld,
+    /// The item was deleted, and the table's deletes win.
+    Deleted,
+}
+
 /// The client-facing representation of a CRDT state.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RenderedView {
     pub body: Bytes,
     pub content_type: Arc<str>,
+    /// The number of a document's fields that have a conflict.
+    pub conflicts: u32,
 }

@@ -388,6 +388,7 @@ pub fn all_message_kinds() -> Vec<Message> {
         forward_response(
             5,
             Response::Value(ValueResponse {
+                conflicts: 0,
                 value: Bytes::from_static(b"value"),
                 content_type: Arc::from("text/plain"),
                 context: context(),

@@ -16,8 +16,8 @@ use super::change::Change;
 use super::envelope::Target;
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
 use super::validation;
-use crate::editing::{self, DocumentEdit};
-use crate::effect::{self, ModuleRequest, ModuleResponse};
+use crate::editing::{self, DocumentEdit, documents};
+use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -25,9 +25,6 @@ use crate::replica::{
     MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
 };
 use crate::write_validation::{CheckStep, has_rules};
-
-/// The built-in data type whose items have connected clients.
-const YJS: &str = "yjs";
 
 /// An operation that the module is applying.
 pub(super) struct RunningOperation {
@@ -49,7 +46,7 @@ pub(super) struct PlannedOperation {
 enum OperationKind<'a> {
     /// Applies to the current state, unless the item has a later incarnation.
     Apply { body: &'a Bytes, incarnation: Option<ItemIncarnation> },
-    /// Changes a `text` or `list`, relative to the version that the client read.
+    /// Changes a text, list or document, relative to the version that the client read.
     Edit(&'a DocumentEdit),
     /// Removes the elements that the client read. It travels as an edit of a type that has none.
     Clear(&'a DocumentEdit),
@@ -105,13 +102,22 @@ impl<'a> Operation<'a> {
         let expires = self.operation_expiry(io, &row.set);
         let (context, created_at_us) =
             (row.set.context(), expires.map_or(0, |expiry| expiry.created_at_us));
+        let resolve = |edit: &DocumentEdit| {
+            edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)
+        };
+        let document_base = |edit| {
+            let incarnation = ItemIncarnation::of(&row.set, io.cluster_time_us());
+            documents::resolve_base(edit, context, incarnation, resolve).map(Some)
+        };
         let (body, edit_base) = match self.kind {
-            OperationKind::Apply { body, .. } => (body.clone(), None),
-            OperationKind::Edit(edit) => {
-                let base =
-                    edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)?;
-                (edit.body.clone(), Some(base))
+            OperationKind::Apply { body, .. } if table.has_documents() => {
+                (body.clone(), document_base(None)?)
             }
+            OperationKind::Edit(edit) if table.has_documents() => {
+                (edit.body.clone(), document_base(Some(edit))?)
+            }
+            OperationKind::Apply { body, .. } => (body.clone(), None),
+            OperationKind::Edit(edit) => (edit.body.clone(), Some(resolve(edit)?)),
             OperationKind::Clear(clear) => {
                 (clear.resolve_clear(context, max_actors, purge_horizon_us)?.encode(), None)
             }
@@ -197,6 +203,7 @@ impl<'a> Operation<'a> {
                 merged_by: None,
                 expires_at_us: set.expires_at_us(),
                 written_at_us: Some(set.newest_us()),
+                conflicts: view.conflicts,
             }),
             (None, Some(copy)) => Response::Written {
                 context: editing::context_after(copy, dot_and_timestamp, set.context()),
@@ -207,15 +214,13 @@ impl<'a> Operation<'a> {
         Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
 
-    /// Records the incarnation of a Yjs document. Fails if the operation is for an earlier one.
+    /// Records the item's incarnation, if its table has them. Fails if the operation is for an earlier one.
     fn enter_incarnation(&self, io: &Io<'_>, set: &mut SiblingSet) -> Result<(), Rejection> {
         let expected = match self.kind {
             OperationKind::Apply { incarnation, .. } => incarnation,
             _ => None,
         };
-        let is_built_in = self.target.table.module.as_ref().is_some_and(|module| module.built_in);
-        let is_yjs = is_built_in && self.target.table.definition.reconciler.as_deref() == Some(YJS);
-        if expected.is_none() && !is_yjs {
+        if expected.is_none() && !self.target.table.has_incarnations() {
             return Ok(());
         }
         let incarnation = ItemIncarnation::of(set, io.cluster_time_us());
@@ -311,7 +316,13 @@ fn prepare_operation(
 fn to_rejection(reply: ModuleResponse) -> Rejection {
     let reconcile_failure = |reason: &str| Rejection::ReconcileFailed(reason.to_owned());
     match reply {
-        ModuleResponse::BadOperation { reason, .. } => Rejection::BadOperation(reason),
+        ModuleResponse::BadOperation { reason, fault } => match fault {
+            OperationFault::Malformed | OperationFault::Other => Rejection::BadOperation(reason),
+            OperationFault::Conflict => Rejection::PatchConflict(reason),
+            OperationFault::Unprocessable => Rejection::ValueRejected(reason),
+            OperationFault::VersionTooOld => Rejection::VersionTooOld,
+            OperationFault::Deleted => Rejection::ItemDeleted,
+        },
         ModuleResponse::Failed(reason, _) | ModuleResponse::Rejected(reason) => {
             Rejection::ReconcileFailed(reason)
         }

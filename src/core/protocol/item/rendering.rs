@@ -176,6 +176,7 @@ pub(crate) fn module_request(
     ModuleRequest {
         digest: module.digest,
         table: table.name.clone(),
+        options: table.definition.reconciler_options.clone(),
         key: key.clone(),
         siblings,
         operation: None,
@@ -226,6 +227,7 @@ fn value_response(set: SiblingSet, hash: StateHash) -> Response {
         merged_by: None,
         expires_at_us,
         written_at_us,
+        conflicts: 0,
     })
 }
 
@@ -258,6 +260,7 @@ pub(crate) fn merged_response(
             return Response::Absent { context: Some(read_context(table, &set).after_expiry()) };
         }
         ModuleResponse::Done { value: Some(value), view } => {
+            let conflicts = view.as_ref().map_or(0, |view| view.conflicts);
             let (value, content_type) = match view {
                 Some(view) => (view.body, view.content_type),
                 None => {
@@ -275,6 +278,7 @@ pub(crate) fn merged_response(
                 expires_at_us: Some(expires_at_us)
                     .filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US),
                 written_at_us: Some(set.newest_us()),
+                conflicts,
             });
         }
         ModuleResponse::Unresolved => "the reconciler declines to merge the siblings".to_owned(),

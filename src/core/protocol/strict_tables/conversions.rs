@@ -84,6 +84,7 @@ pub fn to_value_response(item: Item) -> ValueResponse {
         merged_by: None,
         expires_at_us: item.expires_at_us,
         written_at_us: Some(item.written_us),
+        conflicts: 0,
     }
 }
 

@@ -9,7 +9,9 @@ use kinfold_strict::groups::{OperationCall, StateUpdate};
 use kinfold_strict::request::Rejection;
 
 use super::conversions::STRICT_ITEM_ACTOR;
-use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation};
+use crate::effect::{
+    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, OperationFault,
+};
 use crate::io::{Io, Job};
 use crate::item::rendering::STATE_CONTENT_TYPE;
 
@@ -50,6 +52,7 @@ pub fn submit_operation(
     let request = ModuleRequest {
         digest: module.digest,
         table: table.name.clone(),
+        options: table.definition.reconciler_options.clone(),
         key: call.key,
         siblings: state.into_iter().collect(),
         operation: body.map(|body| Operation {
@@ -81,9 +84,13 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
             value: view.body,
             content_type: view.content_type,
         },
-        ModuleResponse::BadOperation { reason, is_always_invalid: is_invalid } => {
-            OperationResult::Rejected { reason: reason.into(), is_invalid }
+        ModuleResponse::BadOperation { reason, fault: OperationFault::Unprocessable } => {
+            OperationResult::Failed(Rejection::ValueRejected(reason))
         }
+        ModuleResponse::BadOperation { reason, fault } => OperationResult::Rejected {
+            reason: reason.into(),
+            is_invalid: fault == OperationFault::Malformed,
+        },
         ModuleResponse::Failed(reason, _) => make_failure(&reason),
         ModuleResponse::Rejected(reason) => make_failure(&format!(
             "no permitted version can read the item's state ({reason}). A version that was rolled \

@@ -36,6 +36,7 @@ impl CatalogAdmin {
             return Err(AdminError::InvalidTable(reason.to_owned()));
         }
         check_reconciler(&self.cluster.catalog(), definition)?;
+        self.preflight.check_options(change).await?;
 
         let mut warnings = self.definition_warnings(definition);
         warnings.extend(ignored_stream_settings_warning(definition));

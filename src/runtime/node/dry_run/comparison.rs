@@ -12,7 +12,8 @@ use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{Digest, Table};
 use kinfold_protocol::effect::{
-    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, ResourceLimit,
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, OperationFault,
+    ResourceLimit,
 };
 use kinfold_protocol::machine::{merged_content_type, module_siblings};
 use kinfold_protocol::message::Response;
@@ -289,8 +290,8 @@ pub(super) fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) 
         ModuleResponse::Rejected(reason) | ModuleResponse::Quarantined(reason) => {
             ReadResult::Failed(reason, None)
         }
-        ModuleResponse::BadOperation { reason, is_always_invalid } => {
-            ReadResult::Rejected { reason, is_always_invalid }
+        ModuleResponse::BadOperation { reason, fault } => {
+            ReadResult::Rejected { reason, is_always_invalid: fault == OperationFault::Malformed }
         }
         ModuleResponse::Missing => {
             ReadResult::Failed("the module is not on this node".to_owned(), None)
@@ -329,13 +330,14 @@ impl ModuleComparator {
     /// conflict.
     fn merge_single_sibling(
         &self,
-        digest: Digest,
+        (table, digest): (&Table, Digest),
         key: &ItemKey,
         siblings: &[ModuleSibling],
     ) -> MeasuredRead {
         let request = ModuleRequest {
             digest,
-            table: self.current_table.name.clone(),
+            table: table.name.clone(),
+            options: table.definition.reconciler_options.clone(),
             key: key.clone(),
             siblings: siblings.to_vec(),
             operation: None,
@@ -374,13 +376,33 @@ impl ModuleComparator {
             // candidate is not a regression.
             let current_digest = self.current_table.module.as_ref()?.digest;
             let would_regress = self.test_single_values
-                && self.merge_single_sibling(current_digest, key, siblings).0.is_merged();
+                && self
+                    .merge_single_sibling((&self.current_table, current_digest), key, siblings)
+                    .0
+                    .is_merged();
             would_regress.then_some(())?;
         }
-        let (merge_result, cost) = self.merge_single_sibling(candidate_digest, key, siblings);
+        let (merge_result, cost) =
+            self.merge_single_sibling((&self.candidate_table, candidate_digest), key, siblings);
         let cost = cost.unwrap_or_default();
         results.candidate_costs.add(cost);
         (!merge_result.is_merged()).then_some((merge_result, cost.fuel))
+    }
+
+    /// Returns whether a plain value differs from the candidate's document only in form, such as the
+    /// order of its keys.
+    fn is_same_document(&self, current: &ReadResult, candidate: &ReadResult) -> bool {
+        let module = self.candidate_table.module.as_ref();
+        match (module.filter(|_| !self.current_table.is_data_type()), current, candidate) {
+            (
+                Some(module),
+                ReadResult::Value { value: plain, .. },
+                ReadResult::Value { value, .. },
+            ) => {
+                module.interfaces.document && self.sandbox.values_equal(module.digest, plain, value)
+            }
+            _ => false,
+        }
     }
 
     /// Returns true if the change stops a fallback version from applying a strict table's
@@ -425,6 +447,9 @@ impl ModuleComparator {
         drop(self.sandbox.take_output());
         let (mut candidate_result, cost) = self.simulate_read(&self.candidate_table, key, set);
         cost.into_iter().for_each(|cost| results.candidate_costs.add(cost));
+        if self.is_same_document(&current_result, &candidate_result) {
+            current_result = candidate_result.clone();
+        }
         let mut fuel = cost.unwrap_or_default().fuel;
         let calls_merge =
             !(self.candidate_table.definition.is_strict() && self.candidate_table.is_data_type());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
-use kinfold_cluster::catalog::{Digest, Table};
+use kinfold_cluster::catalog::{Digest, ModuleOptions, Table};
 use kinfold_protocol::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
 };
@@ -38,16 +38,19 @@ type Difference = (OperationTrace, [ReadResult; 2]);
 pub(super) struct OperationComparator {
     table: Arc<Table>,
     digests: [Digest; 2],
+    options: [Option<ModuleOptions>; 2],
     samples: Vec<Bytes>,
     distinct_samples: Vec<Bytes>,
 }
 
 impl OperationComparator {
     /// Generates samples with both modules, from fixed seeds so that results are reproducible.
-    /// Returns `None` unless a strict table changes from one data type module to another.
+    /// Returns `None` unless a strict table changes its data type's module or options.
     pub fn new(sandbox: &DryRunSandbox, current: &Table, candidate: &Arc<Table>) -> Option<Self> {
         let digests = [current.module.as_ref()?.digest, candidate.module.as_ref()?.digest];
-        if !current.definition.is_strict() || digests[0] == digests[1] {
+        let options = [current, candidate].map(|table| table.definition.reconciler_options.clone());
+        let is_same = digests[0] == digests[1] && options[0] == options[1];
+        if !current.definition.is_strict() || !current.is_data_type() || is_same {
             return None;
         }
         let generate = |(digest, seed)| sandbox.sample_operations(digest, seed, SAMPLES_PER_MODULE);
@@ -58,6 +61,7 @@ impl OperationComparator {
         (!samples.is_empty()).then(|| OperationComparator {
             table: candidate.clone(),
             digests,
+            options,
             samples,
             distinct_samples,
         })
@@ -99,8 +103,7 @@ impl OperationComparator {
                     operation_id: None,
                 };
                 let results = [0, 1].map(|side| {
-                    let request =
-                        self.request(self.digests[side], key, states[side].clone(), &operation);
+                    let request = self.request(side, key, states[side].clone(), &operation);
                     let (response, _) = sandbox.execute(&request);
                     if let ModuleResponse::Done { value, .. } = &response {
                         states[side]
@@ -129,14 +132,15 @@ impl OperationComparator {
 
     fn request(
         &self,
-        digest: Digest,
+        side: usize,
         key: &ItemKey,
         state: Option<ModuleSibling>,
         operation: &Operation,
     ) -> ModuleRequest {
         ModuleRequest {
-            digest,
+            digest: self.digests[side],
             table: self.table.name.clone(),
+            options: self.options[side].clone(),
             key: key.clone(),
             siblings: state.into_iter().collect(),
             operation: Some(operation.clone()),

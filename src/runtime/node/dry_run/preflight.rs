@@ -9,6 +9,7 @@
 
 pub(super) mod coverage;
 mod law_samples;
+mod options;
 mod sampling;
 pub(super) mod validation;
 
@@ -92,11 +93,8 @@ impl Preflight {
     pub async fn check(&self, change: &CatalogChange, name: &str) -> Result<Coverage, AdminError> {
         // Do not request a confirmation for a change that older nodes rule out.
         self.cluster.machine().membership().check_members_support(change)?;
-        let origin = ChangeOrigin {
-            at_us: self.cluster.clock.now().wall_us,
-            node_name: self.cluster.name.clone(),
-        };
-        let mut changes = TableChange::affected_tables(&self.cluster.catalog(), change, &origin);
+        let mut changes =
+            TableChange::affected_tables(&self.cluster.catalog(), change, &self.origin());
         let validation_changes: Vec<_> =
             changes.iter().filter(|change| change.adds_validation()).cloned().collect();
         changes.retain(TableChange::affects_reads);
@@ -128,6 +126,13 @@ impl Preflight {
             name: name.to_owned(),
             reports: reports.into(),
         })
+    }
+
+    fn origin(&self) -> ChangeOrigin {
+        ChangeOrigin {
+            at_us: self.cluster.clock.now().wall_us,
+            node_name: self.cluster.name.clone(),
+        }
     }
 
     /// Tests each table change on sampled items, and returns the reports of those that would break
@@ -229,22 +234,27 @@ impl TableChange {
         changes.filter(|change| change.affects_reads() || change.adds_validation()).collect()
     }
 
-    /// Returns whether read results may change, because of a different module or a lower value size
-    /// limit.
+    /// Returns whether read results may change, because of a different module, other options or a
+    /// lower value size limit.
     fn affects_reads(&self) -> bool {
         let digest = |table: &Table| table.module.as_ref().map(|module| module.digest);
         let max_bytes = |table: &Table| table.definition.max_value_bytes;
         let lowers_size_limit = self.new_table.module.is_some()
             && max_bytes(&self.new_table) < max_bytes(&self.old_table);
-        digest(&self.old_table) != digest(&self.new_table) || lowers_size_limit
+        digest(&self.old_table) != digest(&self.new_table)
+            || lowers_size_limit
+            || self.old_table.definition.reconciler_options
+                != self.new_table.definition.reconciler_options
     }
 
-    /// Returns whether the table switches between plain values and data type states.
+    /// Returns whether the table switches between plain values and data type states. A document
+    /// type also reads plain values.
     fn changes_storage_format(&self) -> bool {
         // Require a module both before and after the change: a deleted reconciler's storage format
         // is unknown and does not count as a mismatch.
         self.old_table.module.is_some()
             && self.new_table.module.is_some()
+            && !self.new_table.has_documents()
             && self.old_table.is_data_type() != self.new_table.is_data_type()
     }
 }

@@ -21,7 +21,7 @@ const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// A compiled module. Its methods panic on any failure other than a rejection.
 pub struct Build {
-    sandbox: Sandbox,
+    pub sandbox: Sandbox,
     pub module: Arc<LoadedModule>,
 }
 
@@ -97,7 +97,7 @@ fn released_binary(name: &str) -> &'static [u8] {
 
 fn rejection(error: CallError) -> String {
     match error {
-        CallError::Rejected(reason) => reason,
+        CallError::Rejected(reason) | CallError::BadOperation(_, reason) => reason,
         failure => panic!("{failure}"),
     }
 }

@@ -1,5 +1,6 @@
 //! Bounds the fuel and memory of common calls. The bounds leave about a fifth for compiler changes.
 
+mod json;
 mod yjs;
 
 use bytes::Bytes;

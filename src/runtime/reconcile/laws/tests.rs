@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::registry::built_ins;
+use crate::wasm::LoadedModule;
 use crate::wasm::SandboxLimits;
 
 const MISBEHAVING_MODULE: &[u8] =

@@ -225,8 +225,10 @@ fn unexecuted_requests_are_not_failures() {
         }
         assert!(fixture.tracker.module_health().is_empty());
     }
-    let bad_operation_response =
-        ModuleResponse::BadOperation { reason: "no".into(), is_always_invalid: false };
+    let bad_operation_response = ModuleResponse::BadOperation {
+        reason: "no".into(),
+        fault: kinfold_protocol::effect::OperationFault::Other,
+    };
     assert_eq!(CallOutcome::from_response(&bad_operation_response), CallOutcome::Succeeded);
     assert_eq!(CallOutcome::from_response(&ModuleResponse::Unresolved), CallOutcome::Succeeded);
 }

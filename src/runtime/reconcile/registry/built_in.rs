@@ -2,7 +2,7 @@
 
 use std::sync::{LazyLock, OnceLock};
 
-use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind};
 
 /// Embeds the modules. Each entry repeats what the module reports about itself, so that a node can
 /// list it without compiling it. A test compares the two.
@@ -28,6 +28,8 @@ built_ins! {
          can come back";
     "counter": StrictType, eager = false,
         "A counter for strict tables: each change gives the new number, and none goes below min";
+    "json": EditableType, eager = true,
+        "A JSON document: concurrent edits of different fields all stay";
     "list": EditableType, eager = true,
         "A list of JSON values in an order of their own, which several people edit";
     "lww": Reconciler, eager = true,
@@ -49,6 +51,8 @@ built_ins! {
 
 /// The name of the built-in module for Yjs documents.
 pub const YJS: &str = "yjs";
+/// The name of the built-in module for JSON documents.
+pub const JSON: &str = "json";
 
 /// The digests of `BUILT_INS`, in the same order.
 static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
@@ -97,6 +101,11 @@ pub fn describe_built_ins() -> Vec<(&'static str, ModuleInfo)> {
             summary: summary.into(),
             law_check: LawCheckResult::BuiltIn,
             built_in: true,
+            interfaces: ModuleInterfaces {
+                options: name == JSON,
+                document: name == JSON,
+                ..ModuleInterfaces::default()
+            },
             ..ModuleInfo::new(digest_of(bytes), bytes.len() as u64, kind, "0.1.0")
         };
         (name, info)

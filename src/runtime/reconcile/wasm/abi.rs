@@ -43,6 +43,12 @@ pub const SYNC_INTERFACE: &str = "kinfold:reconciler/sync@1.0.0";
 /// The optional WIT interface with which a data type converts the states of its other versions.
 pub const MIGRATION_INTERFACE: &str = "kinfold:reconciler/migration@1.0.0";
 
+/// The optional WIT interface that receives a table's `reconciler_options`.
+pub const OPTIONS_INTERFACE: &str = "kinfold:reconciler/options@1.0.0";
+
+/// The optional WIT interface of data types whose view is a JSON document.
+pub const DOCUMENT_INTERFACE: &str = "kinfold:reconciler/document@1.0.0";
+
 /// The unique id of a write: an actor and its sequence number.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
@@ -127,13 +133,18 @@ pub struct ClientEdit<'a> {
 
 impl<'a> ClientEdit<'a> {
     pub fn new(body: &'a [u8], edit_base: &EditBase) -> Self {
-        let unseen_ranges = edit_base.unseen_writes.iter().map(|range| DotRange {
-            actor: range.actor.to_bytes().into(),
-            first: range.first_counter,
-            last: range.last_counter,
-        });
-        ClientEdit { body, is_whole: edit_base.is_full_document, unseen: unseen_ranges.collect() }
+        ClientEdit { body, is_whole: edit_base.is_full_document, unseen: unseen_ranges(edit_base) }
     }
+}
+
+/// Converts the writes that a client has not seen to their WIT form.
+pub fn unseen_ranges(edit_base: &EditBase) -> Vec<DotRange> {
+    let ranges = edit_base.unseen_writes.iter().map(|range| DotRange {
+        actor: range.actor.to_bytes().into(),
+        first: range.first_counter,
+        last: range.last_counter,
+    });
+    ranges.collect()
 }
 
 /// The result of merging siblings.

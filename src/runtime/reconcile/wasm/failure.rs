@@ -3,7 +3,7 @@
 //! Guarantees: messages are short single lines for operators, without backtraces or control
 //! characters. Text supplied by a module is truncated to [`MAX_REASON_CHARS`].
 
-use kinfold_protocol::effect::{ModuleResponse, ResourceLimit};
+use kinfold_protocol::effect::{ModuleResponse, OperationFault, ResourceLimit};
 use wasmtime::{PoolConcurrencyLimitError, Trap};
 
 use super::limits::CallLimits;
@@ -55,6 +55,9 @@ pub enum CallError {
     /// The module returned an error with this message.
     #[error("refused: {0}")]
     Rejected(String),
+    /// The module rejected an operation with this message.
+    #[error("refused: {1}")]
+    BadOperation(OperationFault, String),
     /// The sandbox currently has no capacity for another instance, or it aborted the call.
     #[error("too many concurrent module instances")]
     Busy,

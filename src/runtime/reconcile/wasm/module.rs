@@ -4,9 +4,11 @@
 //! interface with the correct types or not at all, and imports only types. Errors name the
 //! offending import or export.
 
+use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use kinfold_cluster::catalog::{Digest, ModuleInterfaces, ModuleKind};
+use kinfold_cluster::catalog::{Digest, ModuleInterfaces, ModuleKind, ModuleOptions};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
 use wasmtime::component::{
     Component, ComponentExportIndex, ComponentNamedList, InstancePre, Lift, Linker, Lower,
@@ -15,6 +17,7 @@ use wasmtime::{Engine, Module};
 use wit_component::ComponentEncoder;
 
 use super::abi::{self, ModuleDescription};
+use super::document_abi;
 use super::failure::{InvalidModule, to_single_line};
 use super::sandbox::InstanceState;
 use super::wit_metadata;
@@ -47,6 +50,33 @@ pub struct LoadedModule {
     pub log: ModuleLog,
 }
 
+/// A module with the options that each of its calls receives.
+#[derive(Clone, Copy)]
+pub struct ConfiguredModule<'a> {
+    module: &'a LoadedModule,
+    pub(super) options: Option<&'a ModuleOptions>,
+}
+
+impl Deref for ConfiguredModule<'_> {
+    type Target = LoadedModule;
+
+    fn deref(&self) -> &LoadedModule {
+        self.module
+    }
+}
+
+impl<'a> From<&'a LoadedModule> for ConfiguredModule<'a> {
+    fn from(module: &'a LoadedModule) -> Self {
+        module.with_options(None)
+    }
+}
+
+impl<'a> From<&'a Arc<LoadedModule>> for ConfiguredModule<'a> {
+    fn from(module: &'a Arc<LoadedModule>) -> Self {
+        module.with_options(None)
+    }
+}
+
 /// The indices of the module's functions.
 pub(super) struct ModuleExports {
     /// `describe` and `fold` are `None` if the module only validates writes.
@@ -57,6 +87,8 @@ pub(super) struct ModuleExports {
     pub allows_mutation: Option<ComponentExportIndex>,
     pub generate: Option<ComponentExportIndex>,
     pub equal: Option<ComponentExportIndex>,
+    pub check_options: Option<ComponentExportIndex>,
+    pub set_options: Option<ComponentExportIndex>,
     pub data_type: Option<DataTypeExports>,
 }
 
@@ -70,6 +102,15 @@ pub(super) struct DataTypeExports {
     pub migrate: Option<ComponentExportIndex>,
     pub strict: Option<StrictExports>,
     pub sync: Option<SyncExports>,
+    pub document: Option<DocumentExports>,
+}
+
+/// The functions of the interface `document`.
+#[derive(Clone, Copy)]
+pub(super) struct DocumentExports {
+    pub write: ComponentExportIndex,
+    pub read: ComponentExportIndex,
+    pub conflicts: ComponentExportIndex,
 }
 
 /// The functions of the interface `sync`.
@@ -100,6 +141,11 @@ pub(super) struct ModuleCallCounters {
 }
 
 impl LoadedModule {
+    /// Returns the module as a table with these options calls it.
+    pub fn with_options<'a>(&'a self, options: Option<&'a ModuleOptions>) -> ConfiguredModule<'a> {
+        ConfiguredModule { module: self, options }
+    }
+
     /// Returns the SHA-256 digest of the uploaded binary.
     pub fn digest(&self) -> Digest {
         self.digest
@@ -119,19 +165,23 @@ impl LoadedModule {
     pub fn kind(&self) -> ModuleKind {
         match &self.exports.data_type {
             Some(_) if self.is_strict_only => ModuleKind::StrictType,
-            Some(exports) if exports.edit.is_some() => ModuleKind::EditableType,
+            Some(exports) if exports.edit.is_some() || exports.document.is_some() => {
+                ModuleKind::EditableType
+            }
             Some(_) => ModuleKind::DataType,
             None if self.exports.fold.is_none() => ModuleKind::Validator,
             None => ModuleKind::Reconciler,
         }
     }
 
-    /// Returns which of the `validate` and `migration` interfaces the module exports.
+    /// Returns which of the optional interfaces the module exports.
     pub fn interfaces(&self) -> ModuleInterfaces {
         let data_type = self.exports.data_type.as_ref();
         ModuleInterfaces {
             validate: self.exports.validate.is_some(),
             migration: data_type.is_some_and(|exports| exports.migrate.is_some()),
+            options: self.exports.set_options.is_some(),
+            document: data_type.is_some_and(|exports| exports.document.is_some()),
         }
     }
 
@@ -235,6 +285,10 @@ pub(super) fn link(
             abi::EQUIVALENCE_INTERFACE,
             "equal",
         )?,
+        check_options: interface
+            .optional_func::<abi::CheckParams, abi::CheckResult>(abi::OPTIONS_INTERFACE, "check")?,
+        set_options: interface
+            .optional_func::<abi::CheckParams, ()>(abi::OPTIONS_INTERFACE, "set")?,
         data_type: None,
     };
     let interface = ExportedInterface { name: abi::DATA_TYPE_INTERFACE, ..interface };
@@ -254,6 +308,7 @@ pub(super) fn link(
             )?,
             strict: find_strict_table_exports(interface)?,
             sync: find_sync_exports(interface)?,
+            document: find_document_exports(interface)?,
             apply: interface.typed_func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
             render: interface.typed_func::<abi::RenderParams, abi::RenderResult>("render")?,
             operations: interface
@@ -293,6 +348,22 @@ fn find_sync_exports(
         summarize: interface.typed_func::<abi::RenderParams<'_>, abi::ApplyResult>("summarize")?,
         diff: interface.typed_func::<abi::DiffParams<'_>, abi::ApplyResult>("diff")?,
         inspect: interface.typed_func::<abi::RenderParams<'_>, abi::ApplyResult>("inspect")?,
+    }))
+}
+
+/// Looks up the exports of `document`. Returns `None` if the component lacks that interface.
+fn find_document_exports(
+    interface: ExportedInterface<'_>,
+) -> Result<Option<DocumentExports>, InvalidModule> {
+    let interface = ExportedInterface { name: abi::DOCUMENT_INTERFACE, ..interface };
+    if !interface.is_exported() {
+        return Ok(None);
+    }
+    Ok(Some(DocumentExports {
+        write: interface
+            .typed_func::<document_abi::WriteParams<'_>, document_abi::WriteResult>("write")?,
+        read: interface.typed_func::<abi::RenderParams<'_>, document_abi::ReadResult>("read")?,
+        conflicts: interface.typed_func::<abi::RenderParams<'_>, abi::ApplyResult>("conflicts")?,
     }))
 }
 

@@ -4,12 +4,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
+use kinfold_protocol::effect::{
+    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, OperationFault,
+};
 
 use super::abi::MergeOutcome;
 use super::failure::CallError;
 use super::merge_steps;
-use super::module::LoadedModule;
+use super::module::ConfiguredModule;
 use super::output_limits::OutputLimits;
 use super::sandbox::{CallContext, Sandbox};
 use crate::extra_validation;
@@ -21,8 +23,9 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     let Some(module) = sandbox.get_module(request.digest) else {
         return ModuleResponse::Missing;
     };
+    let module = module.with_options(request.options.as_ref());
     let is_validation = matches!(request.task, ModuleTask::Validate(_));
-    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &module, request)));
+    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, module, request)));
     let reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
@@ -39,7 +42,10 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
                 )
             };
             match request.operation {
-                Some(_) => bad_operation_response(message("remove some of its contents"), false),
+                Some(_) => bad_operation_response(
+                    message("remove some of its contents"),
+                    OperationFault::Other,
+                ),
                 None => {
                     ModuleResponse::Rejected(message("replace its siblings with a smaller value"))
                 }
@@ -75,8 +81,8 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     reply
 }
 
-fn bad_operation_response(reason: String, is_malformed: bool) -> ModuleResponse {
-    ModuleResponse::BadOperation { reason, is_always_invalid: is_malformed }
+fn bad_operation_response(reason: String, fault: OperationFault) -> ModuleResponse {
+    ModuleResponse::BadOperation { reason, fault }
 }
 
 /// Returns true if the request's input is at least half the output size limit. Oversized output is
@@ -90,7 +96,7 @@ fn has_large_input(request: &ModuleRequest) -> bool {
 /// lose.
 fn check_state_round_trips(
     sandbox: &Sandbox,
-    module: &LoadedModule,
+    module: ConfiguredModule<'_>,
     call_context: &CallContext<'_>,
     sibling: &ModuleSibling,
 ) -> Result<(), CallError> {
@@ -111,7 +117,7 @@ fn check_state_round_trips(
 /// Merges the request's siblings, in steps if the module is associative.
 fn merge(
     sandbox: &Sandbox,
-    module: &LoadedModule,
+    module: ConfiguredModule<'_>,
     call_context: &CallContext<'_>,
     request: &ModuleRequest,
 ) -> Result<MergeOutcome, CallError> {
@@ -128,7 +134,7 @@ fn merge(
 /// Makes the module calls that the request's task needs.
 fn execute_request(
     sandbox: &Sandbox,
-    module: &LoadedModule,
+    module: ConfiguredModule<'_>,
     request: &ModuleRequest,
 ) -> Result<ModuleResponse, CallError> {
     let limits = OutputLimits::new(request, module.kind());
@@ -140,7 +146,9 @@ fn execute_request(
     if let ModuleTask::Sync(call) = &request.task {
         return match sandbox.sync(module, call, limits.call) {
             Ok(result) => Ok(ModuleResponse::Done { value: Some(result), view: None }),
-            Err(CallError::Rejected(reason)) => Ok(bad_operation_response(reason, true)),
+            Err(CallError::Rejected(reason)) => {
+                Ok(bad_operation_response(reason, OperationFault::Malformed))
+            }
             Err(failure) => Err(failure),
         };
     }
@@ -173,11 +181,11 @@ fn execute_request(
     let mut previous_state = None;
     if let Some(operation) = &request.operation {
         if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
-            return Ok(bad_operation_response(reason.to_owned(), true));
+            return Ok(bad_operation_response(reason.to_owned(), OperationFault::Malformed));
         }
         match sandbox.apply(module, &call_context, state.as_deref(), operation) {
             Ok(new_state) => previous_state = state.replace(new_state),
-            Err(CallError::Rejected(reason)) => {
+            Err(CallError::BadOperation(fault, reason)) => {
                 // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
                     sandbox.render(module, state, limits.call)?;
@@ -188,11 +196,10 @@ fn execute_request(
                     Some(_) => None,
                     None => sandbox.validate_operation(module, &operation.body)?,
                 };
-                let is_malformed = validation_error.is_some();
-                return Ok(bad_operation_response(
-                    validation_error.unwrap_or(reason),
-                    is_malformed,
-                ));
+                return Ok(match validation_error {
+                    Some(reason) => bad_operation_response(reason, OperationFault::Malformed),
+                    None => bad_operation_response(reason, fault),
+                });
             }
             Err(failure) => return Err(failure),
         }
@@ -202,6 +209,9 @@ fn execute_request(
     let needs_view = |state| request.render || (request.operation.is_some() && needs_check(state));
     // Only a data type's state is rendered; deleted items and plain values have no view.
     let view = match &state {
+        Some(state) if request.task == ModuleTask::Conflicts => {
+            Some(sandbox.conflicts(module, state, limits.call)?)
+        }
         Some(state) if needs_view(state) && module.kind().takes_operations() => {
             Some(sandbox.render(module, state, limits.call)?)
         }
@@ -221,7 +231,7 @@ fn execute_request(
         if !shrinks && view.as_ref().is_some_and(|view| limits.allows(&[], &view.body)) {
             let reason = "the item's metadata, such as its edit history, has used up the table's \
                           limit (max_value_bytes); copy its value to a new key, or raise the limit";
-            return Ok(bad_operation_response(reason.to_owned(), false));
+            return Ok(bad_operation_response(reason.to_owned(), OperationFault::Other));
         }
         if !shrinks {
             return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });

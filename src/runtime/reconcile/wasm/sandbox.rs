@@ -10,14 +10,17 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 use kinfold_base::simulated;
 use kinfold_causality::id::ItemKey;
-use kinfold_cluster::catalog::Digest;
-use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView, SyncCall, ValidatedWrite};
+use kinfold_cluster::catalog::{Digest, ModuleOptions};
+use kinfold_protocol::effect::{
+    ModuleSibling, Operation, OperationFault, RenderedView, SyncCall, ValidatedWrite,
+};
 use wasmtime::component::{Component, ComponentExportIndex, ComponentNamedList, Lift, Lower};
 use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
 
 use super::abi::{self, MergeOutcome, ModuleDescription};
 use super::code_cache::CodeCache;
 use super::debug_output::DebugOutput;
+use super::document_abi;
 use super::engine::{
     MAX_CONCURRENT_CALLS, MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES,
     build_engine,
@@ -26,7 +29,9 @@ use super::epochs::{EPOCH_MS, EpochTicker};
 use super::failure::{CallError, InvalidModule, classify_call_error, to_single_line};
 use super::inline::{ALLOWANCE, Allowance};
 use super::limits::{CallLimits, SandboxLimits};
-use super::module::{LoadedModule, ModuleCallCounters, compile, encode_component, link};
+use super::module::{
+    ConfiguredModule, LoadedModule, ModuleCallCounters, compile, encode_component, link,
+};
 use super::shared_memory::{Reservation, SHARED_MEMORY};
 use super::simulated::SharedEngine;
 use super::workers::on_time_slice_expired;
@@ -254,7 +259,8 @@ impl Sandbox {
         let data_type = module.exports.data_type.as_ref();
         let strict_exports = data_type.and_then(|exports| exports.strict);
         let read_flag = |index| {
-            let result = self.call::<_, abi::FlagResult>(&module, index, (), self.query_limits(0));
+            let result =
+                self.call::<_, abi::FlagResult>((&module).into(), index, (), self.query_limits(0));
             result.map(|(flag,)| flag).map_err(InvalidModule::DescribeFailed)
         };
         let is_strict_only =
@@ -304,7 +310,7 @@ impl Sandbox {
     /// Calls one function in a fresh instance.
     fn call<Params, Return>(
         &self,
-        module: &LoadedModule,
+        module: ConfiguredModule<'_>,
         export_index: ComponentExportIndex,
         params: Params,
         limits: CallLimits,
@@ -344,6 +350,11 @@ impl Sandbox {
         let instantiate_and_call = |store: &mut Store<InstanceState>| {
             store.set_fuel(fuel)?;
             let instance = module.instance_pre.instantiate(&mut *store)?;
+            if let Some((index, options)) = module.exports.set_options.zip(module.options) {
+                let set =
+                    instance.get_typed_func::<abi::CheckParams<'_>, ()>(&mut *store, &index)?;
+                set.call(&mut *store, (options.as_bytes(),))?;
+            }
             let func = instance.get_typed_func::<Params, Return>(&mut *store, &export_index)?;
             func.call(&mut *store, params)
         };
@@ -377,12 +388,13 @@ impl Sandbox {
     }
 
     /// Merges `siblings`, in the given order, by calling the module's `fold` export.
-    pub fn fold(
+    pub fn fold<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         call_context: &CallContext<'_>,
         siblings: &[ModuleSibling],
     ) -> Result<MergeOutcome, CallError> {
+        let module = module.into();
         let actors: Vec<[u8; 16]> =
             siblings.iter().map(|sibling| sibling.dot.actor.to_bytes()).collect();
         let wit_siblings: Vec<abi::Sibling<'_>> = siblings
@@ -405,12 +417,13 @@ impl Sandbox {
     }
 
     /// Validates a write. Fails with [`CallError::Rejected`] if the module rejects it.
-    pub fn validate(
+    pub fn validate<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         call_context: &CallContext<'_>,
         write: &ValidatedWrite,
     ) -> Result<(), CallError> {
+        let module = module.into();
         let (item, old, new) = (call_context.item(), write.old.as_deref(), write.new.as_deref());
         // Allow the rejection message to quote both values.
         let input_bytes: usize = old.into_iter().chain(new).map(<[u8]>::len).sum();
@@ -435,12 +448,13 @@ impl Sandbox {
 
     /// Calls a function of the interface `sync`. Fails with [`CallError::Rejected`] if the module
     /// rejects the input or lacks that interface.
-    pub fn sync(
+    pub fn sync<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         call: &SyncCall,
         max_bytes: u64,
     ) -> Result<Bytes, CallError> {
+        let module = module.into();
         let exports = module.exports.data_type.as_ref().and_then(|exports| exports.sync);
         let exports = exports
             .ok_or_else(|| CallError::Rejected("the module does not export `sync`".to_owned()))?;
@@ -463,12 +477,13 @@ impl Sandbox {
 
     /// Converts a state to the module's current format, or returns it unchanged if the module does
     /// not export `migration`. Fails with [`CallError::Rejected`] if the module cannot read it.
-    pub fn migrate(
+    pub fn migrate<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         call_context: &CallContext<'_>,
         state: Bytes,
     ) -> Result<Bytes, CallError> {
+        let module = module.into();
         let Some(index) = module.exports.data_type.as_ref().and_then(|exports| exports.migrate)
         else {
             return Ok(state);
@@ -483,11 +498,12 @@ impl Sandbox {
 
     /// Returns the reason if `operation` is invalid regardless of the item's state. Returns `None`
     /// if it is well-formed or the module has no `check` export.
-    pub fn validate_operation(
+    pub fn validate_operation<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         operation: &[u8],
     ) -> Result<Option<String>, CallError> {
+        let module = module.into();
         let exports = module.exports.data_type.as_ref();
         let Some(strict_exports) = exports.and_then(|exports| exports.strict) else {
             return Ok(None);
@@ -502,15 +518,16 @@ impl Sandbox {
         Ok(check_result.err().map(|reason| to_single_line(&reason)))
     }
 
-    /// Applies an operation to a state. Fails with [`CallError::Rejected`] if the module rejects
-    /// the operation.
-    pub fn apply(
+    /// Applies an operation to a state. Fails with [`CallError::BadOperation`] if the module
+    /// rejects the operation.
+    pub fn apply<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         call_context: &CallContext<'_>,
         state: Option<&[u8]>,
         operation: &Operation,
     ) -> Result<Bytes, CallError> {
+        let module = module.into();
         let exports = module.exports.data_type.as_ref();
         let exports = exports.ok_or_else(not_a_data_type_error)?;
         let actor = operation.dot.actor.to_bytes();
@@ -519,12 +536,21 @@ impl Sandbox {
             (call_context.item(), &operation.body[..], operation.written_at_us);
         let input_bytes = state.map_or(0, <[u8]>::len) + body.len();
         let limits = self.limits.for_call(input_bytes, call_context.max_output_bytes);
+        if let Some(document) = exports.document {
+            let params = (state, document_abi::Request::new(operation), dot, written_at);
+            let (state,): document_abi::WriteResult =
+                self.call(module, document.write, params, limits)?;
+            let state = state?;
+            call_context.check_size(state.len())?;
+            return Ok(state.into());
+        }
+        let rejection =
+            |reason: &str| CallError::BadOperation(OperationFault::Other, to_single_line(reason));
         let (state,) = match (&operation.edit_base, exports.apply_once.zip(operation.operation_id))
         {
             (Some(edit_base), _) => {
-                let edits_unsupported =
-                    || CallError::Rejected("this module does not support edits".to_owned());
-                let export_index = exports.edit.ok_or_else(edits_unsupported)?;
+                let export_index =
+                    exports.edit.ok_or_else(|| rejection("this module does not support edits"))?;
                 let edit = abi::ClientEdit::new(body, edit_base);
                 let params: abi::EditParams<'_> = (item, state, edit, dot, written_at);
                 self.call::<_, abi::ApplyResult>(module, export_index, params, limits)?
@@ -541,19 +567,20 @@ impl Sandbox {
                 self.call::<_, abi::ApplyResult>(module, exports.apply, params, limits)?
             }
         };
-        let state = state.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
+        let state = state.map_err(|reason| rejection(&reason))?;
         call_context.check_size(state.len())?;
         Ok(state.into())
     }
 
     /// Returns true if the module considers two values equivalent. Returns false if it does not
     /// export the `meaning` interface.
-    pub fn values_equal(
+    pub fn values_equal<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         a: &[u8],
         b: &[u8],
     ) -> Result<bool, CallError> {
+        let module = module.into();
         let Some(index) = module.exports.equal else {
             return Ok(false);
         };
@@ -562,20 +589,22 @@ impl Sandbox {
     }
 
     /// Renders a data type's internal state as the value that clients read.
-    pub fn render(
+    pub fn render<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         state: &[u8],
         max_output_bytes: u64,
     ) -> Result<RenderedView, CallError> {
+        let module = module.into();
         let exports = module.exports.data_type.as_ref();
-        let index = exports.ok_or_else(not_a_data_type_error)?.render;
-        let (view,) = self.call::<abi::RenderParams<'_>, abi::RenderResult>(
-            module,
-            index,
-            (state,),
-            self.limits.for_call(state.len(), max_output_bytes),
-        )?;
+        let exports = exports.ok_or_else(not_a_data_type_error)?;
+        let limits = self.limits.for_call(state.len(), max_output_bytes);
+        if let Some(document) = exports.document {
+            let (view,): document_abi::ReadResult =
+                self.call(module, document.read, (state,), limits)?;
+            return document_view(view, max_output_bytes);
+        }
+        let (view,): abi::RenderResult = self.call(module, exports.render, (state,), limits)?;
         let view = view.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
         check_size(view.body.len(), max_output_bytes)?;
         let is_within_limit = view.content_type.len() <= MAX_CONTENT_TYPE_BYTES;
@@ -584,29 +613,63 @@ impl Sandbox {
                 "the view's content type is not a valid header value".to_owned(),
             ));
         }
-        Ok(RenderedView { body: view.body.into(), content_type: view.content_type.into() })
+        Ok(RenderedView {
+            body: view.body.into(),
+            content_type: view.content_type.into(),
+            conflicts: 0,
+        })
+    }
+
+    /// Renders the conflicts of a document.
+    pub(super) fn conflicts(
+        &self,
+        module: ConfiguredModule<'_>,
+        state: &[u8],
+        max_output_bytes: u64,
+    ) -> Result<RenderedView, CallError> {
+        let exports = module.exports.data_type.as_ref().and_then(|exports| exports.document);
+        let index = exports.ok_or_else(|| missing_interface_error("document"))?.conflicts;
+        let limits = self.limits.for_call(state.len(), max_output_bytes);
+        let (body,): abi::ApplyResult = self.call(module, index, (state,), limits)?;
+        document_view(body.map(|body| document_abi::View { body, conflicts: 0 }), max_output_bytes)
+    }
+
+    /// Fails with [`CallError::Rejected`] unless a table may give the module these options.
+    pub fn check_options(
+        &self,
+        module: &LoadedModule,
+        options: &ModuleOptions,
+    ) -> Result<(), CallError> {
+        let no_options = || CallError::Rejected("the module takes no options".to_owned());
+        let (index, options) =
+            (module.exports.check_options.ok_or_else(no_options)?, options.as_bytes());
+        let (result,): abi::CheckResult =
+            self.call(module.into(), index, (options,), self.query_limits(options.len()))?;
+        result.map_err(|reason| CallError::Rejected(to_single_line(&reason)))
     }
 
     /// Generates sample values for property tests of the merge function. Returns `None` if the
     /// module has no generator.
-    pub fn samples(
+    pub fn samples<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         seed: u64,
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
+        let module = module.into();
         let index = module.exports.generate;
         index.map(|index| self.call_sample_generator(module, index, seed, count)).transpose()
     }
 
     /// Generates sample operations for property tests of the merge function. Returns `None` if the
     /// module is not a data type.
-    pub fn sample_operations(
+    pub fn sample_operations<'m>(
         &self,
-        module: &LoadedModule,
+        module: impl Into<ConfiguredModule<'m>>,
         seed: u64,
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
+        let module = module.into();
         let exports = module.exports.data_type.as_ref();
         exports
             .map(|exports| self.call_sample_generator(module, exports.operations, seed, count))
@@ -615,7 +678,7 @@ impl Sandbox {
 
     fn call_sample_generator(
         &self,
-        module: &LoadedModule,
+        module: ConfiguredModule<'_>,
         export_index: ComponentExportIndex,
         seed: u64,
         count: u32,
@@ -634,7 +697,8 @@ impl Sandbox {
             let summary = "Validates writes".to_owned();
             return Ok(ModuleDescription { summary, version: String::new(), eager: false });
         };
-        let result = self.call::<_, abi::DescribeResult>(module, index, (), self.query_limits(0));
+        let result =
+            self.call::<_, abi::DescribeResult>(module.into(), index, (), self.query_limits(0));
         result.map(|(description,)| description)
     }
 }
@@ -656,6 +720,19 @@ pub(super) fn load_or_compile(
         cache.put(digest, &component);
     }
     Ok(component)
+}
+
+fn document_view(
+    view: Result<document_abi::View, String>,
+    max_bytes: u64,
+) -> Result<RenderedView, CallError> {
+    let view = view.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
+    check_size(view.body.len(), max_bytes)?;
+    Ok(RenderedView {
+        body: view.body.into(),
+        content_type: "application/json".into(),
+        conflicts: view.conflicts,
+    })
 }
 
 fn missing_interface_error(name: &str) -> CallError {

@@ -21,7 +21,7 @@ use super::abi;
 const RECONCILER_WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// Each interface's export name prefix and its name in the WIT source.
-const INTERFACES: [(&str, &str); 12] = [
+const INTERFACES: [(&str, &str); 14] = [
     (abi::RECONCILE_INTERFACE, "reconcile"),
     (abi::SAMPLES_INTERFACE, "samples"),
     (abi::DATA_TYPE_INTERFACE, "data-type"),
@@ -34,6 +34,8 @@ const INTERFACES: [(&str, &str); 12] = [
     (abi::MIGRATION_INTERFACE, "migration"),
     (abi::SAMPLING_INTERFACE, "sampling"),
     (abi::SYNC_INTERFACE, "sync"),
+    (abi::OPTIONS_INTERFACE, "options"),
+    (abi::DOCUMENT_INTERFACE, "document"),
 ];
 
 /// The name prefix of custom sections that hold component type metadata.

@@ -142,7 +142,8 @@ fn create_table(
             if matches!(&*problem.code, "nodes_too_old" | "invalid_table")
                 && settings.get("check_values") == Some(&json!(true)) =>
         {
-            for setting in ["check_values", "reconciler", "reconciler_digest"] {
+            for setting in ["check_values", "reconciler", "reconciler_digest", "reconciler_options"]
+            {
                 settings.remove(setting);
             }
             cluster_client.put_table(name, &settings)
@@ -176,6 +177,7 @@ fn target_definition(
         _ => {
             table_settings.remove("reconciler");
             table_settings.remove("reconciler_digest");
+            table_settings.remove("reconciler_options");
         }
     }
     table_settings.insert(consistency::CONSISTENCY_SETTING.to_owned(), json!("strict"));
@@ -264,15 +266,20 @@ fn choose_conversion(
     };
     let is_same_data_type =
         |module: &&ReconcilerModule| module.is_data_type && module.name == target_module.name;
-    if module.filter(is_same_data_type).is_some() {
-        return Ok(ItemConversion::State);
-    }
     let resolver = ValueResolver::new(
         &target_table.name,
         target_table.definition.clone(),
         Some(&target_module),
         module_cache,
     )?;
+    if resolver.has_documents()
+        && module.is_none_or(|module| !module.is_data_type || is_same_data_type(&module))
+    {
+        return Ok(ItemConversion::Value);
+    }
+    if module.filter(is_same_data_type).is_some() {
+        return Ok(ItemConversion::State);
+    }
     let probe_key = ItemKey::new(TableId(0), b"any", None);
     if resolver.value_after_operations(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
         Ok(ItemConversion::Number(Box::new(resolver)))

@@ -82,6 +82,7 @@ impl RequestTemplate {
     /// Builds a request to merge the given siblings with the module under test.
     pub fn merge_request(&self, item: &ItemKey, siblings: Vec<ModuleSibling>) -> ModuleRequest {
         ModuleRequest {
+            options: None,
             key: item.clone(),
             siblings,
             operation: None,

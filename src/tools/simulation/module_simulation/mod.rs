@@ -211,6 +211,7 @@ struct SimulationRound<'a> {
 fn request_template(module_under_test: &ModuleUnderTest) -> RequestTemplate {
     RequestTemplate {
         request: ModuleRequest {
+            options: None,
             digest: module_under_test.digest,
             table: TABLES[0].0.into(),
             key: ItemKey::new(TableId(0), b"-", None),

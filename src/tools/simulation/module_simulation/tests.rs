@@ -217,7 +217,11 @@ fn double_counting_counter_diverges() {
             }
             let state = Bytes::from(sum.to_string());
             ModuleResponse::Done {
-                view: Some(RenderedView { body: state.clone(), content_type: "text/plain".into() }),
+                view: Some(RenderedView {
+                    body: state.clone(),
+                    content_type: "text/plain".into(),
+                    conflicts: 0,
+                }),
                 value: Some(state),
             }
         });

@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 
 use super::number::MAX_EXACT_DIGITS;
 use super::order::{type_rank, unescaped, value_length};
-use super::recognize::{is_plain, is_simple_canonical};
+use super::recognize::{is_plain, is_simple_canonical, split_string};
 use super::{MAX_BYTES, is_canonical};
-use crate::bytes::{common_prefix, compare};
+use crate::bytes::{append, common_prefix, compare};
 
 /// Bytes that are known to be canonical JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,8 +73,12 @@ impl<'a> Sorter<'a> {
     pub fn sorted(&mut self) -> impl Iterator<Item = &'a [u8]> {
         self.numbers
             .sort_unstable_by(|one, other| one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal));
-        // The stable sort takes advantage of the long runs in bytewise sorted input.
-        self.others.sort_by(compare_values);
+        if self.others.iter().all(|value| value.is_verbatim_string) {
+            // The stable sort takes advantage of the long runs in bytewise sorted input.
+            self.others.sort_by(compare_strings);
+        } else {
+            sort_by_keys(&mut self.others);
+        }
         let literals = self.others.partition_point(|value| type_rank(value.text) < type_rank("0"));
         let (before, after) = self.others.split_at(literals);
         let numbers = self.numbers.iter().map(|(_, text)| *text);
@@ -112,11 +116,65 @@ fn parse_number(text: &[u8]) -> f64 {
 }
 
 #[inline(never)]
-fn compare_values(one: &Canonical, other: &Canonical) -> Ordering {
-    if one.is_verbatim_string && other.is_verbatim_string {
-        return compare(&one.text[..one.text.len() - 1], &other.text[..other.text.len() - 1]);
+fn compare_strings(one: &Canonical, other: &Canonical) -> Ordering {
+    compare(&one.text[..one.text.len() - 1], &other.text[..other.text.len() - 1])
+}
+
+/// Appends bytes that sort like the value.
+fn put_sort_key(key: &mut Vec<u8>, mut text: &[u8]) {
+    while let Some(first) = text.first() {
+        let length = match first {
+            b',' | b':' => 1,
+            b']' | b'}' | b'[' | b'{' => {
+                key.push(if matches!(first, b']' | b'}') { 0 } else { 1 + type_rank(text) });
+                1
+            }
+            _ => {
+                let plain = split_string(text).map(|(contents, _)| contents);
+                let token =
+                    &text[..plain.map_or_else(|| value_length(text), |plain| plain.len() + 2)];
+                key.push(1 + type_rank(token));
+                if let Some(plain) = plain {
+                    append(key, plain);
+                } else if *first == b'"' {
+                    // 0 ends the string, so 0 and 1 become two bytes each.
+                    for byte in unescaped(token) {
+                        key.extend_from_slice(&[1, byte][usize::from(byte > 1)..]);
+                    }
+                } else if is_number(token) {
+                    let bits = parse_number(token).to_bits();
+                    let sortable = if bits >> 63 == 0 { bits | 1 << 63 } else { !bits };
+                    key.extend_from_slice(&sortable.to_be_bytes());
+                }
+                key.push(0);
+                token.len()
+            }
+        };
+        text = &text[length..];
     }
-    compare_texts(one.text, other.text)
+}
+
+/// Sorts values without parsing them in each comparison. The eight bytes after the prefix that all keys
+/// share usually decide.
+#[inline(never)]
+fn sort_by_keys(values: &mut Vec<Canonical>) {
+    let (mut keys, mut entries) = (Vec::new(), Vec::with_capacity(values.len()));
+    let mut shared = usize::MAX;
+    for value in values.iter() {
+        let start = keys.len();
+        put_sort_key(&mut keys, value.text);
+        shared = common_prefix(&keys[..shared.min(keys.len())], &keys[start..]);
+        entries.push((0, start..keys.len(), *value));
+    }
+    for (head, range, _) in &mut entries {
+        let mut bytes = [0; 8];
+        bytes.iter_mut().zip(&keys[range.clone()][shared..]).for_each(|(to, from)| *to = *from);
+        *head = u64::from_be_bytes(bytes);
+    }
+    entries.sort_by(|one, other| {
+        one.0.cmp(&other.0).then_with(|| compare(&keys[one.1.clone()], &keys[other.1.clone()]))
+    });
+    *values = entries.into_iter().map(|(_, _, value)| value).collect();
 }
 
 /// Compares two values by the token in which their texts first differ.

@@ -8,6 +8,9 @@ use crate::MAX_EXACT_JSON_INTEGER;
 /// Integers with at most this many digits are exact as doubles and need no range check.
 pub const MAX_EXACT_DIGITS: usize = 15;
 
+/// A number with more digits before its point gets an exponent. This fits 128-bit integers.
+const MAX_PLAIN_DIGITS: usize = 40;
+
 /// Appends the canonical form of `text`, which must be a syntactically valid JSON number.
 pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     let magnitude = text.strip_prefix('-').unwrap_or(text);
@@ -46,6 +49,26 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Like [`put`], but keeps every digit.
+pub fn put_exact(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
+    let magnitude = text.strip_prefix('-').unwrap_or(text);
+    if magnitude.len() <= MAX_PLAIN_DIGITS && magnitude.bytes().all(|b| b.is_ascii_digit()) {
+        out.extend_from_slice(if magnitude == "0" { magnitude } else { text }.as_bytes());
+        return Ok(());
+    }
+    let decimal = Decimal::read(magnitude);
+    if decimal.exponent.abs() > 1 << 30 {
+        return Err("a number's exponent is too large".to_owned());
+    }
+    if decimal.digits.is_empty() {
+        out.push(b'0');
+    } else {
+        out.extend_from_slice(&text.as_bytes()[..text.len() - magnitude.len()]);
+        decimal.put(out);
+    }
+    Ok(())
+}
+
 /// 0.`digits` × 10^`exponent`; the first and the last digit are not zero.
 #[derive(Debug, PartialEq, Eq)]
 struct Decimal {
@@ -81,15 +104,16 @@ impl Decimal {
                 out.push(b'0');
             }
         };
-        if point > digits.len() as i64 - 1 {
+        let is_plain = point <= MAX_PLAIN_DIGITS as i64;
+        if is_plain && point > digits.len() as i64 - 1 {
             out.extend_from_slice(digits);
             zeros(out, point - digits.len() as i64);
-        } else if point > 0 {
+        } else if is_plain && point > 0 {
             let (integer, fraction) = digits.split_at(point as usize);
             out.extend_from_slice(integer);
             out.push(b'.');
             out.extend_from_slice(fraction);
-        } else if point > -6 {
+        } else if is_plain && point > -6 {
             out.extend_from_slice(b"0.");
             zeros(out, -point);
             out.extend_from_slice(digits);

@@ -45,6 +45,28 @@ pub fn members(object: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
+/// Returns how many arrays and objects enclose the deepest value.
+pub fn depth(json: &str) -> usize {
+    let (mut depth, mut deepest, mut bytes) = (0_usize, 0, json.bytes());
+    let mut is_quoted = false;
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_quoted = !is_quoted,
+            _ if is_quoted => {}
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            _ => {
+                deepest = deepest.max(depth);
+                depth += usize::from(matches!(byte, b'[' | b'{'));
+            }
+        }
+        if is_quoted {
+            deepest = deepest.max(depth);
+        }
+    }
+    deepest
+}
+
 /// Decodes a JSON string literal.
 pub fn unquoted(text: &str) -> String {
     let bytes = unescaped(text.as_bytes()).collect();

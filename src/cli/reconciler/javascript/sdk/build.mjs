@@ -17,6 +17,7 @@ const INTERFACES = {
   merge: ['reconcile', 'samples', 'sampling'],
   equal: ['meaning'],
   validate: ['validate', 'validate-ttl'],
+  configure: ['options'],
 };
 const camelCase = (name) => name.replace(/-(.)/g, (_, letter) => letter.toUpperCase());
 

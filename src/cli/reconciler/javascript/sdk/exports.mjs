@@ -1,4 +1,4 @@
-// Implements kinfold's WIT interfaces with a project's `merge`, `equal` and `validate` functions.
+// Implements kinfold's WIT interfaces with a project's `merge`, `equal`, `configure` and `validate`.
 
 import { runCall } from './environment.mjs';
 import { InvalidValue, convert, decode, decodeUtf8, encodeUtf8, stringify } from './json.mjs';
@@ -118,6 +118,25 @@ export function equalExports(project, [schema]) {
       return values.every(isValid) && project.equal(...values) === true;
     });
   return { meaning: { equal } };
+}
+
+/** Returns the `options` interface. `configure` keeps the options, or returns why it rejects them. */
+export function configureExports(project, [schema]) {
+  const configure = (bytes) => {
+    const options = tryDecode(bytes, schema);
+    if (options instanceof InvalidValue) return `${options}`;
+    return expectRejection(project.configure(options), 'configure');
+  };
+  const set = (bytes) => {
+    const rejection = configure(bytes);
+    if (rejection !== undefined) throw new Error(`invalid reconciler_options: ${rejection}`);
+  };
+  return {
+    options: {
+      check: (bytes) => runFallible(() => configure(bytes)),
+      set: (bytes) => runCall(() => set(bytes)),
+    },
+  };
 }
 
 /** Returns the validation interfaces. A value is parsed only if the function has its parameter. */

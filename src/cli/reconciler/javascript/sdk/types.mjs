@@ -117,7 +117,7 @@ export function deriveSchemas(entry) {
   const program = typeCheck(entry);
   const checker = program.getTypeChecker();
   const module = checker.getSymbolAtLocation(program.getSourceFile(entry));
-  const [merge, equal, validate] = ['merge', 'equal', 'validate'].map((name) => {
+  const [merge, equal, validate, configure] = ['merge', 'equal', 'validate', 'configure'].map((name) => {
     const symbol = module && checker.tryGetMemberInModuleExports(name, module);
     return symbol && checker.getTypeOfSymbol(symbol).getCallSignatures()[0];
   });
@@ -142,6 +142,9 @@ export function deriveSchemas(entry) {
     const returnsBoolean = equal.getReturnType().flags & (TypeFlags.BooleanLike | UNTYPED);
     ensure(returnsBoolean, 'equal must return a boolean');
     schemas.equal = schemas.merge;
+  }
+  if (merge && configure?.parameters.length === 1) {
+    schemas.configure = [schemaOf(configure.parameters[0], false)];
   }
   if (validate) {
     const resultFlags = TypeFlags.StringLike | TypeFlags.Never | ABSENT | UNTYPED;

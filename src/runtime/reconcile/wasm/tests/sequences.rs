@@ -27,7 +27,7 @@ impl Document {
             sibling.version.value = Some(Bytes::clone(state));
             sibling
         });
-        let edit_base = Some(EditBase { is_full_document: true, unseen_writes: Vec::new() });
+        let edit_base = Some(EditBase { is_full_document: true, ..EditBase::default() });
         let request = ModuleRequest {
             operation: Some(Operation { edit_base, ..operation(body, counter) }),
             render: self.render,

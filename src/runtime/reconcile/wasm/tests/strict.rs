@@ -17,7 +17,9 @@ fn malformed_operation_is_distinguished_from_constraint_violation() {
         let mut module_request = request(module, siblings);
         module_request.operation = Some(operation(text, 2));
         match submit_and_wait(&workers, module_request) {
-            ModuleResponse::BadOperation { is_always_invalid: is_malformed, .. } => is_malformed,
+            ModuleResponse::BadOperation { fault, .. } => {
+                fault == kinfold_protocol::effect::OperationFault::Malformed
+            }
             other => panic!("{text}: {other:?}"),
         }
     };

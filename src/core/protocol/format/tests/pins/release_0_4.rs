@@ -53,12 +53,12 @@ fn catalog() -> Catalog {
         upload(
             "rules",
             ModuleKind::Validator,
-            ModuleInterfaces { validate: true, migration: false },
+            ModuleInterfaces { validate: true, ..Default::default() },
         ),
         upload(
             "account",
             ModuleKind::StrictType,
-            ModuleInterfaces { validate: false, migration: true },
+            ModuleInterfaces { migration: true, ..Default::default() },
         ),
     ];
     // Changing a table that has a history adds an entry to its settings log.

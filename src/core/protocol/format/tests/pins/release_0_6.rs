@@ -23,7 +23,7 @@ use crate::replica::Row;
 fn catalog() -> Catalog {
     let module = ModuleInfo {
         law_check: LawCheckResult::NoCounterexample { cases: 7 },
-        interfaces: ModuleInterfaces { validate: true, migration: false },
+        interfaces: ModuleInterfaces { validate: true, ..Default::default() },
         is_law_check_cut_short: true,
         ..ModuleInfo::new(Digest::of(b"slow"), 300, ModuleKind::DataType, "1.0")
     };

@@ -1,0 +1,175 @@
+//! Lists the values that have lost to a concurrent change.
+//!
+//! A change inside a value that was removed concurrently is an *orphan*. The removal wins, and the conflict
+//! shows the changed value, which the log completes for as long as it has the removal.
+
+use kinfold_reconciler::json::text;
+use kinfold_reconciler::varint::Fault;
+
+use crate::history::Record;
+use crate::options;
+use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
+use crate::view::{Candidate, Resolution, View};
+
+/// Returns whether each register of a tree has one entry that accounts for its children. A removal
+/// counts only if it is later than `horizon`.
+pub fn is_settled(node: &Node<'_>, horizon: u64) -> bool {
+    let mut entries = node.entries.iter().filter(|entry| !entry.is_position());
+    match (entries.next(), entries.next()) {
+        (Some(Entry { content: Content::Container(container), .. }), None) => node
+            .children
+            .iter()
+            .all(|(key, child)| key.container() == *container && is_settled(child, horizon)),
+        (Some(Entry { content: Content::Removed, stamp }), None) if stamp.time <= horizon => false,
+        (Some(_), None) => node.children.is_empty(),
+        _ => false,
+    }
+}
+
+/// Finds the conflicts of a tree.
+pub struct Conflicts<'a, 'v> {
+    view: View<'a, 'v>,
+    /// What the log has removed, oldest first. `None` if the conflicts are only counted.
+    removals: Option<Vec<(Vec<Key<'a>>, Node<'a>)>>,
+    count: u32,
+    json: Vec<u8>,
+}
+
+impl<'a, 'v> Conflicts<'a, 'v> {
+    /// Returns the number of paths that have a conflict.
+    pub fn count(view: View<'a, 'v>, root: &Node<'a>) -> Result<u32, Fault> {
+        let mut conflicts = Conflicts { view, removals: None, count: 0, json: Vec::new() };
+        conflicts.visit(root)?;
+        Ok(conflicts.count)
+    }
+
+    /// Returns the conflicts as a JSON array.
+    pub fn list(
+        view: View<'a, 'v>,
+        root: &Node<'a>,
+        records: Vec<Record<'a>>,
+    ) -> Result<Vec<u8>, Fault> {
+        let mut removals = Vec::new();
+        for mut record in records {
+            while let Some(removal) = record.next_removal()? {
+                removals.push(removal);
+            }
+        }
+        let mut conflicts =
+            Conflicts { view, removals: Some(removals), count: 0, json: vec![b'['] };
+        conflicts.visit(root)?;
+        conflicts.json.pop_if(|last| *last == b',');
+        conflicts.json.push(b']');
+        Ok(conflicts.json)
+    }
+
+    fn visit(&mut self, node: &Node<'a>) -> Result<(), Fault> {
+        if is_settled(node, 0) {
+            return Ok(());
+        }
+        let resolution = self.view.resolve(node)?;
+        let orphans =
+            [Container::Object, Container::Array].map(|kind| self.has_orphans(node, kind));
+        let is_removed = node.entries.iter().any(|entry| entry.content == Content::Removed);
+        if !resolution.losers.is_empty()
+            || orphans.contains(&true)
+            || is_removed && resolution.winner.is_some()
+        {
+            self.count += 1;
+            if self.removals.is_some() {
+                self.describe(node, &resolution, is_removed)?;
+            }
+        }
+        let children = match resolution.container() {
+            Some(Container::Array) => {
+                Vec::from_iter(self.view.elements(node).into_iter().map(|(_, child)| child))
+            }
+            Some(Container::Object) => (0..node.children.len())
+                .filter(|child| matches!(node.children[*child].0, Key::Field(_)))
+                .collect(),
+            None => Vec::new(),
+        };
+        for (index, child) in children.into_iter().enumerate() {
+            let (key, child) = &node.children[child];
+            self.view.path.push((key.clone(), index));
+            self.visit(child)?;
+            self.view.path.pop();
+        }
+        Ok(())
+    }
+
+    /// Returns whether a register has orphans of this kind. A removed element has no index, so it counts
+    /// towards its array.
+    fn has_orphans(&self, node: &Node<'a>, kind: Container) -> bool {
+        let is_held = node.entries.iter().any(|entry| entry.content == Content::Container(kind));
+        let mut children = node.children.iter().filter(|(key, _)| key.container() == kind);
+        children.any(|(_, child)| {
+            (!is_held || kind == Container::Array && !self.view.is_present(child))
+                && child.has_value()
+        })
+    }
+
+    fn describe(
+        &mut self,
+        node: &Node<'a>,
+        resolution: &Resolution<'a>,
+        is_removed: bool,
+    ) -> Result<(), Fault> {
+        let mut values = vec![self.view.json(node)?];
+        for loser in &resolution.losers {
+            values.push(Some(self.view.json_of(node, *loser)?));
+        }
+        for kind in [Container::Object, Container::Array] {
+            if self.has_orphans(node, kind) {
+                let mut path = Vec::from_iter(self.view.path.iter().map(|(key, _)| key.clone()));
+                let mut revived = node.clone();
+                self.revive(&mut revived, &mut path, Some(kind));
+                values.push(Some(self.view.json_of(&revived, Candidate::Container(kind))?));
+            }
+        }
+        if is_removed && resolution.winner.is_some() {
+            values.push(None);
+        }
+        self.json.extend_from_slice(br#"{"path":"#);
+        text::put_string(&mut self.json, &options::pointer(&self.view.path));
+        if let Some(index) = values.iter().position(Option::is_none) {
+            self.json.extend_from_slice(format!(r#","removed":{index}"#).as_bytes());
+        }
+        let values = Vec::from_iter(values.iter().map(|value| value.as_deref().unwrap_or("null")));
+        self.json.extend_from_slice(format!(r#","values":[{}]}},"#, values.join(",")).as_bytes());
+        Ok(())
+    }
+
+    /// Gives orphans their parents back. `kind` selects the children of the first level.
+    fn revive(&self, node: &mut Node<'a>, path: &mut Vec<Key<'a>>, kind: Option<Container>) {
+        let orphan = || {
+            node.children
+                .iter()
+                .find(|(_, child)| child.has_value())
+                .map(|(key, _)| key.container())
+        };
+        let Some(kind) = kind.or_else(|| orphan().filter(|_| !self.view.is_present(node))) else {
+            return;
+        };
+        let marker = Content::Container(kind);
+        if node.entries.iter().all(|entry| entry.content != marker) {
+            let mut removals = self.removals.iter().flatten().rev();
+            let is_container = |entry: &Entry<'_>| {
+                entry.content == marker
+                    || matches!(entry.content, Content::Json(json) if Container::of(json) == Some(kind))
+            };
+            let removed = removals
+                .find(|(other, removed)| other == path && removed.entries.iter().any(is_container));
+            node.union(removed.map(|(_, removed)| removed.clone()).unwrap_or_default());
+            node.entries.push(Entry {
+                stamp: Stamp { time: u64::MAX, ..Stamp::default() },
+                content: marker,
+            });
+        }
+        for (key, child) in &mut node.children {
+            path.push(key.clone());
+            self.revive(child, path, None);
+            path.pop();
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Changes the tree of a client's version, so that it has the client's new document.
+//!
+//! Guarantees: only what differs, or what the write [names](Intent), gets a new entry. An entry that the
+//! client has not seen stays, unless a sum or a text includes it. Each removal is logged.
+
+mod arrays;
+mod limits;
+
+use std::borrow::Cow;
+
+use kinfold_reconciler::Dot;
+use kinfold_reconciler::document::WriteError;
+use kinfold_reconciler::json::text;
+use kinfold_reconciler::varint::Fault;
+use kinfold_sequence::embedded;
+
+use crate::conflicts::is_settled;
+use crate::history::RecordWriter;
+use crate::options::{self, Policy};
+use crate::patch::Intent;
+use crate::state::{Actor, invalid_state};
+use crate::sum::{self, Part, Sum};
+use crate::tree::{Container, Content, Entry, Key, Node, Stamp, sort_children, unquote};
+use crate::view::{Candidate, Resolution, View, join_texts};
+
+/// Why an edit has failed.
+pub struct Failure(pub WriteError);
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Self {
+        Failure(WriteError::Invalid(invalid_state(fault)))
+    }
+}
+
+type Outcome = Result<(), Failure>;
+
+/// One edit in progress.
+pub struct Editor<'a, 'v> {
+    pub view: View<'a, 'v>,
+    pub actors: &'v [Actor<'v>],
+    pub stamp: Stamp,
+    /// Makes the positions of inserted elements unique. Without it, they follow from the values.
+    pub tag: Option<u32>,
+    pub record: RecordWriter,
+}
+
+/// The children of a node during an edit. New ones are sorted in at the end.
+struct Children<'a, 'n> {
+    node: &'n mut Node<'a>,
+    added: Vec<(Key<'a>, Node<'a>)>,
+}
+
+impl<'a, 'n> Children<'a, 'n> {
+    fn new(node: &'n mut Node<'a>) -> Self {
+        Children { node, added: Vec::new() }
+    }
+
+    /// Returns a child, which it creates if needed. A new key must be requested only once.
+    fn get(&mut self, key: &Key<'a>) -> &mut Node<'a> {
+        match self.node.find(key) {
+            Ok(index) => &mut self.node.children[index].1,
+            Err(_) => &mut self.added.push_mut((key.clone(), Node::default())).1,
+        }
+    }
+
+    fn finish(self) {
+        if !self.added.is_empty() {
+            self.node.children.extend(self.added);
+            sort_children(&mut self.node.children);
+        }
+        self.node.children.retain(|(_, child)| !child.is_empty());
+    }
+}
+
+fn is_unchanged(node: &Node<'_>, new: &str, intent: &Intent<'_>) -> bool {
+    matches!(intent, Intent::None | Intent::Resolve)
+        && node.sole_entry().is_some_and(|entry| entry.content == Content::Json(new))
+}
+
+impl<'a> Editor<'a, '_> {
+    fn enter<T>(&mut self, key: &Key<'a>, index: usize, edit: impl FnOnce(&mut Self) -> T) -> T {
+        self.view.path.push((key.clone(), index));
+        let result = edit(self);
+        self.view.path.pop();
+        result
+    }
+
+    fn add(&self, node: &mut Node<'a>, content: Content<'a>) {
+        node.entries.push(Entry { stamp: self.stamp, content });
+    }
+
+    fn log(&mut self, removed: &Node<'_>) {
+        self.record.add(self.view.path.iter().map(|(key, _)| key), removed);
+    }
+
+    /// Removes the selected entries of one register, but not of its children.
+    fn remove_entries(&mut self, node: &mut Node<'a>, select: impl Fn(&Entry<'a>) -> bool) {
+        let entries = node.entries.extract_if(.., |entry| select(entry)).collect();
+        self.log(&Node { entries, children: Vec::new() });
+    }
+
+    /// Removes all of a tree that the client has seen.
+    fn remove(&mut self, node: &mut Node<'a>) {
+        let removed = node.extract(&|entry| self.view.is_visible(entry));
+        self.log(&removed);
+    }
+
+    /// Like [`Self::remove`], but leaves an element at its position.
+    fn remove_value(&mut self, node: &mut Node<'a>) {
+        let positions = Vec::from_iter(node.entries.extract_if(.., |entry| entry.is_position()));
+        self.remove(node);
+        node.entries.extend(positions);
+    }
+
+    fn unprocessable(&self, new: &str, expected: &str) -> Failure {
+        let (pointer, new) = (options::pointer(&self.view.path), text::clipped(new));
+        Failure(WriteError::Unprocessable(format!(
+            "{pointer:?} is {new}, but its policy needs {expected}"
+        )))
+    }
+
+    /// Gives a register the value `new`.
+    pub fn write(&mut self, node: &mut Node<'a>, new: &'a str, intent: &Intent<'_>) -> Outcome {
+        if is_unchanged(node, new, intent) {
+            return Ok(());
+        }
+        node.unpack();
+        let (policy, old) = (self.view.policy(), self.view.resolve(node)?);
+        let is_rewritten = matches!(intent, Intent::Rewrite);
+        if let Some(container) = old.container()
+            && Container::of(new) == Some(container)
+            && *policy != Policy::Whole
+            && !is_rewritten
+        {
+            if matches!(intent, Intent::Fields { is_rewritten: true, .. }) {
+                self.remove_entries(node, |entry| entry.content == Content::Container(container));
+                self.add(node, Content::Container(container));
+            }
+            if intent.resolves() {
+                self.remove_losers(node, &old, &mut |_, _| true);
+            }
+            return self.write_children(node, container, new, intent);
+        }
+        let old_json = self.view.json(node)?;
+        let is_forced = match intent {
+            Intent::Assign | Intent::Rewrite | Intent::Fields { is_rewritten: true, .. } => true,
+            Intent::Resolve => !is_settled(node, 0),
+            _ => false,
+        };
+        if old_json.as_deref() == Some(new) && !is_forced {
+            return Ok(());
+        }
+        match (policy, old_json) {
+            (Policy::Sum, old_json) => return self.write_sum(node, &old, old_json.as_deref(), new),
+            (Policy::Text, Some(old_json))
+                if old_json.starts_with('"')
+                    && new.starts_with('"')
+                    && old.ruling.is_none()
+                    && !is_rewritten =>
+            {
+                return self.write_text(node, &old, new);
+            }
+            (Policy::Order(order), old_json) => {
+                let rank = |json: &str| order.iter().position(|value| value == json);
+                if rank(new).is_none() {
+                    return Err(self.unprocessable(new, &format!("one of {}", order.join(", "))));
+                }
+                if old_json.and_then(|json| rank(&json)) > rank(new) {
+                    return Ok(());
+                }
+            }
+            _ => {}
+        }
+        self.remove_value(node);
+        match Container::of(new) {
+            Some(_) if *policy == Policy::Whole => self.add(node, Content::Whole(new)),
+            Some(container)
+                if *policy == Policy::Set
+                    || self.view.options.has_policy_below(&self.view.path) =>
+            {
+                self.add(node, Content::Container(container));
+                // Equal values that are created concurrently must get equal positions.
+                let tag = self.tag.take();
+                self.write_children(node, container, new, &Intent::None)?;
+                self.tag = tag;
+            }
+            _ => self.add(node, Content::Json(new)),
+        }
+        Ok(())
+    }
+
+    fn write_children(
+        &mut self,
+        node: &mut Node<'a>,
+        container: Container,
+        new: &'a str,
+        intent: &Intent<'_>,
+    ) -> Outcome {
+        match container {
+            Container::Object => self.write_object(node, new, intent),
+            Container::Array if *self.view.policy() == Policy::Set => {
+                self.write_set(node, new, intent)
+            }
+            Container::Array => self.write_list(node, new, intent),
+        }
+    }
+
+    fn write_object(&mut self, node: &mut Node<'a>, new: &'a str, intent: &Intent<'_>) -> Outcome {
+        let mut fields = text::members(new).map(|(name, json)| (unquote(name), json)).peekable();
+        let (mut children, mut next) = (Children::new(node), 0);
+        loop {
+            let old = match children.node.children.get(next) {
+                Some((Key::Field(name), _)) => Some(name),
+                _ => None,
+            };
+            let is_old_first = |name: &Cow<'_, str>| old.is_some_and(|old| old < name);
+            if let Some((name, json)) = fields.next_if(|(name, _)| !is_old_first(name)) {
+                let (is_old, intent) = (old == Some(&name), intent.of_field(&name));
+                let key = Key::Field(name);
+                let child =
+                    if is_old { &mut children.node.children[next].1 } else { children.get(&key) };
+                next += usize::from(is_old);
+                if !is_unchanged(child, json, intent) {
+                    self.enter(&key, 0, |editor| editor.write(child, json, intent))?;
+                }
+                continue;
+            }
+            let Some(name) = old else { break };
+            let resolves = intent.of_field(name).resolves();
+            let (key, child) = &mut children.node.children[next];
+            next += 1;
+            let is_present = self.view.is_present(child);
+            if is_present || resolves && child.has_value() {
+                self.enter(key, 0, |editor| editor.remove(child));
+                self.add(child, Content::Removed);
+            }
+        }
+        children.finish();
+        Ok(())
+    }
+
+    fn write_sum(
+        &mut self,
+        node: &mut Node<'a>,
+        old: &Resolution<'a>,
+        old_json: Option<&str>,
+        new: &str,
+    ) -> Outcome {
+        let amount = sum::parse(new).ok_or_else(|| self.unprocessable(new, sum::RANGE))?;
+        let old_amount = old_json.and_then(sum::parse);
+        let mut total = Sum::default();
+        for entry in &node.entries {
+            let (Stamp { actor, counter, .. }, is_visible) =
+                (entry.stamp, self.view.is_visible(entry));
+            match &entry.content {
+                Content::Sum(sum) if !is_visible || old.winner == Some(Candidate::Sum) => {
+                    sum.parts.iter().for_each(|part| total.include(*part));
+                    let missed =
+                        sum.missed.map(|(stamp, _)| stamp).into_iter().chain([entry.stamp]);
+                    let mut missed = missed.filter(|stamp| !self.view.version.has_seen(*stamp));
+                    total.missed = total.missed.or(missed.next().map(|stamp| (stamp, amount)));
+                }
+                // A number from before the policy is the first change. Of equal ones, only one counts.
+                Content::Json(_) if Some(entry) == oldest_of(node, old.winner) => {
+                    total.include(Part { actor, counter, amount: old_amount.unwrap_or(0) });
+                }
+                _ => {}
+            }
+        }
+        let seen = match old.winner {
+            Some(Candidate::Sum) => self.view.sum(node),
+            _ => old_amount.unwrap_or(0),
+        };
+        total.add(self.stamp, amount.wrapping_sub(seen));
+        self.remove_entries(node, |entry| matches!(entry.content, Content::Sum(_)));
+        self.remove_value(node);
+        self.add(node, Content::Sum(Box::new(total)));
+        Ok(())
+    }
+
+    fn write_text(&mut self, node: &mut Node<'a>, old: &Resolution<'a>, new: &str) -> Outcome {
+        // Every replica converts a string to the same state.
+        let mut seed = None;
+        if let (Some(Candidate::Json(json)), Some(entry)) =
+            (old.winner, oldest_of(node, old.winner))
+        {
+            let actor =
+                [&self.actors[entry.stamp.actor].id[..], &entry.stamp.counter.to_le_bytes()]
+                    .concat();
+            seed = Some(
+                embedded::save_text(None, &unquote(json), &[], &Dot { actor, counter: 1 })?.into(),
+            );
+        }
+        let is_seeded = seed.is_some();
+        let entries =
+            node.entries.iter().filter(|entry| !is_seeded || !self.view.is_visible(entry));
+        let state = join_texts(entries, seed)?;
+        let dot =
+            Dot { actor: self.actors[self.stamp.actor].id.to_vec(), counter: self.stamp.counter };
+        let state =
+            embedded::save_text(state.as_deref(), &unquote(new), &self.view.version.unseen, &dot)?;
+        for entry in &mut node.entries {
+            if let Content::Text(included) = &mut entry.content {
+                *included = Cow::default();
+            }
+        }
+        self.remove_entries(node, |entry| matches!(entry.content, Content::Text(_)));
+        self.remove_value(node);
+        self.add(node, Content::Text(state.into()));
+        Ok(())
+    }
+}
+
+/// Returns the first entry that was written with this value.
+fn oldest_of<'n, 'a>(
+    node: &'n Node<'a>,
+    candidate: Option<Candidate<'a>>,
+) -> Option<&'n Entry<'a>> {
+    let entries = node.entries.iter().filter(|entry| Candidate::of(entry) == candidate);
+    entries.min_by_key(|entry| (entry.stamp.time, entry.stamp.counter))
+}

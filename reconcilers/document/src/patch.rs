@@ -1,0 +1,399 @@
+//! Applies JSON Merge Patch (RFC 7396) and JSON Patch (RFC 6902) to canonical JSON.
+//!
+//! A patch also yields the fields that it names. Writing a field resolves its conflict, even if the value
+//! stays the same.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use kinfold_reconciler::document::WriteError;
+use kinfold_reconciler::json::text::{self, MAX_DEPTH};
+
+use crate::tree::{Container, unquote};
+
+/// Maximum number of operations in a JSON Patch. Each can take time linear in the document.
+const MAX_OPERATIONS: usize = 1_000;
+/// Maximum total size of the values that a JSON Patch copies or tests. A few copies could
+/// otherwise exhaust the memory.
+const MAX_COPIED_BYTES: usize = 4 << 20;
+
+/// What a write says about a value, beyond its difference from the client's version.
+#[derive(Debug)]
+pub enum Intent<'a> {
+    /// Nothing.
+    None,
+    /// The value is inside an assigned one, so its conflicts are resolved.
+    Resolve,
+    /// The value is assigned or removed.
+    Assign,
+    /// The value is written again, although it may be unchanged.
+    Rewrite,
+    /// Some fields have an intent. If `is_rewritten`, the object itself is written again.
+    Fields {
+        fields: Vec<(Cow<'a, str>, Intent<'a>)>,
+        is_rewritten: bool,
+    },
+    Elements(Vec<Intent<'a>>),
+}
+
+impl Intent<'_> {
+    fn inherited(&self) -> &Self {
+        if matches!(self, Intent::Resolve | Intent::Assign) {
+            &Intent::Resolve
+        } else {
+            &Intent::None
+        }
+    }
+
+    pub fn of_field(&self, name: &str) -> &Self {
+        let Intent::Fields { fields, .. } = self else { return self.inherited() };
+        let index = fields.binary_search_by(|(other, _)| (**other).cmp(name));
+        index.map_or(&Intent::None, |index| &fields[index].1)
+    }
+
+    pub fn of_element(&self, index: usize) -> &Self {
+        let Intent::Elements(elements) = self else { return self.inherited() };
+        elements.get(index).unwrap_or(&Intent::None)
+    }
+
+    /// Returns whether the write decides among the value's concurrent versions.
+    pub fn resolves(&self) -> bool {
+        matches!(self, Intent::Resolve | Intent::Assign | Intent::Rewrite)
+    }
+}
+
+/// A value that is parsed only as far as the patch reaches into it.
+#[derive(Clone)]
+enum Draft<'a> {
+    Json {
+        json: &'a str,
+        is_assigned: bool,
+    },
+    /// `None` is a removed field.
+    Object(BTreeMap<Cow<'a, str>, Option<Draft<'a>>>),
+    Array(Vec<Draft<'a>>),
+}
+
+impl<'a> Draft<'a> {
+    fn assigned(json: &'a str) -> Self {
+        Draft::Json { json, is_assigned: true }
+    }
+
+    fn open(&mut self) -> &mut Self {
+        if let Draft::Json { json, is_assigned } = *self {
+            let child = |json| Draft::Json { json, is_assigned };
+            match Container::of(json) {
+                Some(Container::Object) => {
+                    let fields =
+                        text::members(json).map(|(name, json)| (unquote(name), Some(child(json))));
+                    *self = Draft::Object(fields.collect());
+                }
+                Some(Container::Array) => {
+                    *self = Draft::Array(text::items(json).map(child).collect())
+                }
+                None => {}
+            }
+        }
+        self
+    }
+
+    /// Appends the JSON, and returns the intents.
+    fn finish(self, out: &mut Vec<u8>, is_rewritten: bool) -> Intent<'a> {
+        let (intent, end) = match self {
+            Draft::Json { json, is_assigned } => {
+                out.extend_from_slice(json.as_bytes());
+                return match is_assigned {
+                    true if is_rewritten => Intent::Rewrite,
+                    true => Intent::Assign,
+                    false => Intent::None,
+                };
+            }
+            Draft::Object(object) => {
+                out.push(b'{');
+                let mut fields = Vec::new();
+                for (name, value) in object {
+                    let mut intent = Intent::Assign;
+                    if let Some(value) = value {
+                        text::put_string(out, &name);
+                        out.push(b':');
+                        intent = value.finish(out, is_rewritten);
+                        out.push(b',');
+                    }
+                    if !matches!(intent, Intent::None) {
+                        fields.push((name, intent));
+                    }
+                }
+                (Intent::Fields { fields, is_rewritten }, b'}')
+            }
+            Draft::Array(array) => {
+                out.push(b'[');
+                let mut elements = Vec::with_capacity(array.len());
+                for value in array {
+                    elements.push(value.finish(out, is_rewritten));
+                    out.push(b',');
+                }
+                (Intent::Elements(elements), b']')
+            }
+        };
+        out.pop_if(|last| *last == b',');
+        out.push(end);
+        intent
+    }
+
+    fn into_patched(self, is_rewritten: bool) -> Patched<'a> {
+        let mut out = Vec::new();
+        let intent = self.finish(&mut out, is_rewritten);
+        (String::from_utf8(out).expect("it consists of UTF-8 pieces"), intent)
+    }
+
+    /// Returns how many arrays and objects enclose the deepest value.
+    fn depth(&self) -> usize {
+        match self {
+            Draft::Json { json, .. } => text::depth(json),
+            Draft::Object(object) => {
+                object.values().flatten().map(|value| 1 + value.depth()).max().unwrap_or(0)
+            }
+            Draft::Array(array) => array.iter().map(|value| 1 + value.depth()).max().unwrap_or(0),
+        }
+    }
+
+    fn merge(&mut self, patch: &'a str, keeps_nulls: bool) {
+        if !patch.starts_with('{') {
+            return *self = Draft::assigned(patch);
+        }
+        if !matches!(self.open(), Draft::Object(_)) {
+            *self = Draft::Object(BTreeMap::new());
+        }
+        let Draft::Object(object) = self else { unreachable!("it was just replaced") };
+        for (name, value) in text::members(patch) {
+            let field = object.entry(unquote(name)).or_default();
+            if value == "null" && !keeps_nulls {
+                *field = None;
+            } else {
+                field.get_or_insert(Draft::assigned("null")).merge(value, keeps_nulls);
+            }
+        }
+    }
+
+    fn get(&mut self, path: &[String]) -> Option<&mut Self> {
+        path.iter().try_fold(self, |parent, token| match parent.open() {
+            Draft::Object(object) => object.get_mut(&token[..])?.as_mut(),
+            Draft::Array(array) => array.get_mut(parse_index(token)?),
+            Draft::Json { .. } => None,
+        })
+    }
+
+    fn add(&mut self, path: &[String], value: Draft<'a>) -> Option<()> {
+        let Some((token, parent)) = path.split_last() else {
+            *self = value;
+            return Some(());
+        };
+        match self.get(parent)?.open() {
+            Draft::Object(object) => drop(object.insert(token.clone().into(), Some(value))),
+            Draft::Array(array) if token == "-" => array.push(value),
+            Draft::Array(array) => {
+                let index = parse_index(token).filter(|index| *index <= array.len())?;
+                array.insert(index, value);
+            }
+            Draft::Json { .. } => return None,
+        }
+        Some(())
+    }
+
+    fn remove(&mut self, path: &[String]) -> Option<Draft<'a>> {
+        let (token, parent) = path.split_last()?;
+        match self.get(parent)?.open() {
+            Draft::Object(object) => object.get_mut(&token[..])?.take(),
+            Draft::Array(array) => parse_index(token)
+                .filter(|index| *index < array.len())
+                .map(|index| array.remove(index)),
+            Draft::Json { .. } => None,
+        }
+    }
+}
+
+/// A patched document, and what the patch has named.
+pub type Patched<'a> = (String, Intent<'a>);
+
+fn too_deep() -> WriteError {
+    WriteError::Invalid(format!("the patched document nests more than {MAX_DEPTH} deep"))
+}
+
+/// Applies a JSON Merge Patch.
+pub fn merge_patch<'a>(json: &'a str, patch: &'a str) -> Patched<'a> {
+    let mut draft = Draft::Json { json, is_assigned: false };
+    draft.merge(patch, false);
+    draft.into_patched(false)
+}
+
+/// Rewrites the fields that `fields` has, at any depth, and keeps the others.
+pub fn set_fields<'a>(json: &'a str, fields: &'a str) -> Patched<'a> {
+    let mut draft = Draft::Json { json, is_assigned: false };
+    draft.merge(fields, true);
+    draft.into_patched(true)
+}
+
+/// Returns whether [`set_fields`] would keep no field.
+pub fn has_all_fields(json: &str, fields: &str) -> bool {
+    if !json.starts_with('{') || !fields.starts_with('{') || json == fields {
+        return true;
+    }
+    let mut given = text::members(fields);
+    text::members(json).all(|(name, old)| {
+        given.find(|(other, _)| *other == name).is_some_and(|(_, new)| has_all_fields(old, new))
+    })
+}
+
+/// Splits a JSON Pointer (RFC 6901) into its tokens.
+pub fn parse_pointer(pointer: &str) -> Result<Vec<String>, String> {
+    if !pointer.is_empty() && !pointer.starts_with('/') {
+        return Err("a JSON Pointer starts with /, like \"/name\"".into());
+    }
+    if pointer.split('~').skip(1).any(|escaped| !escaped.starts_with(['0', '1'])) {
+        return Err("in a JSON Pointer, write ~ as ~0, and / as ~1".into());
+    }
+    Ok(pointer
+        .split('/')
+        .skip(1)
+        .map(|token| token.replace("~1", "/").replace("~0", "~"))
+        .collect())
+}
+
+fn parse_index(token: &str) -> Option<usize> {
+    let is_canonical = token == "0" || token.starts_with(|first| ('1'..='9').contains(&first));
+    token.parse().ok().filter(|_| is_canonical)
+}
+
+enum Action<'a> {
+    Add(&'a str),
+    Remove,
+    Replace(&'a str),
+    Move(Vec<String>),
+    Copy(Vec<String>),
+    Test(&'a str),
+}
+
+/// One operation of a JSON Patch.
+struct Operation<'a> {
+    action: Action<'a>,
+    path: Vec<String>,
+    json: &'a str,
+}
+
+impl<'a> Operation<'a> {
+    fn member(json: &'a str, name: &str) -> Result<&'a str, String> {
+        let member = text::members(json).find(|(other, _)| unquote(other) == name);
+        member.map(|(_, value)| value).ok_or_else(|| format!("{name} is missing"))
+    }
+
+    fn parse(json: &'a str) -> Result<Self, String> {
+        if !json.starts_with('{') {
+            return Err(r#"expected an object, like {"op":"add","path":"/name","value":1}"#.into());
+        }
+        let pointer = |name| {
+            let value = Operation::member(json, name)?;
+            let tokens = if value.starts_with('"') {
+                parse_pointer(&unquote(value))
+            } else {
+                Err("expected a string".into())
+            };
+            tokens.map_err(|error| format!("{name} {}: {error}", text::clipped(value)))
+        };
+        let (path, value) = (pointer("path")?, || Operation::member(json, "value"));
+        let action = match Operation::member(json, "op")? {
+            r#""add""# => Action::Add(value()?),
+            r#""remove""# => Action::Remove,
+            r#""replace""# => Action::Replace(value()?),
+            r#""move""# => Action::Move(pointer("from")?),
+            r#""copy""# => Action::Copy(pointer("from")?),
+            r#""test""# => Action::Test(value()?),
+            op => {
+                return Err(format!(
+                    "op is {}; use add, remove, replace, move, copy or test",
+                    text::clipped(op)
+                ));
+            }
+        };
+        match &action {
+            Action::Remove if path.is_empty() => {
+                Err("to remove the whole document, DELETE the item".into())
+            }
+            Action::Move(from) if from.len() < path.len() && path.starts_with(from) => {
+                Err("a value cannot move into itself".into())
+            }
+            _ => Ok(Operation { action, path, json }),
+        }
+    }
+
+    fn apply(self, draft: &mut Draft<'a>, copied_bytes: &mut usize) -> Result<(), WriteError> {
+        let Operation { action, path, json } = self;
+        let conflict = |member, problem| {
+            let pointer = text::clipped(Operation::member(json, member).unwrap_or_default());
+            WriteError::Conflict(format!("{member} {pointer} {problem}"))
+        };
+        let missing = |member| conflict(member, "does not exist in the document");
+        let mut read = |value: &Draft<'a>| {
+            let (json, _) = value.clone().into_patched(false);
+            *copied_bytes += json.len();
+            if *copied_bytes > MAX_COPIED_BYTES {
+                let limit = MAX_COPIED_BYTES >> 20;
+                return Err(WriteError::Invalid(format!(
+                    "the patch copies or tests more than {limit} MiB"
+                )));
+            }
+            Ok(json)
+        };
+        let value = match action {
+            Action::Add(value) => Draft::assigned(value),
+            Action::Remove => return draft.remove(&path).map(drop).ok_or_else(|| missing("path")),
+            Action::Replace(value) if path.len() + text::depth(value) > MAX_DEPTH => {
+                return Err(too_deep());
+            }
+            Action::Replace(value) => {
+                *draft.get(&path).ok_or_else(|| missing("path"))? = Draft::assigned(value);
+                return Ok(());
+            }
+            Action::Move(from) if from == path => {
+                return draft.get(&from).map(drop).ok_or_else(|| missing("from"));
+            }
+            Action::Move(from) => draft.remove(&from).ok_or_else(|| missing("from"))?,
+            Action::Copy(from) => {
+                let value = draft.get(&from).ok_or_else(|| missing("from"))?;
+                read(value)?;
+                value.clone()
+            }
+            Action::Test(value) => {
+                let is_equal = read(draft.get(&path).ok_or_else(|| missing("path"))?)? == value;
+                return is_equal.then_some(()).ok_or_else(|| conflict("path", "fails its test"));
+            }
+        };
+        if path.len() + value.depth() > MAX_DEPTH {
+            return Err(too_deep());
+        }
+        draft.add(&path, value).ok_or_else(|| {
+            conflict("path", "has no parent in the document, or is past an array's end")
+        })
+    }
+}
+
+/// Applies a JSON Patch.
+pub fn json_patch<'a>(json: &'a str, patch: &'a str) -> Result<Patched<'a>, WriteError> {
+    if !patch.starts_with('[') || text::items(patch).nth(MAX_OPERATIONS).is_some() {
+        return Err(WriteError::Invalid(format!(
+            "a JSON Patch is an array of at most {MAX_OPERATIONS} operations"
+        )));
+    }
+    let locate = |index: usize, message: &str| format!("operation {index} of the patch: {message}");
+    let operations = text::items(patch).enumerate().map(|(index, json)| {
+        Operation::parse(json).map_err(|error| WriteError::Invalid(locate(index, &error)))
+    });
+    let operations = operations.collect::<Result<Vec<_>, _>>()?;
+    let (mut draft, mut copied_bytes) = (Draft::Json { json, is_assigned: false }, 0);
+    for (index, operation) in operations.into_iter().enumerate() {
+        operation.apply(&mut draft, &mut copied_bytes).map_err(|error| match error {
+            WriteError::Conflict(message) => WriteError::Conflict(locate(index, &message)),
+            error => error,
+        })?;
+    }
+    Ok(draft.into_patched(false))
+}

@@ -1,0 +1,208 @@
+//! Whole states: a tree, its version vector and its log.
+//!
+//! ```text
+//! state = 0xf5, 1, incarnation, clock, actor count, actors, horizon, record count, log, tree
+//! ```
+//!
+//! No JSON text starts with that byte. A plain JSON value is a state too, so a table of such values can
+//! switch to this type, and a strict table stores nothing else.
+
+use std::borrow::Cow;
+
+use kinfold_reconciler::bytes::hash;
+use kinfold_reconciler::json::text;
+use kinfold_reconciler::varint::{self, Fault, Reader};
+use kinfold_reconciler::{Dot, Event};
+
+use crate::codec::{self, Decoder};
+use crate::history::History;
+use crate::tree::{Content, Entry, Node, Stamp};
+
+const MAGIC: u8 = 0xf5;
+const FORMAT_VERSION: u8 = 1;
+
+/// A range of one actor's writes that a state has seen. An actor starts another range if it writes to a
+/// state without its earlier writes, as after a deletion.
+#[derive(Clone, Debug)]
+pub struct Actor<'a> {
+    pub id: Cow<'a, [u8]>,
+    /// 0 for an imported value, whose id is the hash of its JSON.
+    pub first: u64,
+    pub last: u64,
+    /// The highest counter whose record was dropped from the log, or 0.
+    pub forgotten: u64,
+}
+
+impl Actor<'_> {
+    pub fn key(&self) -> (&[u8], u64) {
+        (&self.id, self.first)
+    }
+
+    pub fn is_import(&self) -> bool {
+        self.first == 0
+    }
+
+    pub fn forget(&mut self, counter: u64) {
+        self.forgotten = self.forgotten.max(counter);
+    }
+}
+
+/// Parses a document or a patch.
+pub fn parse_json(bytes: &[u8]) -> Result<String, String> {
+    let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    text::canonical_exact(json).map_err(|error| format!("invalid JSON {error}"))
+}
+
+/// Describes an error in a stored state.
+pub fn invalid_state(fault: Fault) -> String {
+    format!("invalid json state: {fault}")
+}
+
+/// The bytes of a stored version.
+pub enum Stored<'a> {
+    State(&'a [u8]),
+    /// A plain value, as canonical JSON.
+    Plain(String),
+}
+
+impl<'a> Stored<'a> {
+    pub fn new(bytes: &'a [u8]) -> Result<Self, String> {
+        match bytes {
+            [MAGIC, ..] => Ok(Stored::State(bytes)),
+            _ => parse_json(bytes)
+                .map(Stored::Plain)
+                .map_err(|error| format!("the stored value is {error}")),
+        }
+    }
+
+    /// Decodes the state. A plain value counts as written at `time`.
+    pub fn open(&self, time: u64) -> Result<State<'_>, String> {
+        match self {
+            Stored::State(bytes) => State::decode(bytes).map_err(invalid_state),
+            Stored::Plain(json) => {
+                let id = hash(0, json.as_bytes()).to_le_bytes().to_vec().into();
+                Ok(State {
+                    clock: time,
+                    actors: vec![Actor { id, first: 0, last: 1, forgotten: 0 }],
+                    root: Node::new(Stamp { time, actor: 0, counter: 1 }, Content::Json(json)),
+                    ..State::default()
+                })
+            }
+        }
+    }
+}
+
+/// A decoded state.
+#[derive(Clone, Debug, Default)]
+pub struct State<'a> {
+    /// Rises when an item in which deletes win is created again. A join discards the lower one.
+    pub incarnation: u64,
+    /// The time of the newest edit.
+    pub clock: u64,
+    /// In the order of their arrival, so that the log's indexes stay valid.
+    pub actors: Vec<Actor<'a>>,
+    pub history: History<'a>,
+    pub root: Node<'a>,
+}
+
+impl<'a> State<'a> {
+    fn decode(bytes: &'a [u8]) -> Result<Self, Fault> {
+        let mut reader = Reader::new(bytes);
+        if reader.array()? != [MAGIC, FORMAT_VERSION] {
+            return Err("unknown format");
+        }
+        let (incarnation, clock, mut actors) = (reader.number()?, reader.number()?, Vec::new());
+        for _ in 0..reader.number()? {
+            let (id, first) = (reader.bytes()?.into(), reader.number()?);
+            actors.push(Actor { id, first, last: reader.number()?, forgotten: reader.number()? });
+        }
+        if actors.is_empty() {
+            return Err("it has no actor");
+        }
+        let (horizon, count) = (reader.number()?, reader.number()?.min(bytes.len() as u64));
+        let history = History { horizon, count, bytes: reader.bytes()?.into() };
+        let mut decoder = Decoder { reader, actor_count: actors.len() };
+        let root = decoder.tree(Stamp::default())?;
+        decoder.reader.end()?;
+        Ok(State { incarnation, clock, actors, history, root })
+    }
+
+    /// Encodes the state, which has about `size_hint` bytes.
+    pub fn encode(&self, size_hint: usize) -> Vec<u8> {
+        let mut out = Vec::with_capacity(size_hint + 256);
+        out.extend_from_slice(&[MAGIC, FORMAT_VERSION]);
+        for number in [self.incarnation, self.clock, self.actors.len() as u64] {
+            varint::put(&mut out, number);
+        }
+        for Actor { id, first, last, forgotten } in &self.actors {
+            varint::put_bytes(&mut out, id);
+            [first, last, forgotten].into_iter().for_each(|number| varint::put(&mut out, *number));
+        }
+        varint::put(&mut out, self.history.horizon);
+        varint::put(&mut out, self.history.count);
+        varint::put_bytes(&mut out, &self.history.bytes);
+        codec::put_tree(&mut out, &self.root, Stamp::default());
+        out
+    }
+
+    /// Adds an edit to the version vector, and returns its stamp.
+    pub fn begin_edit(
+        &mut self,
+        Event { dot: Dot { actor: id, counter }, written_at }: &'a Event,
+    ) -> Stamp {
+        let ranges = self.actors.iter().enumerate().filter(|(_, actor)| *actor.id == id[..]);
+        let latest = ranges.max_by_key(|(_, actor)| actor.first).map(|(index, _)| index);
+        let actor = latest.unwrap_or_else(|| {
+            self.actors.push(Actor { id: id.into(), first: *counter, last: 0, forgotten: 0 });
+            self.actors.len() - 1
+        });
+        self.actors[actor].last = *counter;
+        self.clock = self.clock.saturating_add(1).max(*written_at);
+        Stamp { time: self.clock, actor, counter: *counter }
+    }
+
+    /// Merges another state into this one.
+    pub fn join(&mut self, mut other: State<'a>) -> Result<(), Fault> {
+        if self.incarnation != other.incarnation {
+            if self.incarnation < other.incarnation {
+                *self = other;
+            }
+            return Ok(());
+        }
+        let mut indexes = Vec::with_capacity(other.actors.len());
+        for actor in &other.actors {
+            let index = self.actors.iter().position(|ours| ours.key() == actor.key());
+            indexes.push(index.unwrap_or_else(|| {
+                self.actors.push(Actor { last: 0, ..actor.clone() });
+                self.actors.len() - 1
+            }));
+        }
+        let our_counters = Vec::from_iter(self.actors.iter().map(|actor| actor.last));
+        let mut their_counters = vec![0; our_counters.len()];
+        for (actor, index) in other.actors.iter().zip(&indexes) {
+            their_counters[*index] = actor.last;
+            self.actors[*index].last = actor.last.max(our_counters[*index]);
+            self.actors[*index].forget(actor.forgotten);
+        }
+        other.root.remap(&indexes);
+        let is_new_to =
+            |counters: &[u64], entry: &Entry<'_>| entry.stamp.counter > counters[entry.stamp.actor];
+        self.root.join(other.root, &|ours| is_new_to(&their_counters, ours), &|theirs| {
+            is_new_to(&our_counters, theirs)
+        });
+        self.history = self.history.join(&other.history, &indexes, &mut self.actors)?;
+        self.clock = self.clock.max(other.clock);
+        Ok(())
+    }
+
+    /// Returns an encoding that is the same for all equivalent states.
+    pub fn normalized(self) -> Result<Vec<u8>, Fault> {
+        let mut actors =
+            Vec::from_iter(self.actors.iter().map(|actor| Actor { last: 0, ..actor.clone() }));
+        actors.sort_by(|one, other| one.key().cmp(&other.key()));
+        let mut sorted = State { incarnation: self.incarnation, actors, ..State::default() };
+        sorted.join(self)?;
+        sorted.root.normalize();
+        Ok(sorted.encode(0))
+    }
+}

@@ -1,0 +1,79 @@
+/**
+ * Lists the conflicts of a JSON document, and resolves one with the value that the user chooses.
+ */
+import { apiPath, send } from './api.js';
+import { announce, h } from './dom.js';
+import { compact, parse } from './json.js';
+import { pluralize, renderText } from './text.js';
+import { runOrShowError, section } from './ui.js';
+import { renderTextValue } from './value.js';
+import { newIdempotencyKey } from './write.js';
+
+/** @typedef {{ path: string, values: unknown[], removed?: number }} Conflict */
+
+/**
+ * Returns the JSON Patch that chooses one of a conflict's values. Only a patch that names a field
+ * resolves it, so confirming a removal first adds the field.
+ * @param {Conflict} conflict
+ * @param {number} index
+ */
+function patchFor({ path, values, removed }, index) {
+  const write = { op: removed === 0 ? 'add' : 'replace', path, value: values[index] };
+  return compact(index === removed ? [write, { op: 'remove', path }] : [write]);
+}
+
+/**
+ * Renders a document's conflicts. Returns null if it has none.
+ * @param {string} name
+ * @param {string[]} keys
+ * @param {AbortSignal} signal
+ * @param {() => Promise<void>} refresh
+ */
+export async function renderConflicts(name, keys, signal, refresh) {
+  const itemPath = apiPath(name, keys);
+  const response = await send(`${itemPath}?view=conflicts`, { signal, allowedStatuses: [404] });
+  /** @type {Conflict[]} */
+  const conflicts = response.ok ? parse(await response.text()) : [];
+  if (conflicts.length === 0) return null;
+  const problems = h('div');
+
+  /**
+   * @param {Conflict} conflict
+   * @param {number} index
+   */
+  const renderChoice = (conflict, index) => {
+    const headers = {
+      'Content-Type': 'application/json-patch+json',
+      'Idempotency-Key': newIdempotencyKey(),
+      'Kinfold-Context': response.headers.get('Kinfold-Context') ?? '',
+    };
+    const resolve = async () => {
+      await send(itemPath, { method: 'PATCH', headers, body: patchFor(conflict, index), signal });
+      await refresh();
+      announce('Conflict resolved.');
+    };
+    const onclick = () => void runOrShowError(problems, 'Failed to resolve the conflict', resolve);
+    const isRemoval = index === conflict.removed;
+    return h(
+      'li',
+      { class: 'sibling' },
+      h('h4', {}, index === 0 ? 'Current' : 'Concurrent'),
+      isRemoval
+        ? h('p', { class: 'muted' }, 'The field was removed.')
+        : renderTextValue(compact(conflict.values[index]), 'application/json'),
+      h('button', { onclick }, isRemoval ? 'Keep the removal' : 'Keep this value'),
+    );
+  };
+  return section(
+    pluralize(conflicts.length, 'conflict'),
+    problems,
+    ...conflicts.flatMap((conflict) => [
+      h('h3', {}, conflict.path ? h('code', {}, renderText(conflict.path)) : 'The whole document'),
+      h(
+        'ol',
+        { class: 'siblings many' },
+        ...conflict.values.map((_, index) => renderChoice(conflict, index)),
+      ),
+    ]),
+  );
+}

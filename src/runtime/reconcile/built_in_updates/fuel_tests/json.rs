@@ -1,0 +1,88 @@
+//! The fuel of `json` grows linearly, and documents of the default size limit fit the default limits.
+
+use bytes::Bytes;
+use kinfold_protocol::editing::{DotRange, EditBase};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+
+use super::list;
+use crate::built_in_updates::fixture::{Build, operation};
+use crate::samples;
+use crate::wasm::{run_blocking, thread_fuel_consumed};
+
+/// Returns a document with `count` parts, in which the part at `changed` differs.
+type Shape = fn(usize, usize) -> String;
+
+const FIELDS: Shape = |count, changed| {
+    format!(
+        "{{{}}}",
+        list(count, |n| format!(r#""field-{n:06}":"value {}""#, u8::from(n == changed)))
+    )
+};
+const RECORDS: Shape = |count, changed| {
+    let record = |n| format!(r#"{{"done":{},"id":{n},"title":"a task to do"}}"#, n == changed);
+    format!(r#"{{"tasks":[{}]}}"#, list(count, record))
+};
+const NUMBERS: Shape = |count, changed| {
+    format!("[{}]", list(count, |n| (100_000 + n * usize::from(n != changed)).to_string()))
+};
+
+/// Returns the fuel of a save, of a save by a client that has not seen it, and of a read of siblings.
+fn measure(build: &Build, shape: Shape, count: usize) -> [u64; 3] {
+    let run = |states: &[&Bytes], operation: Option<Operation>| {
+        let sibling = |(state, node): (&&Bytes, u64)| ModuleSibling {
+            dot: super::operation("", node, 1, None).dot,
+            version: kinfold_causality::siblings::Version::new(
+                Some((*state).clone()),
+                "".into(),
+                1,
+            ),
+        };
+        let siblings = states.iter().zip(1..).map(sibling).collect();
+        let request = ModuleRequest {
+            render: operation.is_none(),
+            operation,
+            max_output_bytes: 1 << 20,
+            ..samples::merge(build.module.digest(), siblings)
+        };
+        let before = thread_fuel_consumed();
+        match run_blocking(&build.sandbox, &request) {
+            ModuleResponse::Done { value: Some(state), .. } => {
+                (state, thread_fuel_consumed() - before)
+            }
+            other => panic!("{count} parts: {other:?}"),
+        }
+    };
+    let save = |node, changed, unseen_writes| {
+        let base = EditBase { is_full_document: true, unseen_writes, ..EditBase::default() };
+        Some(Operation {
+            edit_base: Some(base),
+            ..operation(&shape(count, changed), node, 1, None)
+        })
+    };
+    let (created, _) = run(&[], save(1, count, Vec::new()));
+    let (edited, save_fuel) = run(&[&created], save(2, 1, Vec::new()));
+    let unseen =
+        DotRange { actor: operation("", 2, 1, None).dot.actor, first_counter: 1, last_counter: 1 };
+    let (_, stale_fuel) = run(&[&edited], save(3, count / 2, vec![unseen]));
+    let (concurrent, _) = run(&[&created], save(3, count / 2, Vec::new()));
+    [save_fuel, stale_fuel, run(&[&edited, &concurrent], None).1]
+}
+
+#[test]
+#[ignore = "full tier"]
+fn fuel_is_linear_up_to_the_default_size_limit() {
+    let build = Build::latest("json");
+    for (shape, count) in [(FIELDS, 40_000), (RECORDS, 20_000), (NUMBERS, 140_000)] {
+        let [tiny, small, large] =
+            [count / 500, count / 10, count].map(|count| measure(&build, shape, count));
+        println!(
+            "{} bytes: {tiny:?}, {small:?}, {large:?} fuel; peak {:?}",
+            shape(count, 0).len(),
+            build.module.peak_usage()
+        );
+        assert!(
+            small.iter().zip(large).all(|(small, large)| large < 13 * small),
+            "{small:?}, {large:?}"
+        );
+    }
+}

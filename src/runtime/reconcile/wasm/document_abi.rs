@@ -1,0 +1,120 @@
+//! Rust types for the WIT interface `document`, and their conversions.
+
+use kinfold_protocol::editing::documents::{BaseVersion, BodyFormat};
+use kinfold_protocol::effect::{Operation, OperationFault};
+use kinfold_protocol::strict_tables::conversions::STRICT_ITEM_ACTOR;
+use wasmtime::component::{ComponentType, Lift, Lower};
+
+use super::abi::{Dot, DotRange, unseen_ranges};
+use super::failure::{CallError, to_single_line};
+
+#[derive(ComponentType, Lower, Clone, Copy)]
+#[component(enum)]
+#[repr(u8)]
+pub enum Format {
+    #[component(name = "whole")]
+    Whole,
+    #[component(name = "merge-patch")]
+    MergePatch,
+    #[component(name = "json-patch")]
+    JsonPatch,
+    #[component(name = "patch")]
+    Patch,
+}
+
+#[derive(ComponentType, Lower)]
+#[component(variant)]
+pub enum Base {
+    #[component(name = "current")]
+    Current,
+    #[component(name = "read")]
+    Read(Vec<DotRange>),
+    #[component(name = "lost")]
+    Lost,
+}
+
+/// A PUT, a PATCH or an operation.
+#[derive(ComponentType, Lower)]
+#[component(record)]
+pub struct Request<'a> {
+    body: &'a [u8],
+    format: Format,
+    base: Base,
+    incarnation: u64,
+    #[component(name = "predates-deletion")]
+    predates_deletion: bool,
+    #[component(name = "is-strict")]
+    is_strict: bool,
+}
+
+impl<'a> Request<'a> {
+    pub fn new(operation: &'a Operation) -> Self {
+        let edit = operation.edit_base.as_ref();
+        let (format, body) = match BodyFormat::split(&operation.body) {
+            _ if edit.is_some_and(|edit| edit.is_full_document) => {
+                (Format::Whole, &operation.body[..])
+            }
+            (Some(BodyFormat::Whole), body) => (Format::Whole, body),
+            (Some(BodyFormat::MergePatch), body) => (Format::MergePatch, body),
+            (Some(BodyFormat::JsonPatch), body) => (Format::JsonPatch, body),
+            (None, body) => (Format::Patch, body),
+        };
+        let base = edit.map_or(Base::Current, |edit| match edit.document.version {
+            BaseVersion::Current => Base::Current,
+            BaseVersion::Read => Base::Read(unseen_ranges(edit)),
+            BaseVersion::Lost => Base::Lost,
+        });
+        let document = edit.map(|edit| edit.document).unwrap_or_default();
+        Request {
+            body,
+            format,
+            base,
+            incarnation: document.incarnation,
+            predates_deletion: document.predates_deletion,
+            is_strict: operation.dot.actor == STRICT_ITEM_ACTOR,
+        }
+    }
+}
+
+/// Why a module has rejected a write.
+#[derive(ComponentType, Lift)]
+#[component(variant)]
+pub enum Failure {
+    #[component(name = "invalid")]
+    Invalid(String),
+    #[component(name = "conflict")]
+    Conflict(String),
+    #[component(name = "unprocessable")]
+    Unprocessable(String),
+    #[component(name = "version-too-old")]
+    VersionTooOld,
+    #[component(name = "deleted")]
+    Deleted,
+}
+
+impl From<Failure> for CallError {
+    fn from(failure: Failure) -> Self {
+        let (fault, reason) = match &failure {
+            Failure::Invalid(reason) => (OperationFault::Malformed, &reason[..]),
+            Failure::Conflict(reason) => (OperationFault::Conflict, &reason[..]),
+            Failure::Unprocessable(reason) => (OperationFault::Unprocessable, &reason[..]),
+            Failure::VersionTooOld => {
+                (OperationFault::VersionTooOld, "the edited version is too old")
+            }
+            Failure::Deleted => (OperationFault::Deleted, "the item was deleted"),
+        };
+        CallError::BadOperation(fault, to_single_line(reason))
+    }
+}
+
+/// A document, and the number of its fields that have a conflict.
+#[derive(ComponentType, Lift)]
+#[component(record)]
+pub struct View {
+    pub body: Vec<u8>,
+    pub conflicts: u32,
+}
+
+pub type WriteParams<'a> = (Option<&'a [u8]>, Request<'a>, Dot<'a>, u64);
+pub type WriteResult = (Result<Vec<u8>, Failure>,);
+pub type ReadResult = (Result<View, String>,);

@@ -1,0 +1,347 @@
+//! Tests tables of JSON documents together with their neighbours. The merge itself is tested in
+//! `reconcilers/built-in/json`.
+
+use kinfold_client::http::Method;
+use serde_json::{Value, json};
+
+use crate::common::http::with_header;
+use crate::common::{
+    Cluster, ClusterConfig, ClusterHandle, Reply, Request, ResponseExt, SharedCluster,
+    concurrently, item_url, wait_for_response,
+};
+
+const TABLE_CONFIG: &str = r#"
+[tables.players]
+reconciler = "json"
+changes = "1h"
+json_schema = { properties = { age = { type = "integer" } } }
+
+[tables.players.reconciler_options.fields]
+"/coins" = "sum"
+"/status" = { order = ["placed", "paid"] }
+
+[tables.orders]
+reconciler = "json"
+reconciler_options = { on_delete = "delete-wins" }
+
+[tables.forgetful]
+reconciler = "json"
+max_actors = 1
+
+[tables.users]
+reconciler = "json"
+consistency = "strict"
+indexes = { by_city = "/city" }
+reconciler_options = { fields = { "/status" = { order = ["placed", "paid"] } } }
+
+[tables.plain]
+"#;
+const MERGE_PATCH: &str = "application/merge-patch+json";
+const JSON_PATCH: &str = "application/json-patch+json";
+
+fn shared_cluster() -> ClusterHandle {
+    static CLUSTER: SharedCluster = SharedCluster::new();
+    CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
+}
+
+fn patch(path: &str, media_type: &str, body: Value) -> Request {
+    with_header(
+        Request::new(Method::PATCH, path).body(body.to_string()),
+        "content-type",
+        media_type,
+    )
+}
+
+fn put(path: &str, document: Value) -> Request {
+    Request::put(path, document.to_string())
+}
+
+fn after(read: &Reply, request: Request) -> Request {
+    with_header(request, "kinfold-context", &read.context_token())
+}
+
+fn read(cluster: &Cluster, path: &str) -> Reply {
+    cluster.client(0).get(path).assert_status(200)
+}
+
+fn body(reply: &Reply) -> Value {
+    reply.json().expect("JSON")
+}
+
+#[test]
+fn concurrent_saves_merge_by_field_and_show_their_conflicts() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "ada"));
+    let send = |node: usize, request| cluster.client(node).send(request);
+    send(0, Request::put(&path, "\u{feff}{\"coins\":10,\"name\":\"A\",\"old\":1}"))
+        .assert_status(204);
+    let start = read(&cluster, &path);
+    assert_eq!(start.header("kinfold-conflicts"), None);
+    let own =
+        send(1, after(&start, put(&path, json!({"coins": 15, "name": "Ada"})))).assert_status(204);
+    send(2, after(&start, put(&path, json!({"coins": 7, "name": "Anne", "old": 1, "age": 36}))))
+        .assert_status(204);
+    send(0, after(&own, put(&path, json!({"coins": 16, "name": "Ada"})))).assert_status(204);
+
+    let merged = read(&cluster, &path);
+    assert_eq!(body(&merged), json!({"age": 36, "coins": 13, "name": "Anne"}));
+    assert_eq!(merged.header("kinfold-conflicts"), Some("1"));
+    let conflicts = read(&cluster, &format!("{path}?view=conflicts"));
+    assert_eq!(body(&conflicts), json!([{"path": "/name", "values": ["Anne", "Ada"]}]));
+    let scan = body(&read(&cluster, "/v1/tables/players/items"));
+    assert!(scan["items"].as_array().unwrap().iter().any(|item| item["conflicts"] == 1), "{scan}");
+
+    let resolved = send(1, after(&conflicts, patch(&path, MERGE_PATCH, json!({"name": "Anne"}))))
+        .assert_status(200);
+    assert_eq!((body(&resolved), resolved.header("kinfold-conflicts")), (body(&merged), None));
+}
+
+#[test]
+fn simultaneous_retries_add_to_a_sum_once() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "retried"));
+    cluster.client(0).send(put(&path, json!({"coins": 0}))).assert_status(204);
+    let start = read(&cluster, &path);
+    for round in 0..10 {
+        concurrently(0..3, |node| {
+            let request = after(&start, patch(&path, MERGE_PATCH, json!({"coins": 1})));
+            let request = with_header(request, "idempotency-key", &format!("round-{round}"));
+            wait_for_response(200, || cluster.client(node).send(request.clone()));
+        });
+    }
+    assert_eq!(body(&read(&cluster, &path)), json!({"coins": 10}));
+}
+
+#[test]
+fn bad_writes_change_nothing_in_either_table_type() {
+    let cluster = shared_cluster();
+    for table in ["players", "users"] {
+        let (client, path) = (cluster.client(1), item_url(table, "careful"));
+        client.send(put(&path, json!({"a": 1}))).assert_status(204);
+        let partly_valid =
+            json!([{"op": "remove", "path": "/a"}, {"op": "test", "path": "/b", "value": 1}]);
+        for (request, status, code, place) in [
+            (Request::put(&path, "{\"a\":2,}"), 400, "bad_operation", "byte 7"),
+            (Request::put(&path, "{\"a\":2,\"a\":3}"), 400, "bad_operation", "\"a\""),
+            (Request::put(&path, "[".repeat(100_000)), 400, "bad_operation", "deep"),
+            (patch(&path, JSON_PATCH, json!({"a": 2})), 400, "bad_operation", "an array"),
+            (patch(&path, JSON_PATCH, partly_valid), 409, "operation_refused", "operation 1"),
+            (patch(&path, MERGE_PATCH, json!({"status": "lost"})), 422, "value_refused", "/status"),
+            (
+                patch(&path, "application/json", json!({})),
+                415,
+                "unsupported_media_type",
+                MERGE_PATCH,
+            ),
+        ] {
+            let detail = client.send(request).assert_error(status, code);
+            assert!(detail.contains(place), "{table}: {detail}");
+        }
+        assert_eq!(read(&cluster, &path).text(), r#"{"a":1}"#);
+    }
+    let client = cluster.client(0);
+    client
+        .send(patch(&item_url("players", "careful"), MERGE_PATCH, json!({"age": "old"})))
+        .assert_error(422, "value_refused");
+    let detail = client
+        .send(patch(&item_url("plain", "k"), MERGE_PATCH, json!({})))
+        .assert_error(405, "method_not_allowed");
+    assert!(detail.contains("--reconciler json"), "{detail}");
+}
+
+#[test]
+fn version_that_is_too_old_needs_a_merge_patch() {
+    let (cluster, path) = (shared_cluster(), item_url("forgetful", "old"));
+    cluster.client(0).send(put(&path, json!({"a": 0, "b": 0}))).assert_status(204);
+    let start = read(&cluster, &path);
+    cluster.client(1).send(patch(&path, MERGE_PATCH, json!({"a": 1}))).assert_status(200);
+    cluster
+        .client(2)
+        .send(after(&start, put(&path, json!({"a": 0, "b": 1}))))
+        .assert_error(409, "version_too_old");
+    let patched = cluster.client(2).send(after(&start, patch(&path, MERGE_PATCH, json!({"b": 1}))));
+    assert_eq!(body(&patched.assert_status(200)), json!({"a": 1, "b": 1}));
+}
+
+#[test]
+fn edit_brings_a_deleted_document_back_unless_deletes_win() {
+    let cluster = shared_cluster();
+    let send = |node: usize, request| cluster.client(node).send(request);
+    let [kept, gone] = ["players", "orders"].map(|table| item_url(table, "deleted"));
+    let [kept_read, gone_read] = [&kept, &gone].map(|path| {
+        send(0, put(path, json!({"a": 1}))).assert_status(204);
+        let start = read(&cluster, path);
+        send(1, after(&start, Request::delete(path))).assert_status(204);
+        start
+    });
+    send(2, after(&kept_read, put(&kept, json!({"a": 1, "b": 1})))).assert_status(204);
+    assert_eq!(body(&read(&cluster, &kept)), json!({"a": 1, "b": 1}));
+
+    let stale_put =
+        || send(2, after(&gone_read, put(&gone, json!({"a": 2})))).assert_error(404, "not_found");
+    stale_put();
+    send(0, patch(&gone, MERGE_PATCH, json!({"a": 2}))).assert_error(404, "not_found");
+    let absent = cluster.client(0).get(&gone).assert_status(404);
+    let created = send(1, after(&absent, put(&gone, json!({"b": 1})))).assert_status(204);
+    send(0, patch(&gone, MERGE_PATCH, json!({"c": 1}))).assert_status(200);
+    send(2, after(&created, put(&gone, json!({"b": 2})))).assert_status(204);
+    stale_put();
+    assert_eq!(body(&read(&cluster, &gone)), json!({"b": 2, "c": 1}));
+
+    // The delete has not seen the patch.
+    let deleted = send(0, after(&created, Request::delete(&gone))).assert_status(204);
+    assert_eq!(deleted.header("kinfold-warning"), None);
+    cluster.client(1).get(&gone).assert_status(404);
+    send(2, put(&gone, json!({"d": 1}))).assert_status(204);
+    assert_eq!(body(&read(&cluster, &gone)), json!({"d": 1}));
+}
+
+#[test]
+fn strict_table_accepts_patches_and_indexes_them() {
+    let (cluster, path) = (shared_cluster(), item_url("users", "ada"));
+    let client = cluster.client(0);
+    client.send(put(&path, json!({"old": 1}))).assert_status(204);
+    client.send(put(&path, json!({"city": "Rome"}))).assert_status(204);
+    let start = read(&cluster, &path);
+    let patched = client
+        .send(after(&start, patch(&path, MERGE_PATCH, json!({"city": "Oslo"}))))
+        .assert_status(200);
+    assert_eq!(body(&patched), json!({"city": "Oslo"}));
+    client.send(after(&start, put(&path, json!({})))).assert_error(412, "precondition_failed");
+    assert_eq!(read(&cluster, &format!("{path}?view=conflicts")).text(), "[]");
+    crate::common::wait_until("the index has the patched field", || {
+        cluster.nodes[1].cli(&["query", "users", "by_city", "Oslo"]).text().contains("ada")
+    });
+}
+
+#[test]
+fn batches_and_the_cli_patch_documents() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "batched"));
+    cluster.nodes[0].cli(&["patch", "players", "batched", r#"{"tags":["a"]}"#]).assert_exit_code(0);
+    let context = read(&cluster, &path).context_token();
+    let prepend = r#"[{"op":"add","path":"/tags/0","value":"b"}]"#;
+    assert_eq!(
+        cluster.nodes[1].cli(&["patch", "players", "batched", prepend]).json(),
+        json!({"tags": ["b", "a"]})
+    );
+    let requests = json!({"requests": [
+        {"operation": {"table": "players", "partition_key": "batched", "context": context, "body": [{"op": "remove", "path": "/tags/0"}]}},
+        {"put": {"table": "users", "partition_key": "batched", "value": {"b": 1, "a": 1}}},
+    ]});
+    let request = with_header(
+        Request::post("/v1/batch", requests.to_string()),
+        "content-type",
+        "application/json",
+    );
+    cluster.client(2).send(request).assert_status(200);
+    assert_eq!(body(&read(&cluster, &path)), json!({"tags": ["b"]}));
+    assert_eq!(read(&cluster, &item_url("users", "batched")).text(), r#"{"a":1,"b":1}"#);
+}
+
+fn change_table(cluster: &Cluster, table: &str, settings: Value) -> Reply {
+    cluster.client(0).send(patch(&format!("/v1/tables/{table}"), "application/json", settings))
+}
+
+#[test]
+fn table_of_plain_values_switches_with_its_siblings() {
+    let cluster = shared_cluster();
+    let client = cluster.client(0);
+    for (table, settings) in [("from-lww", json!({"reconciler": "lww"})), ("from-none", json!({}))]
+    {
+        let [single, siblings, text] =
+            ["single", "siblings", "text"].map(|key| item_url(table, key));
+        client.create_table(table, settings.clone());
+        client.write(&format!("{single}?w=all"), r#"{ "b": 1.0, "a": 1 }"#);
+        client.write(&format!("{text}?w=all"), "not JSON");
+        if table == "from-none" {
+            client.write(&siblings, r#"{"a":1}"#);
+            client.write(&siblings, r#"{"b":1}"#);
+        }
+        let before = read(&cluster, &single);
+
+        let rejection =
+            change_table(&cluster, table, json!({"reconciler": "json"})).assert_status(409).text();
+        assert!(
+            rejection.contains("1 could not be read any more") && rejection.contains("items/text"),
+            "{rejection}"
+        );
+        client.delete(&format!("{text}?w=all")).assert_status(204);
+        change_table(&cluster, table, json!({"reconciler": "json"})).assert_status(200);
+        cluster.wait_for_table(table, &json!({"reconciler": "json"}));
+
+        wait_for_response(200, || client.send(patch(&single, MERGE_PATCH, json!({"c": 1}))));
+        wait_for_response(204, || client.send(after(&before, put(&single, json!({"a": 2})))));
+        assert_eq!(body(&read(&cluster, &single)), json!({"a": 2, "c": 1}));
+        if table == "from-none" {
+            assert_eq!(
+                body(&wait_for_response(200, || client.get(&siblings))),
+                json!({"a": 1, "b": 1})
+            );
+        }
+        change_table(&cluster, table, json!({"reconciler": "lww"}))
+            .assert_error(409, "needs_confirm");
+    }
+}
+
+#[test]
+fn options_are_validated_and_tried_on_stored_items() {
+    let (cluster, path) = (shared_cluster(), item_url("tuned", "k"));
+    let client = cluster.client(0);
+    client.create_table("tuned", json!({"reconciler": "json"}));
+    let change = |settings| change_table(&cluster, "tuned", settings);
+    let detail = change(json!({"reconciler_options": {"fields": {"n": "max"}}}))
+        .assert_error(422, "invalid_table");
+    assert!(detail.contains("reconciler_options: fields: \"n\": a JSON Pointer"), "{detail}");
+    let detail = change_table(
+        &cluster,
+        "plain",
+        json!({"reconciler": "lww", "reconciler_options": {"n": 1}}),
+    );
+    assert!(detail.assert_error(422, "invalid_table").contains("takes no options"));
+
+    client.send(put(&path, json!({"n": 0}))).assert_status(204);
+    let start = read(&cluster, &path);
+    for n in [9, 1] {
+        client
+            .send(after(&start, put(&format!("{path}?w=all"), json!({"n": n}))))
+            .assert_status(204);
+    }
+    assert_eq!(body(&read(&cluster, &path)), json!({"n": 1}));
+    let options = json!({"fields": {"/n": "max"}});
+    change(json!({"reconciler_options": options})).assert_error(409, "needs_confirm");
+    let etag = read(&cluster, &path).header("etag").map(str::to_owned);
+    let arguments =
+        ["table", "set", "tuned", "--reconciler-options", &options.to_string(), "--yes"];
+    cluster.nodes[0].cli(&arguments).assert_exit_code(0);
+    cluster.wait_for_table("tuned", &json!({"reconciler_options": options}));
+    let tuned = read(&cluster, &path);
+    assert_eq!(body(&tuned), json!({"n": 9}));
+    assert_ne!(tuned.header("etag"), etag.as_deref());
+}
+
+#[test]
+fn backups_and_copies_keep_documents_and_options() {
+    let (cluster, dir) = (shared_cluster(), tempfile::tempdir().unwrap());
+    let (client, path) = (cluster.client(0), item_url("saved", "k"));
+    let cli = |arguments: &[&str]| cluster.nodes[0].cli(arguments).assert_exit_code(0);
+    let options = json!({"fields": {"/n": "max"}});
+    client.create_table("saved", json!({"reconciler": "json", "reconciler_options": options}));
+    client.send(put(&path, json!({"n": 0}))).assert_status(204);
+    let start = read(&cluster, &path);
+    for n in [9, 1] {
+        client.send(after(&start, put(&path, json!({"n": n})))).assert_status(204);
+    }
+    let file = dir.path().join("backup.db").display().to_string();
+    cli(&["backup", &file, "--table", "saved"]);
+
+    client.send(patch(&path, MERGE_PATCH, json!({"n": 2, "later": true}))).assert_status(200);
+    cli(&["restore", &file, "--table", "saved", "--key", "k", "--into", "saved"]);
+    cli(&["restore", &file, "--table", "saved", "--as", "restored"]);
+    cli(&["table", "copy", "restored", "copied", "--consistency", "strict", "--switch"]);
+    for table in ["saved", "restored", "copied"] {
+        cluster.wait_for_table(table, &json!({"reconciler_options": options}));
+        assert_eq!(
+            body(&wait_for_response(200, || client.get(&item_url(table, "k")))),
+            json!({"n": 9}),
+            "{table}"
+        );
+    }
+}
