@@ -22,7 +22,7 @@
 //
 // Environment: AT_ONCE (concurrent requests, 32), ROUNDS (after one warm-up round, 5), ROUND_MS (per round, 4000),
 // LONG_RUN_MINUTES (the last phase of `writes`, 15; 0 skips it), TMPDIR (for the data; must be on a disk),
-// STREAMS (for `idle-streams`, 500).
+// STREAMS (for `idle-streams`, 500), EARLIER (for `merges`, the binary of an earlier release to measure too).
 
 import { basename } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";

@@ -24,10 +24,6 @@ json_schema = { properties = { age = { type = "integer" } } }
 reconciler = "json"
 reconciler_options = { on_delete = "delete-wins" }
 
-[tables.forgetful]
-reconciler = "json"
-max_actors = 1
-
 [tables.users]
 reconciler = "json"
 consistency = "strict"
@@ -149,15 +145,14 @@ fn bad_writes_change_nothing_in_either_table_type() {
 
 #[test]
 fn version_that_is_too_old_needs_a_merge_patch() {
-    let (cluster, path) = (shared_cluster(), item_url("forgetful", "old"));
-    cluster.client(0).send(put(&path, json!({"a": 0, "b": 0}))).assert_status(204);
+    let (cluster, path) = (shared_cluster(), item_url("orders", "old"));
+    let send = |request| cluster.client(0).send(request);
+    send(put(&path, json!({"a": 0, "b": 0}))).assert_status(204);
+    send(patch(&path, MERGE_PATCH, json!({"a": "x".repeat(600_000)}))).assert_status(200);
     let start = read(&cluster, &path);
-    cluster.client(1).send(patch(&path, MERGE_PATCH, json!({"a": 1}))).assert_status(200);
-    cluster
-        .client(2)
-        .send(after(&start, put(&path, json!({"a": 0, "b": 1}))))
-        .assert_error(409, "version_too_old");
-    let patched = cluster.client(2).send(after(&start, patch(&path, MERGE_PATCH, json!({"b": 1}))));
+    send(patch(&path, MERGE_PATCH, json!({"a": 1}))).assert_status(200);
+    send(after(&start, put(&path, body(&start)))).assert_error(409, "version_too_old");
+    let patched = send(after(&start, patch(&path, MERGE_PATCH, json!({"b": 1}))));
     assert_eq!(body(&patched.assert_status(200)), json!({"a": 1, "b": 1}));
 }
 

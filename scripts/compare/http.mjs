@@ -20,7 +20,7 @@ function connection(host) {
  * is 2xx. A response body needs a Content-Length. Node's HTTP client is slower than the servers, so it would be the
  * bottleneck and each workload would be measured at a different load.
  */
-export function sender(method, url, body, headers = {}) {
+export function sender(method, url, body, headers = {}, onHead = (head) => {}) {
   const [, host, path] = /^http:\/\/([^/]+)(.*)$/.exec(url);
   let head = `${method} ${path || "/"} HTTP/1.1\r\ncontent-length: ${body?.length ?? 0}\r\nhost: ${host}\r\n`;
   for (const name in headers) head += `${name}: ${headers[name]}\r\n`;
@@ -36,6 +36,7 @@ export function sender(method, url, body, headers = {}) {
         const fields = response.slice(0, start);
         if (start < 4 || response.length < start + Number(/content-length: (\d+)/i.exec(fields)?.[1] ?? 0)) return;
         /connection: close/i.test(fields) ? socket.end() : idle.get(host).push(socket);
+        onHead(fields);
         if (response[9] === "2") resolve(response.slice(start));
         else reject(Object.assign(new Error(`${url}: ${response}`), { status: Number(response.slice(9, 12)) }));
       };

@@ -15,9 +15,13 @@ sets = { reconciler = "or-set" }
 maps = { reconciler = "lww-map" }
 stock = { reconciler = "counter", consistency = "strict" }
 `;
+/** Earlier releases lack this data type. */
+const DOCUMENTS_CONFIG = 'documents = { reconciler = "json" }\n';
 const SHORT_RUN = { rounds: 3, durationMs: 1000 };
 /** Enough items that concurrent requests rarely use the same one. */
 const MANY_ITEMS = 2000;
+/** Enough documents that reading them in turn never hits the result cache. */
+const UNCACHED_ITEMS = 4000;
 /** Large items are slow to create, so there is only one per connection. */
 const FEW_ITEMS = 32;
 /** Overload and timeouts are counted. Any other error ends the run. */
@@ -29,15 +33,22 @@ const elements = (count) => range(count).map(element);
 const CART = Object.fromEntries(range(10).map((number) => [`product-${number}`, 1]));
 const CART_JSON = JSON.stringify(CART);
 const LARGE_JSON = JSON.stringify(elements(10_000));
+/** Returns a document of 2 kB and 40 fields, of which one depends on `id`. */
+const profile = (id) =>
+  JSON.stringify({ ...Object.fromEntries(elements(39).map((name) => [name, "v".repeat(28)])), visits: id });
 const FIELDS = range(1000).map((number) => [element(number), number]);
 
 /**
  * A request to kinfold, and the closest Redis command if there is one.
- * @typedef {{method: string, body?: string, redis?: unknown[]}} Request The Redis command omits its key.
+ * @typedef {{method: string, body?: string, redis?: unknown[], hasContext?: boolean, isRouted?: boolean}} Request
+ * The Redis command omits its key. `hasContext` sends the context of the item's last write. `isRouted` sends the
+ * request to the item's first primary, as the client libraries do.
  */
 const get = (redis) => ({ method: "GET", redis });
 const put = (body, redis) => ({ method: "PUT", body, redis });
 const operate = (operation, redis) => ({ method: "POST", body: JSON.stringify(operation), redis });
+const overwrite = (body) => ({ ...put(body), hasContext: true });
+const routed = ({ method, body }) => ({ method, body, isRouted: true });
 const PUT_CART = put(CART_JSON, ["SET", CART_JSON]);
 const INCREMENT = operate({ add: 1 }, ["INCR"]);
 
@@ -52,6 +63,8 @@ const NEW_ITEMS = items("raw", "new", Infinity);
 const COUNTERS = items("counts", "k", MANY_ITEMS, INCREMENT);
 const HOT_COUNTER = items("counts", "hot", 1, INCREMENT);
 const SIBLINGS = ["x", "y", "z"].map((product) => put(JSON.stringify({ ...CART, [product]: 1 })));
+const profiles = (table) => items(table, "p", UNCACHED_ITEMS, overwrite(profile(0)));
+const DOCUMENTS = profiles("documents");
 const LARGE_SETS = sets(10_000);
 const MAPS = items("maps", "k", FEW_ITEMS, operate({ set: Object.fromEntries(FIELDS) }, ["HSET", ...FIELDS.flat()]));
 
@@ -67,10 +80,13 @@ const addToSet = (id) => operate({ add: element(5) }, ["SADD", element(10_000 + 
 const GROUPS = [
   [
     ["plain put", NEW_ITEMS, () => PUT_CART],
+    ["plain overwrite", items("raw", "o", MANY_ITEMS, overwrite(CART_JSON)), () => overwrite(CART_JSON)],
     ["lww overwrite without a context", items("lww", "k", MANY_ITEMS, PUT_CART), () => put(CART_JSON)],
     ["counter add", COUNTERS, () => INCREMENT],
+    ["counter add at the first primary", COUNTERS, () => routed(INCREMENT)],
     ["or-cart add", items("carts", "k", MANY_ITEMS), () => operate({ add: "apple" }, ["HINCRBY", "apple", 1])],
     ["hot counter add", HOT_COUNTER, () => INCREMENT],
+    ["hot counter add at the first primary", HOT_COUNTER, () => routed(INCREMENT)],
     ["hot strict counter add", items("stock", "hot", 1), () => operate({ add: 1 })],
     ["hot lww overwrite", items("lww", "hot", 1), (id) => put(`"${id}"`, ["SET", id])],
     ["add to a set of 10", sets(10), () => operate({ add: element(5) })],
@@ -85,6 +101,15 @@ const GROUPS = [
     ["get a set of 10,000", LARGE_SETS, () => get(["SMEMBERS"])],
   ],
   [
+    ["lww overwrite of 2 kB", profiles("lww"), (id) => overwrite(profile(id))],
+    ["json put of 2 kB", DOCUMENTS, (id) => overwrite(profile(id))],
+    ["json patch of 2 kB", items("documents", "q", MANY_ITEMS, put(profile(0))), (id) => operate({ visits: id })],
+  ],
+  [
+    ["plain get of 2 kB", profiles("raw"), () => get()],
+    ["uncached json get of 2 kB", DOCUMENTS, () => get()],
+  ],
+  [
     ["plain put of 200 kB", NEW_ITEMS, () => put(LARGE_JSON)],
     // This runs after the reads of the same sets, which it grows in Redis.
     ["add to a set of 10,000", LARGE_SETS, addToSet],
@@ -93,23 +118,35 @@ const GROUPS = [
 
 let lastId = 0;
 
-async function startKinfoldSystem(program) {
-  const { nodes, urls } = await startDefaultNodes(program, { config: CONFIG });
-  const nextUrl = roundRobin(urls);
-  const execute = (table, key, { method, body }, query = "") => {
-    const url = `${nextUrl()}/v1/tables/${table}/items/${key}${method === "POST" ? "/operations" : ""}${query}`;
+async function startKinfoldSystem(program, isEarlier = false) {
+  const { nodes, urls } = await startDefaultNodes(program, {
+    config: CONFIG + (isEarlier ? "" : DOCUMENTS_CONFIG),
+  });
+  const [nextUrl, contexts, primaries] = [roundRobin(urls), new Map(), new Map()];
+  const findPrimary = async (item) => {
+    const ring = JSON.parse(await send("GET", `${urls[0]}/v1/cluster/ring/${item}`));
+    return primaries.set(item, `http://${ring.preference_list[0].address}`).get(item);
+  };
+  const execute = async (table, key, { method, body, hasContext, isRouted }, query = "") => {
+    const item = `${table}/${key}`;
+    const node = isRouted ? (primaries.get(item) ?? (await findPrimary(item))) : nextUrl();
+    const url = `${node}/v1/tables/${table}/items/${key}${method === "POST" ? "/operations" : ""}${query}`;
     if (method === "GET") return send(method, url);
     const headers = { "content-type": "application/json", "idempotency-key": ++lastId, prefer: "return=minimal" };
-    return send(method, url, body, headers);
+    if (!hasContext) return send(method, url, body, headers);
+    if (contexts.get(item)) headers["kinfold-context"] = contexts.get(item);
+    return send(method, url, body, headers, (head) => contexts.set(item, /kinfold-context: (\S+)/.exec(head)?.[1]));
   };
-  return { suffix: "", members: nodes, isRedis: false, execute, created: new Set() };
+  const supports = ({ table }) => !isEarlier || table !== "documents";
+  return { suffix: isEarlier ? ", earlier" : "", members: nodes, isRedis: false, supports, execute, created: new Set() };
 }
 
 async function startRedisSystem(program) {
   const { name, members, read, write } = await startRedis(program);
   const execute = (table, key, { method, redis: [command, ...args] }) =>
     (method === "GET" ? read : write)([command, `${table}:${key}`, ...args]);
-  return { suffix: `, ${name}`, members, isRedis: true, execute, created: new Set() };
+  const supports = (_, request) => request.redis;
+  return { suffix: `, ${name}`, members, isRedis: true, supports, execute, created: new Set() };
 }
 
 /** Creates the items, unless an earlier workload has. */
@@ -123,14 +160,17 @@ async function create(system, items) {
       for (const request of setup) await system.execute(table, prefix + number, request, "?w=all&timeout_ms=60000");
     }
   };
-  await Promise.all(range(count === MANY_ITEMS ? 32 : 2).map(work));
+  await Promise.all(range(count >= MANY_ITEMS ? 32 : 2).map(work));
 }
 
 /** @returns {import("./measure.mjs").Workload} */
 function workloadOf(system, name, { table, prefix, count }, nextRequest) {
+  // Two concurrent writes with one context would conflict, so such workloads use the items in turn.
+  const isInTurn = nextRequest(0).hasContext || count === UNCACHED_ITEMS;
+  let turn = 0;
   const request = () => {
     const id = ++lastId;
-    const key = prefix + (count === Infinity ? id : Math.floor(Math.random() * count));
+    const key = prefix + (count === Infinity ? id : isInTurn ? turn++ % count : Math.floor(Math.random() * count));
     return system.execute(table, key, nextRequest(id)).catch((error) => {
       if (OVERLOAD_STATUSES.includes(error.status)) return FAILED;
       throw error;
@@ -167,12 +207,13 @@ export async function compareMerges(program, filters, isShort) {
   if (groups.length === 0) throw new Error(`no workload name contains ${filters.join(" or ")}`);
   const redisProgram = findRedis();
   const systems = [await startKinfoldSystem(program)];
+  if (process.env.EARLIER) systems.push(await startKinfoldSystem(process.env.EARLIER, true));
   if (redisProgram) systems.push(await startRedisSystem(redisProgram));
 
   for (const [baseline, ...others] of groups) {
     const workloads = [];
     for (const [name, items, nextRequest] of [baseline, ...others.filter(isSelected)]) {
-      for (const system of systems.filter((it) => !it.isRedis || nextRequest(0).redis)) {
+      for (const system of systems.filter((it) => it.supports(items, nextRequest(0)))) {
         await create(system, items);
         workloads.push(workloadOf(system, name, items, nextRequest));
       }

@@ -191,7 +191,7 @@ fn assert_matches_release(cluster: &Cluster, expected: &Value) {
             names => names.as_array().expect("names").clone(),
         };
         // Built-in modules that later releases added are available too.
-        expected_modules.extend(["counter", "list", "text", "yjs"].map(Value::from));
+        expected_modules.extend(["counter", "json", "list", "text", "yjs"].map(Value::from));
         expected_modules.sort_by_key(Value::to_string);
         expected_modules.dedup();
         assert_eq!(names(&reconcilers["reconcilers"], "name"), expected_modules);

@@ -23,8 +23,9 @@ use kinfold_protocol::effect::{
 
 use crate::laws::{self, Counterexample, Samples, Verdict};
 use crate::registry::describe_module;
+pub use crate::wasm::CallError;
 use crate::wasm::{
-    CallContext, CallError, ConfiguredModule, InvalidModule, LoadedModule, MergeOutcome, Sandbox,
+    CallContext, ConfiguredModule, InvalidModule, LoadedModule, MergeOutcome, Sandbox,
     SandboxError, SandboxLimits, run_blocking, take_debug_output, thread_fuel_consumed,
 };
 

@@ -7,6 +7,7 @@
 mod release_0_4;
 mod release_0_5;
 mod release_0_6;
+mod release_0_7;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -275,6 +276,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let mut bytes = Vec::new();
         row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
         lines.push(("row changed-expiry".into(), hex(&bytes)));
+        lines.extend(
+            release_0_7::documents(version).map(|(name, bytes)| (name.into(), hex(&bytes))),
+        );
     }
     if version >= 8 {
         let membership = release_0_6::persisted_membership();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kinfold_cluster::catalog::{CatalogChange, Table};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
-use kinfold_reconcile::wasm::CallError;
+use kinfold_reconcile::dry_run::CallError;
 
 use crate::admin::error::map_join_error;
 use crate::dry_run::{Preflight, invalid_module_error, load_module_bytes};

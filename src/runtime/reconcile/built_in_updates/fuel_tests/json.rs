@@ -73,16 +73,16 @@ fn measure(build: &Build, shape: Shape, count: usize) -> [u64; 3] {
 fn fuel_is_linear_up_to_the_default_size_limit() {
     let build = Build::latest("json");
     for (shape, count) in [(FIELDS, 40_000), (RECORDS, 20_000), (NUMBERS, 140_000)] {
-        let [tiny, small, large] =
-            [count / 500, count / 10, count].map(|count| measure(&build, shape, count));
+        let [tiny, small, half, full] =
+            [500, 10, 2, 1].map(|divisor| measure(&build, shape, count / divisor));
         println!(
-            "{} bytes: {tiny:?}, {small:?}, {large:?} fuel; peak {:?}",
-            shape(count, 0).len(),
-            build.module.peak_usage()
+            "{} bytes: {full:?} fuel; a tenth: {small:?}; a 500th: {tiny:?}",
+            shape(count, 0).len()
         );
+        // The smaller documents fit the arena, whose allocations are cheaper.
         assert!(
-            small.iter().zip(large).all(|(small, large)| large < 13 * small),
-            "{small:?}, {large:?}"
+            half.iter().zip(full).all(|(half, full)| full < half * 22 / 10),
+            "{half:?}, {full:?}"
         );
     }
 }

@@ -118,6 +118,7 @@ fn data_loss_record_keeps_its_encoding() {
 
     let loss = DataLoss { possible_tables: [TableId(4)].into(), ..loss };
     let pinned = [&pinned[..], &[1, 4]].concat();
+    let mut log = DataLossLog::default();
     log.load(&pinned);
     assert_eq!(*log.loss(), loss);
     assert_eq!(format::encode(&loss, 9), Ok(pinned));
