@@ -83,7 +83,9 @@ def replace_ports(markdown: str, cluster: list[str]) -> str:
     return ADDRESS.sub(lambda match: addresses[match[0]], markdown)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/strict-tables.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/quickstart.md", "docs/json-documents.md", "docs/strict-tables.md"]
+)
 def test_examples_run_as_printed(page: str, cluster: list[str], shell: Shell) -> None:
     run_page(replace_ports((REPOSITORY / page).read_text(encoding="utf-8"), cluster), shell)
 

@@ -14,7 +14,7 @@ use crate::probe::{BoxedViolation, CaseOutcome, check_merge_laws};
 use crate::samples::{GENERIC_SAMPLES, Samples};
 use crate::shrink::shrink;
 use crate::subject::{
-    Answer, Event, Failure, Item, Kind, Limit, Outcome, Sibling, Subject, Usage, View,
+    Answer, Dot, Event, Failure, Item, Kind, Limit, Outcome, Sibling, Subject, Usage, View,
 };
 use crate::tell::{Counterexample, counterexample};
 
@@ -142,6 +142,23 @@ impl Subject for CountingSubject<'_> {
         let applied = self.subject.apply(item, state, operation, event);
         self.count(applied.as_ref().ok().map(Vec::len));
         applied
+    }
+
+    fn is_editable(&self) -> bool {
+        self.subject.is_editable()
+    }
+
+    fn edit(
+        &self,
+        item: &Item,
+        state: &[u8],
+        document: &[u8],
+        unseen: &[Dot],
+        event: &Event,
+    ) -> Result<Vec<u8>, Failure> {
+        let edited = self.subject.edit(item, state, document, unseen, event);
+        self.count(edited.as_ref().ok().map(Vec::len));
+        edited
     }
 
     fn render(&self, state: &[u8]) -> Result<View, Failure> {

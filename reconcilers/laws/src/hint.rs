@@ -126,7 +126,9 @@ pub(crate) fn hint(
         Some((parse(left)?, parse(right)?))
     });
     if violation.law == Law::DataType {
-        return violation.left.formula.contains("apply(").then_some(NON_INFLATIONARY_HINT);
+        let formula = &violation.left.formula;
+        return (formula.contains("apply(") || formula.contains("edit("))
+            .then_some(NON_INFLATIONARY_HINT);
     }
     detect_mean(&runner, &values)
         .or_else(|| detect_concatenation(&runner, &values))
