@@ -80,12 +80,19 @@ impl ModuleRegistry for BuiltIns {
         NoModules.inspect(bytes, check)
     }
 
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError> {
+        NoModules.inspect_use(bytes, check)
+    }
+
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
         NoModules.new_dry_run_sandbox()
     }
 
-    fn stats(&self, digest: Digest) -> ModuleStats {
-        self.sandbox.get_module(digest).map(|module| module.stats()).unwrap_or_default()
+    fn stats(&self, digest: Digest, is_selected: &dyn Fn(&str) -> bool) -> ModuleStats {
+        self.sandbox
+            .get_module(digest)
+            .map(|module| module.table_stats(is_selected))
+            .unwrap_or_default()
     }
 
     fn log_entries(&self, _: Digest) -> Vec<LogEntry> {

@@ -5,22 +5,30 @@
 //! code is 0 only if some cases ran and none violated a law.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use clap::Args;
 use kinfold_api::reconcilers::MAX_MODULE_BYTES;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
+use kinfold_base::text;
 use kinfold_cluster::catalog::{ModuleKind, ModuleOptions};
 use kinfold_reconcile::laws::{
     self, Counterexample, DEFAULT_CASES, Report, Samples, SamplesError, Settings, Verdict,
 };
 use kinfold_reconcile::user_cache;
-use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
+use kinfold_reconcile::wasm::{
+    ConfiguredModule, InvalidModule, LoadedModule, Sandbox, SandboxError, SandboxLimits, link_wasi,
+};
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::error::CliError;
 use super::table::read_options;
-use super::{GlobalArgs, item};
+use super::{GlobalArgs, item, output};
+
+/// The number of skipped sample files that a report names.
+const MAX_NAMED_SAMPLES: usize = 10;
 
 const EXAMPLES: &str = "\
 Replicas merge siblings in any order, in any grouping and more than once. A module that
@@ -45,9 +53,9 @@ pub struct CheckArgs {
     /// module's own samples
     #[arg(long, value_name = "DIR")]
     samples: Option<PathBuf>,
-    /// Number of test cases
-    #[arg(long, default_value_t = DEFAULT_CASES)]
-    cases: u64,
+    /// Number of test cases [default: 1000, or as many as a slow module completes in some seconds]
+    #[arg(long)]
+    cases: Option<u64>,
     /// Random seed, to reproduce an earlier run
     #[arg(long)]
     seed: Option<u64>,
@@ -77,22 +85,73 @@ struct LawCheckResult<'a> {
     elapsed_us: u64,
 }
 
-/// Runs the property tests of a merge module (the law check), blocking the current thread.
-pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
-    let output = global_args.output();
-    let bytes = item::read_input(Some(&args.file))?;
+/// Reads a module file, and links its WASI imports as an upload would.
+pub fn read_module(file: &Path) -> Result<Bytes, CliError> {
+    let bytes = item::read_input(Some(file))?;
     if bytes.len() as u64 > MAX_MODULE_BYTES {
         return Err(CliError::Usage(format!(
             "{} has {} bytes, but the module size limit is {MAX_MODULE_BYTES}; strip the debug \
              information",
-            args.file.display(),
+            file.display(),
             bytes.len()
         )));
     }
-    let samples = match &args.samples {
-        Some(dir) => Samples::from_dir(dir).map_err(CheckError::from)?,
-        None => Samples::Module,
-    };
+    let linked = link_wasi(bytes.into())
+        .map_err(|source| CheckError::Invalid { file: file.to_owned(), source })?;
+    linked.warning().inspect(|warning| output::warn(warning));
+    Ok(linked.bytes)
+}
+
+/// Reads the files of `--samples`. A JSON file loses the byte order mark that an editor has added.
+pub fn read_samples(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>, SamplesError> {
+    let mut files = Samples::read_files(dir)?;
+    for (_, bytes) in &mut files {
+        if let Ok(json) = text::as_utf8(bytes)
+            && serde_json::from_slice::<IgnoredAny>(&json).is_ok()
+        {
+            *bytes = json.into_owned();
+        }
+    }
+    Ok(files)
+}
+
+/// Converts a table's `reconciler_options`, and fails unless the module accepts them.
+pub fn check_options(
+    sandbox: &Sandbox,
+    module: &LoadedModule,
+    options: Value,
+) -> Result<Option<ModuleOptions>, CliError> {
+    let invalid = |error: &dyn std::fmt::Display| CliError::Usage(format!("--options: {error}"));
+    let options: Option<ModuleOptions> =
+        serde_json::from_value(options).map_err(|error| invalid(&error))?;
+    if let Some(options) = &options {
+        sandbox.check_options(module, options).map_err(|error| invalid(&error))?;
+    }
+    Ok(options)
+}
+
+/// Returns a note for each of the first sample files that a merge function rejects.
+fn skipped_samples(
+    sandbox: &Sandbox,
+    module: ConfiguredModule<'_>,
+    files: &[(PathBuf, Vec<u8>)],
+) -> Vec<String> {
+    let values = files.iter().filter(|_| module.kind() == ModuleKind::Reconciler);
+    let notes = values.filter_map(|(path, value)| {
+        let error = laws::check_value(sandbox, module, value).err()?;
+        Some(format!("{} was skipped: the module {error}", path.display()))
+    });
+    notes.take(MAX_NAMED_SAMPLES).collect()
+}
+
+/// Runs the property tests of a merge module (the law check), blocking the current thread.
+pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
+    let output = global_args.output();
+    let bytes = read_module(&args.file)?;
+    let files = args.samples.as_deref().map(read_samples).transpose().map_err(CheckError::from)?;
+    let samples = files.as_ref().map_or(Samples::Module, |files| {
+        Samples::Given(files.iter().map(|(_, sample)| sample.clone()).collect())
+    });
     let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64());
     let sandbox =
         Sandbox::new(SandboxLimits::default(), user_cache::open()).map_err(CheckError::from)?;
@@ -100,30 +159,20 @@ pub fn run(global_args: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
         .prepare(&bytes)
         .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let options = args.options.as_deref().map_or(Ok(Value::Null), read_options)?;
-    let invalid_options =
-        |error: &dyn std::fmt::Display| CliError::Usage(format!("--options: {error}"));
-    let options: Option<ModuleOptions> =
-        serde_json::from_value(options).map_err(|error| invalid_options(&error))?;
-    if let Some(options) = &options {
-        sandbox
-            .check_options(&prepared_module, options)
-            .map_err(|error| invalid_options(&error))?;
-    }
+    let options = check_options(&sandbox, &prepared_module, options)?;
+    let module = prepared_module.with_options(options.as_ref());
+    let settings = Settings::new(seed, args.cases.unwrap_or(DEFAULT_CASES));
     let clock = SystemClock::new();
     let started_us = clock.now().wall_us;
     let template = "{bar:32} {human_pos} of {human_len} cases, {per_sec}, {eta} left";
-    let bar = output.progress_bar(Some(args.cases), template);
-    let report = laws::check(
-        &sandbox,
-        prepared_module.with_options(options.as_ref()),
-        &samples,
-        Settings::new(seed, args.cases),
-        &mut |completed_cases| {
-            bar.set_position(completed_cases);
-            ControlFlow::Continue(())
-        },
-    );
+    let bar = output.progress_bar(Some(settings.cases), template);
+    let check = if args.cases.is_some() { laws::check } else { laws::check_default };
+    let mut report = check(&sandbox, module, &samples, settings, &mut |completed_cases| {
+        bar.set_position(completed_cases);
+        ControlFlow::Continue(())
+    });
     bar.finish_and_clear();
+    report.notes.extend(skipped_samples(&sandbox, module, &files.unwrap_or_default()));
     let result = LawCheckResult {
         args,
         report,

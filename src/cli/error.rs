@@ -63,7 +63,7 @@ pub enum CliError {
     LawViolated { module: String, law: String, advice: &'static str },
     /// The property tests of a merge module could not run any cases. The reason has already been
     /// printed.
-    #[error("{module} could not be checked: implement samples in the module, or use --samples DIR")]
+    #[error("{module} could not be checked: give the module samples, or use --samples DIR")]
     Unchecked { module: String },
     /// A dry run found that the new module changes read results. The differences have already been
     /// printed.

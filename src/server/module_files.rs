@@ -10,11 +10,11 @@ use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 use kinfold_node::config_file::ConfigModule;
 use kinfold_reconcile::cancellation::{LAW_CHECK_TIMEOUT, run_cancellable};
 use kinfold_reconcile::registry::{Registry, UploadCheck};
-use kinfold_reconcile::wasm::{MAX_MODULE_BYTES, Sandbox};
+use kinfold_reconcile::wasm::{MAX_MODULE_BYTES, Sandbox, link_wasi};
 
 use crate::config::Config;
 
-/// Reads all module files. Fails if one is unreadable, too large or not WebAssembly.
+/// Reads all module files, as an upload would store them. Fails if one is unreadable, too large or not WebAssembly.
 pub(super) fn read_modules(config: &Config) -> anyhow::Result<Vec<ConfigModule>> {
     let mut modules = Vec::new();
     for (name, path) in &config.reconcilers {
@@ -44,7 +44,7 @@ fn read_module(path: &Path) -> anyhow::Result<Bytes> {
     );
     let bytes = std::fs::read(path)?;
     anyhow::ensure!(bytes.starts_with(b"\0asm"), "not a WebAssembly module; {REMEDY}");
-    Ok(bytes.into())
+    Ok(link_wasi(bytes.into())?.bytes)
 }
 
 /// Runs the upload checks on the config's module files, and checks the tables that use them.

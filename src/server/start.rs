@@ -58,6 +58,22 @@ fn storage_error(error: impl std::fmt::Display) -> ModuleError {
     ModuleError::Storage(error.to_string())
 }
 
+fn upload_error(error: UploadError) -> ModuleError {
+    let text = error.to_string();
+    match error {
+        UploadError::Invalid(_) => ModuleError::Invalid(text),
+        UploadError::LawViolation { counterexample, .. } => {
+            ModuleError::LawViolation { text, counterexample }
+        }
+    }
+}
+
+impl RegistryModules {
+    fn next_seed(&self) -> Result<u64, ModuleError> {
+        Ok(self.rng.lock().map_err(storage_error)?.next_u64())
+    }
+}
+
 impl ModuleRegistry for RegistryModules {
     fn loaded_digests(&self) -> Vec<Digest> {
         self.registry.sandbox().stats().into_keys().collect()
@@ -86,27 +102,20 @@ impl ModuleRegistry for RegistryModules {
     }
 
     fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError> {
-        let seed = self.rng.lock().map_err(storage_error)?.next_u64();
-        self.registry.validate_upload(bytes, check, seed).map_err(|error| {
-            let text = error.to_string();
-            match error {
-                UploadError::Invalid(_) => ModuleError::Invalid(text),
-                UploadError::LawViolation { counterexample, .. } => {
-                    ModuleError::LawViolation { text, counterexample }
-                }
-            }
-        })
+        self.registry.validate_upload(bytes, check, self.next_seed()?).map_err(upload_error)
+    }
+
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError> {
+        self.registry.validate_use(bytes, check, self.next_seed()?).map_err(upload_error)
     }
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
-        let limits = self.registry.sandbox().limits().clone();
-        // Candidate modules stay out of the node's cache, which has no size limit.
-        DryRunSandbox::new(limits, None).map_err(storage_error)
+        DryRunSandbox::beside(self.registry.sandbox()).map_err(storage_error)
     }
 
-    fn stats(&self, digest: Digest) -> ModuleStats {
+    fn stats(&self, digest: Digest, is_selected: &dyn Fn(&str) -> bool) -> ModuleStats {
         let loaded_module = self.registry.sandbox().get_module(digest);
-        loaded_module.map(|loaded_module| loaded_module.stats()).unwrap_or_default()
+        loaded_module.map(|module| module.table_stats(is_selected)).unwrap_or_default()
     }
 
     fn log_entries(&self, digest: Digest) -> Vec<LogEntry> {
@@ -383,6 +392,9 @@ pub(super) async fn start(
         is_new_node,
     )
     .await?;
+    if !is_new_node {
+        registry.sandbox().retain_code(&digests);
+    }
     if !digests.is_empty() {
         placeholder.report_phase(StartupPhase::LoadingModules);
         load_modules(registry.clone(), digests).await?;

@@ -3,6 +3,8 @@
 
 mod failures;
 mod module_updates;
+#[cfg(target_os = "linux")]
+mod toolchains;
 
 use std::fs;
 use std::ops::Deref;

@@ -193,7 +193,9 @@ fn law_check_uses_the_values_of_tables_before_it_gives_up() {
     const UNSAMPLED: &str = "test/accounts/unsampled.wasm";
     let cluster = shared_cluster();
     let laws = |reply: crate::common::Reply| reply.assert_status(201).json_body()["laws"].clone();
-    assert_eq!(laws(upload_module(&cluster, "first", "", UNSAMPLED))["verdict"], "unchecked");
+    let unchecked = laws(upload_module(&cluster, "first", "", UNSAMPLED));
+    assert_eq!(unchecked["verdict"], "unchecked");
+    assert!(unchecked["notes"].to_string().contains("expected an IBAN"), "{unchecked}");
 
     upload_module(&cluster, "iban", "", "test/c-bitmap.wasm").assert_status(201);
     let checked = current_digest(&cluster, "iban");
@@ -221,6 +223,68 @@ fn law_check_uses_the_values_of_tables_before_it_gives_up() {
     let laws = laws(upload_module(&cluster, "iban", "?accept=unlawful&confirm=iban", UNSAMPLED));
     assert_eq!(laws["verdict"], "unlawful");
     assert!(!laws.to_string().contains("IBAN"), "the catalog must not quote a stored value");
+}
+
+#[test]
+fn law_check_uses_real_tables_and_keys_at_first_use_upload_dry_run_and_replay() {
+    const BY_KEY: &str = "test/accounts/by_key.wasm";
+    let cluster = shared_cluster();
+    let (client, node) = (cluster.client(0), &cluster.nodes[0]);
+    upload_module(&cluster, "by-key", "", BY_KEY).assert_status(201);
+    let detail = client.put("/v1/tables/totals", r#"{"reconciler":"by-key"}"#);
+    assert!(detail.assert_error(422, "law_violated").contains("table totals"));
+    client.get("/v1/tables/totals").assert_status(404);
+
+    upload_module(&cluster, "statistics", "", "test/c-bitmap.wasm").assert_status(201);
+    create_table(&cluster, "stats", "statistics");
+    let keys = ["peak:1", "peak:2", "total:1"].map(str::to_owned);
+    keys.iter().for_each(|key| write_siblings(&cluster, "stats", key, &["5", "7"]));
+    wait_for_replication(&cluster, "stats", &keys, 2);
+    let detail = upload_module(&cluster, "statistics", "?confirm=statistics", BY_KEY);
+    assert!(detail.assert_error(422, "law_violated").contains("total:1"));
+    let output = node.cli(&["table", "set", "stats", "--reconciler", "by-key", "--yes"]);
+    assert!(output.assert_exit_code(1).text().contains("not idempotent"));
+
+    // Without a content type, as curl sends it.
+    let report = client.post("/v1/tables/stats/dry-run", read_module(BY_KEY)).assert_status(200);
+    assert_eq!(report.json_body()["candidate"]["laws"]["verdict"], "unlawful");
+    let replay = |key| {
+        let file = prebuilt_module_path(BY_KEY);
+        node.cli(&["reconciler", "replay", &file, "stats", key, "--json"]).json()["value"].clone()
+    };
+    assert_eq!([replay("peak:1"), replay("total:1")], ["7", "12"]);
+}
+
+#[test]
+fn two_names_of_one_file_have_their_own_health() {
+    let cluster = shared_cluster();
+    for name in ["live", "staging"] {
+        upload_module(&cluster, name, "", "cart-union.wasm").assert_status(201);
+        create_table(&cluster, name, name);
+    }
+    write_siblings(&cluster, "staging", "ada", &[r#"{"fig":1}"#, r#""no cart""#]);
+    wait_for_response(300, || cluster.client(0).get(&item_url("staging", "ada")));
+    let health = |name: &str| {
+        let module = cluster.client(0).get(&format!("/v1/reconcilers/{name}")).json_body();
+        ["failing_items", "failures"].map(|field| module["health"][field] != 0)
+    };
+    assert_eq!((health("staging"), health("live")), ([true; 2], [false; 2]));
+}
+
+#[test]
+fn common_curl_commands_work_or_get_a_hint() {
+    let cluster = shared_cluster();
+    let (client, mut text) = (cluster.client(0), read_module("lww.wasm"));
+    text.retain(|byte| !b"\0\r\n".contains(byte));
+    let upload = client.put("/v1/reconcilers/curled", text.clone());
+    for reply in [upload, client.post("/v1/tables/wild/dry-run", text)] {
+        assert!(reply.assert_error(422, "invalid_module").contains("--data-binary"));
+    }
+    for module in ["lww.wasm", "cart-union.wasm"] {
+        upload_module(&cluster, "curled", "", module).assert_status(201);
+    }
+    let reply = client.post("/v1/reconcilers/curled/rollback", "").assert_status(200);
+    assert_eq!(reply.json_body()["rolled_back"]["changed"], true);
 }
 
 #[test]

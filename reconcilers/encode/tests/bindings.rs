@@ -26,6 +26,7 @@ fn generate(world: &str, export_macro: &str) -> String {
         "sampling-exporter",
         "sync-exporter",
         "options-exporter",
+        "limits-exporter",
     ]
     .contains(&world);
     let mut resolve = Resolve::default();
@@ -78,6 +79,7 @@ fn committed_bindings_match_wit() {
         ("validate-ttl-exporter", "validate_ttl.rs", "export_validate_ttl"),
         ("sync-exporter", "sync.rs", "export_sync"),
         ("options-exporter", "options.rs", "export_options"),
+        ("limits-exporter", "limits.rs", "export_limits"),
         ("document-exporter", "document.rs", "export_document"),
         ("sampling-exporter", "sampling.rs", "export_sampling"),
     ] {

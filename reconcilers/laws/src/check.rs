@@ -535,8 +535,7 @@ impl LawCheck<'_> {
         if rejected * 100 >= generated * REJECTION_WARNING_PERCENT {
             self.notes.push(format!(
                 "the module rejected {rejected} of {generated} mutated samples, so coverage is \
-                 low; provide more values with --samples \
-                 ({reason})"
+                 low; give it more samples ({reason})"
             ));
         }
     }

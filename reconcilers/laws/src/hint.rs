@@ -23,10 +23,10 @@ const RECURSION_HINT: &str = "infinite recursion, or recursion as deep as the in
     use a loop, or bound the depth";
 const OUTPUT_SIZE_HINT: &str = "an output much larger than its inputs; \
     keep the result about as large as the inputs";
-const PANIC_HINT: &str = "a panic on some number or combination of siblings (an index, an unwrap, \
-    a division); return an error instead, and handle any number of siblings";
-const SINGLE_VALUE_PANIC_HINT: &str = "a panic on a value that clients may write (an index, an \
-    unwrap, a division); return an error instead";
+const PANIC_HINT: &str = "a crash on some number or combination of siblings (a missing element, a \
+    division); handle any number of siblings";
+const SINGLE_VALUE_PANIC_HINT: &str = "a crash on a value that clients may write (a missing \
+    element, a division); handle that value, or reject it as invalid";
 const OUTPUT_FORMAT_HINT: &str = "output in a different format than the input; results are merged \
     again, so use the same format for both";
 const CONCATENATION_HINT: &str = "concatenation, which depends on order and duplicates; use a set \
@@ -39,14 +39,13 @@ const FLOAT_ROUNDING_HINT: &str = "floats summed in arrival order: (0.1 + 0.2) +
     0.1 + (0.2 + 0.3); sort before adding, or use integers";
 const DUPLICATES_HINT: &str = "a union that keeps duplicates; \
     deduplicate and sort the elements";
-const ELEMENT_ORDER_HINT: &str = "elements in arrival order or hash map order; sort them, or use \
-    an ordered map";
+const ELEMENT_ORDER_HINT: &str = "elements in arrival order or hash map order; sort them";
 const NON_CANONICAL_HINT: &str = "equal values serialized with different key order or whitespace; \
     serialize canonically, with sorted keys";
 const TIE_BREAK_HINT: &str = "last write wins without a tie-break; \
     if timestamps are equal, pick the sibling with the greater dot";
 const POSITION_WINS_HINT: &str = "the sibling that comes first (or last) wins; choose by value, or \
-    by written-at and then dot";
+    by timestamp and then dot";
 const TRUNCATION_HINT: &str = "a truncated result, whose missing part returns in a later merge; \
     reject oversized values, or keep only the smallest complete elements";
 const TOMBSTONE_HINT: &str = "ignored deletions, whose timestamps the result still inherits; let a \

@@ -88,6 +88,11 @@ impl Samples {
 
     /// Loads one sample per file in the directory, in name order.
     pub fn from_dir(dir: &Path) -> Result<Self, SamplesError> {
+        Ok(Samples::Given(Samples::read_files(dir)?.into_iter().map(|(_, bytes)| bytes).collect()))
+    }
+
+    /// Returns the path and contents of each file in the directory, in name order.
+    pub fn read_files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>, SamplesError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| SamplesError::Io { path, source }
@@ -112,9 +117,10 @@ impl Samples {
             if fs::metadata(&path).map_err(io_error(&path))?.len() > MAX_SAMPLE_BYTES {
                 return Err(SamplesError::TooLarge { path });
             }
-            samples.push(fs::read(&path).map_err(io_error(&path))?);
+            let bytes = fs::read(&path).map_err(io_error(&path))?;
+            samples.push((path, bytes));
         }
-        Ok(Samples::Given(samples))
+        Ok(samples)
     }
 }
 

@@ -15,7 +15,8 @@ const MAX_PREVIEW_CHARS: usize = 48;
 
 const MUTATION_NOTE: &str = "the input is a mutated sample. If no client can write it, for example \
     because it gives one operation id two contents, turn mutation off: `const MUTATE_SAMPLES: bool = \
-    false` in Rust, `export const mutateSamples = false` in TypeScript, or the WIT interface `sampling`";
+    false` in Rust, `export const mutateSamples = false` in TypeScript, `DisableMutation: true` in Go, \
+    or the WIT interface `sampling`";
 
 /// A set of siblings or a replica history that violates a law.
 #[derive(Clone, PartialEq, Debug)]

@@ -7,6 +7,8 @@ pub mod document;
 #[rustfmt::skip]
 pub mod editing;
 #[rustfmt::skip]
+pub mod limits;
+#[rustfmt::skip]
 pub mod meaning;
 #[rustfmt::skip]
 pub mod migration;

@@ -20,7 +20,8 @@
 //!
 //! For an observed-remove [`DataType`], [`causal`] provides the state, [`operation`] parses
 //! operations, and [`json::text`] canonicalizes JSON. [`causal::encoded`], [`sorted_map`], [`bytes`]
-//! and [`use_arena_allocator!`] reduce the cost of a call.
+//! and [`use_arena_allocator!`] reduce the cost of a call. A library may need [`declare_memory!`] or
+//! [`use_seeded_getrandom!`].
 //!
 //! ```
 //! use kinfold_reconciler::{JsonMerge, SampleRng};
@@ -65,6 +66,8 @@ pub mod dice;
 pub mod document;
 mod export;
 pub mod json;
+#[doc(hidden)]
+pub mod libraries;
 pub mod names;
 pub mod operation;
 pub mod options;

@@ -39,7 +39,7 @@ use crate::lookup_errors::no_such_table;
 use crate::pagination::NDJSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
-use crate::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json};
+use crate::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json, require_binary};
 use crate::response_body::{MAX_BUFFERED_LINES, ResponseBody, ok_response};
 use crate::{ApiRequest, accept, explain, json_body, path};
 
@@ -87,9 +87,16 @@ async fn parse_plan(
     table: Arc<Table>,
     request: &mut ApiRequest<'_>,
 ) -> Result<DryRunPlan, Problem> {
-    let value = headers::request_content_type(&request.parts.headers)?.unwrap_or_default();
-    let media_type = value.split(';').next().unwrap_or_default().trim();
-    let (candidate, item_limit, examples) = if media_type.eq_ignore_ascii_case(WASM_MEDIA_TYPE) {
+    let (headers, media_types) = (&request.parts.headers, [JSON, WASM_MEDIA_TYPE]);
+    headers::require_content_type(headers, &media_types)?;
+    // With a generic content type, both are accepted, and the body decides.
+    let [may_be_json, may_be_module] =
+        media_types.map(|media_type| headers::require_content_type(headers, &[media_type]).is_ok());
+    let body =
+        request.body.read(if may_be_module { MAX_MODULE_BYTES } else { MAX_JSON_BYTES }).await?;
+    let is_module =
+        !may_be_json || body.starts_with(b"\0asm") || body.len() as u64 > MAX_JSON_BYTES;
+    let (candidate, item_limit, examples) = if is_module {
         let query = Query::parse(request.parts.uri.query(), &["limit", "examples"])?;
         let parse_number = |param: &NumericParam| match query.get(param.name) {
             None => Ok(param.default),
@@ -103,18 +110,11 @@ async fn parse_plan(
         let (limit, examples) = (parse_number(&LIMIT_PARAM)?, parse_number(&EXAMPLES_PARAM)?);
         LIMIT_PARAM.check(limit)?;
         EXAMPLES_PARAM.check(examples)?;
-        let bytes = request.body.read(MAX_MODULE_BYTES).await?;
-        if bytes.is_empty() {
-            return Err(Problem::new(
-                ErrorCode::InvalidModule,
-                "the body is empty; send the module's bytes",
-            ));
-        }
-        (CandidateModule::Uploaded(bytes), limit, examples)
+        require_binary(&body)?;
+        (CandidateModule::Uploaded(body), limit, examples)
     } else {
         Query::parse(request.parts.uri.query(), &[])?;
-        let body = json_body::read_object(request, MAX_JSON_BYTES).await?;
-        parse_json_request(&node.catalog(), body)?
+        parse_json_request(&node.catalog(), json_body::parse_object(&body)?)?
     };
     LIMIT_PARAM.check(item_limit)?;
     EXAMPLES_PARAM.check(examples)?;

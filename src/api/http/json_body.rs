@@ -36,8 +36,12 @@ pub async fn read_object(
     limit_bytes: u64,
 ) -> Result<serde_json::Map<String, serde_json::Value>, Problem> {
     headers::require_content_type(&request.parts.headers, &["application/json"])?;
-    let bytes = request.body.read(limit_bytes).await?;
-    match serde_json::from_slice(&as_utf8(&bytes)?) {
+    parse_object(&request.body.read(limit_bytes).await?)
+}
+
+/// Parses a body as a JSON object.
+pub fn parse_object(body: &[u8]) -> Result<serde_json::Map<String, serde_json::Value>, Problem> {
+    match serde_json::from_slice(&as_utf8(body)?) {
         Ok(serde_json::Value::Object(object)) => Ok(object),
         Ok(_) => Err(Problem::bad_request("the body is JSON, but not an object")),
         Err(error) => Err(Problem::bad_request(format_args!("the body is not JSON: {error}"))),

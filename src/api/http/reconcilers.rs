@@ -21,9 +21,10 @@ use kinfold_cluster::catalog::{
 use kinfold_jobs::Cluster;
 use kinfold_jobs::maintenance::module_migration::{MigrationStatus, migration_statuses};
 use kinfold_node::dry_run::Coverage;
-use kinfold_node::{LastFailure, ModuleHealth, Node, UploadOptions};
+use kinfold_node::{LastFailure, ModuleStatus, Node, UploadOptions};
 use serde_json::{Value, json};
 
+use crate::access::Caller;
 use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
@@ -87,14 +88,8 @@ fn digest_to_json(digest: Option<Digest>) -> Value {
 }
 
 /// Returns a module's statistics and quarantine status on this node as JSON.
-fn health_to_json(
-    node: &Node,
-    catalog: &Catalog,
-    health_by_module: &BTreeMap<Digest, ModuleHealth>,
-    digest: Digest,
-) -> Value {
-    let stats = node.modules.stats(digest);
-    let status = health_by_module.get(&digest).cloned().unwrap_or_default();
+fn health_to_json(catalog: &Catalog, status: &ModuleStatus) -> Value {
+    let ModuleStatus { stats, health: status } = status;
     let mut document = json!({
         "folds": stats.calls,
         "failures": stats.failures,
@@ -161,13 +156,13 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
 fn describe_reconciler(
     node: &Node,
     catalog: &Catalog,
-    health_by_module: &BTreeMap<Digest, ModuleHealth>,
+    caller: &Caller<'_>,
     name: &str,
     definition: &ReconcilerDefinition,
 ) -> Value {
+    let status = logs::redacted_status(node, catalog, caller, name);
     let describe_version = |module: &ModuleInfo| {
-        let health = health_to_json(node, catalog, health_by_module, module.digest);
-        describe_module(module, &health)
+        describe_module(module, &health_to_json(catalog, &status[&module.digest]))
     };
     let mut document = match definition.module(definition.current) {
         Some(module) => describe_version(module),
@@ -251,12 +246,11 @@ async fn list(node: &Arc<Node>, request: &ApiRequest<'_>) -> ApiResult {
     require_catalog(node)?;
     let catalog = node.catalog();
     let migrations = migration_statuses(&Cluster::new(node)).await;
-    let health_by_module = logs::redacted_health(node, request.caller);
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
         .map(|(name, definition)| {
             let mut document =
-                describe_reconciler(node, &catalog, &health_by_module, name, definition);
+                describe_reconciler(node, &catalog, request.caller, name, definition);
             document["migrations"] = migrations_to_json(node, &migrations, name);
             document
         })
@@ -292,13 +286,8 @@ async fn get(node: &Arc<Node>, name: Option<String>, request: &ApiRequest<'_>) -
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
         Some(JSON) => {
-            let mut document = describe_reconciler(
-                node,
-                &catalog,
-                &logs::redacted_health(node, request.caller),
-                &name,
-                definition,
-            );
+            let mut document =
+                describe_reconciler(node, &catalog, request.caller, &name, definition);
             document["migrations"] =
                 migrations_to_json(node, &migration_statuses(&Cluster::new(node)).await, &name);
             crate::json_response(StatusCode::OK, &document)
@@ -340,6 +329,18 @@ fn allows_law_violations(query: &Query) -> Result<bool, Problem> {
     }
 }
 
+/// Rejects a module file that was sent as text.
+pub(super) fn require_binary(body: &[u8]) -> Result<(), Problem> {
+    // `curl -d @FILE` drops zero bytes and line breaks, or the rest of a line after a zero byte.
+    let problem = match body {
+        [] => "the body is empty",
+        _ if !body.contains(&0) => "the body is neither a WebAssembly component nor a core module",
+        _ => return Ok(()),
+    };
+    let detail = format!("{problem}; send the module's bytes, in curl with --data-binary @FILE");
+    Err(Problem::new(ErrorCode::InvalidModule, detail))
+}
+
 async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) -> ApiResult {
     let allowed_params = ["accept", "confirm", "current", "timeout_ms"];
     let query = Query::parse(request.parts.uri.query(), &allowed_params)?;
@@ -363,16 +364,14 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     headers::require_content_type(&request.parts.headers, &[WASM_MEDIA_TYPE])?;
     let bytes = request.body.read(MAX_MODULE_BYTES).await?;
-    if bytes.is_empty() {
-        return Err(invalid_module_error(&"the body is empty; send the module's bytes"));
-    }
-    let may_quote_table_values = catalog.tables().all(|(table, definition)| {
+    require_binary(&bytes)?;
+    let may_quote_items = catalog.tables().all(|(table, definition)| {
         definition.reconciler.as_deref() != Some(name.as_str())
             || request.caller.is_allowed(Action::Read, Scope::Table(table))
     });
     let options = UploadOptions {
         accept_unlawful,
-        may_quote_table_values,
+        may_quote_items,
         is_confirmed: query.get("confirm") == Some(name.as_str()),
         keep_current_version: query.get("current").is_some() && !query.flag("current")?,
     };
@@ -397,7 +396,14 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
         "kind": kind_label(module.kind),
         "laws": law_check_to_json(module),
     });
+    if !upload.notes.is_empty() {
+        document["laws"]["notes"] = json!(upload.notes);
+    }
     add_coverage(&mut document, request, &upload.coverage);
+    if let Some(warning) = upload.linked.warning() {
+        document["stubbed_imports"] = json!(upload.linked.stubbed_imports);
+        document["warnings"] = upload.coverage.warning().into_iter().chain([warning]).collect();
+    }
     Ok(crate::json_response(status, &document))
 }
 
@@ -411,15 +417,17 @@ fn add_coverage(document: &mut Value, request: &ApiRequest<'_>, coverage: &Cover
     }
 }
 
-/// Handles `POST /v1/reconcilers/{name}/rollback`. The body names a `digest`, or is `{}` for the
-/// previous version.
+/// Handles `POST /v1/reconcilers/{name}/rollback`. The body names a `digest`, or is empty or `{}`
+/// for the previous version.
 async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let name = path::decode_string(name)?
         .filter(|name| node.catalog().reconciler(name).is_some())
         .ok_or_else(Problem::no_such_reconciler)?;
-    let mut body = json_body::read_object(request, MAX_JSON_BYTES).await?;
+    headers::require_content_type(&request.parts.headers, &[JSON])?;
+    let body = request.body.read(MAX_JSON_BYTES).await?;
+    let mut body = json_body::parse_object(if body.is_empty() { b"{}" } else { &body })?;
     let digest: Option<Digest> = match body.remove("digest") {
         None | Some(Value::Null) => None,
         Some(Value::String(text)) => Some(
@@ -446,13 +454,7 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
     let catalog = node.catalog();
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
-    let mut document = describe_reconciler(
-        node,
-        &catalog,
-        &logs::redacted_health(node, request.caller),
-        &name,
-        definition,
-    );
+    let mut document = describe_reconciler(node, &catalog, request.caller, &name, definition);
     document["rolled_back"] = json!({
         "from": digest_to_json(change_outcome.previous_digest),
         "to": digest_to_json(change_outcome.current_digest),

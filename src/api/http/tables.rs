@@ -335,9 +335,10 @@ async fn create_or_update(
         file_edit,
     };
     let is_confirmed = query.get("confirm") == Some(name.as_str());
+    let may_read = request.caller.is_allowed(Action::Read, Scope::Table(&name));
     let (mut warnings, coverage) = node
         .admin
-        .check_table_change(&change, is_confirmed)
+        .check_table_change(&change, is_confirmed, may_read)
         .await
         .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     warnings.extend(omission_warning);

@@ -15,17 +15,17 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 use kinfold_reconcile::user_cache;
-use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
+use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits, link_wasi};
 use serde_json::{Value, json};
 
 use super::toolchain::{self, Toolchain, ToolchainError, WASM_TARGET};
-use super::{SHORT_DIGEST_CHARS, javascript};
-use crate::cli::GlobalArgs;
+use super::{SHORT_DIGEST_CHARS, go, javascript};
 use crate::cli::error::CliError;
+use crate::cli::{GlobalArgs, output};
 
 pub const EXAMPLES: &str = "\
 A TypeScript or JavaScript project requires Node.js 20 or later. The first build runs
-`npm install`.
+`npm install`. A Go project requires Go 1.24 or later.
 
 A Rust crate requires the WebAssembly target: rustup target add wasm32-unknown-unknown.
 Cargo's own variables work, such as RUSTFLAGS, CARGO_BUILD_JOBS, CARGO_TARGET_DIR and
@@ -56,7 +56,7 @@ pub struct BuildArgs {
 pub enum BuildError {
     #[error(transparent)]
     Toolchain(#[from] ToolchainError),
-    #[error("{} has no Cargo.toml and no kinfold/build.mjs; specify the project's directory, or \
+    #[error("{} has no Cargo.toml, go.mod or kinfold/build.mjs; specify the project's directory, or \
              create a project with `kinfold reconciler new`", dir.display())]
     NoCrate { dir: PathBuf },
     #[error("cargo cannot read {}: {reason}", dir.display())]
@@ -68,10 +68,10 @@ pub enum BuildError {
     NoCdylib { name: String },
     #[error("{name} failed to build; see cargo's output above")]
     Cargo { name: String },
-    #[error("{program} was not found: install Node.js 20 or later, with npm")]
-    NoNode { program: String },
+    #[error("{program} was not found: install {toolchain}")]
+    NoTool { program: String, toolchain: &'static str },
     #[error("{name} failed to build; see the output above")]
-    JavaScript { name: String },
+    Tool { name: String },
     #[error("the arguments after -- are for cargo, but this is not a Rust crate; remove them")]
     UnusedCargoArguments,
     #[error("{name} was built, but is not a valid module: {source}")]
@@ -145,20 +145,25 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
         let core_module = fs::read(&core_module).map_err(io_error(&core_module))?;
         let local_paths = private_paths(&toolchain, &package, &dir);
         (package.name, core_module, local_paths)
-    } else if javascript::is_project(&dir) {
+    } else {
+        let compile = match (javascript::is_project(&dir), go::is_project(&dir)) {
+            (true, _) => javascript::compile,
+            (_, true) => go::compile,
+            _ => return Err(BuildError::NoCrate { dir: args.dir.clone() }),
+        };
         if !args.cargo.is_empty() {
             return Err(BuildError::UnusedCargoArguments);
         }
-        // The bundler emits only relative paths.
-        let (name, component) = javascript::compile(&dir)?;
-        (name, component, Vec::new())
-    } else {
-        return Err(BuildError::NoCrate { dir: args.dir.clone() });
+        // These toolchains emit only relative paths.
+        let (name, wasm) = compile(&dir)?;
+        (name, wasm, Vec::new())
     };
 
     let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open())?;
     let invalid_module_error = |source| BuildError::Invalid { name: name.clone(), source };
-    let component = sandbox.encode(&wasm).map_err(invalid_module_error)?;
+    let linked = link_wasi(wasm.into()).map_err(invalid_module_error)?;
+    linked.warning().inspect(|warning| output::warn(warning));
+    let component = sandbox.encode(&linked.bytes).map_err(invalid_module_error)?;
     // Validate the module as a node does on upload, so that errors show up at build time.
     let loaded_module = sandbox.prepare(&component).map_err(invalid_module_error)?;
     for path in local_paths {
@@ -183,6 +188,25 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
         summary: loaded_module.description().summary.clone(),
         path,
     })
+}
+
+/// Runs a program of `toolchain` to build the module `name`. Its output goes to stderr, because stdout
+/// is reserved for the result.
+pub(super) fn run_tool(
+    command: &mut Command,
+    toolchain: &'static str,
+    dir: &Path,
+    name: &str,
+) -> Result<(), BuildError> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    match command.current_dir(dir).stdin(Stdio::null()).stdout(io::stderr()).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err(BuildError::Tool { name: name.to_owned() }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(BuildError::NoTool { program, toolchain })
+        }
+        Err(error) => Err(io_error(Path::new(&program))(error)),
+    }
 }
 
 /// Replaces a file atomically, so that readers never see a partial write.

@@ -13,6 +13,7 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
 use serde_json::{Value, json};
 
+use super::push::report_law_violation;
 use super::{format_law_check, short_digest};
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
@@ -179,6 +180,10 @@ fn check_report(report: &Value, table: &str) -> Result<(), CliError> {
 /// check to stderr. If the change needs confirmation, first prints the dry run findings, which do
 /// not fit in a one-line error.
 pub fn expect_change_applied(output: &Output, reply: Reply) -> Result<Reply, CliError> {
+    if reply.problem().code == "law_violated" {
+        let advice = "nothing was changed; fix the module and push it again";
+        return Err(report_law_violation(output, &reply, "the table's module", None, advice)?);
+    }
     if reply.problem().code != "needs_confirm" {
         let reply = expect_success(reply)?;
         let response: Value = reply.json()?;

@@ -16,6 +16,7 @@ mod build;
 mod delete;
 mod dry_run;
 mod failures;
+mod go;
 mod javascript;
 mod list;
 mod logs;

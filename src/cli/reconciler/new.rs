@@ -1,6 +1,6 @@
 //! `kinfold reconciler new`: creates a module project from a template.
 //!
-//! Guarantees: the project compiles with just cargo or Node.js and its package registry, and
+//! Guarantees: the project compiles with just its language's toolchain and registry, and
 //! satisfies the merge laws. It is created atomically, and no existing file is overwritten.
 
 use std::path::{Path, PathBuf};
@@ -10,17 +10,18 @@ use clap::{Args, ValueEnum};
 use kinfold_cluster::catalog::ModuleKind;
 use serde_json::json;
 
-use super::{javascript, vendored};
+use super::{go, javascript, vendored};
 use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
 The project includes a copy of this release's SDK. `kinfold reconciler build` compiles it,
-with cargo for Rust, and with Node.js for TypeScript and JavaScript.
+with cargo for Rust, Node.js for TypeScript and JavaScript, and go for Go.
 
 Examples:
   kinfold reconciler new wish-list
   kinfold reconciler new wish-list --lang ts
+  kinfold reconciler new wish-list --lang go
   kinfold reconciler new tally --data-type --path merges/tally
   kinfold reconciler new articles --document
   kinfold reconciler new purse --strict
@@ -57,12 +58,12 @@ const RUST_KEYWORDS: &[&str] = &[
     "unsafe", "unsized", "use", "virtual", "where", "while", "yield",
 ];
 
-/// Create a module project in Rust, TypeScript or JavaScript
+/// Create a module project in Rust, TypeScript, JavaScript or Go
 #[derive(Args, Debug)]
 pub struct NewArgs {
     /// Name of the project and module, such as shopping-list
     name: String,
-    /// Source language; ts and js support merge functions and validators
+    /// Source language; ts and js support merge functions and validators, and go merge functions
     #[arg(long, value_enum, default_value = "rust")]
     lang: Language,
     /// Use the CRDT template, whose clients send operations, instead of the merge template
@@ -90,6 +91,7 @@ enum Language {
     TypeScript,
     #[value(name = "js", alias = "javascript")]
     JavaScript,
+    Go,
 }
 
 impl Language {
@@ -99,6 +101,7 @@ impl Language {
             Language::Rust => "src/lib.rs",
             Language::TypeScript => "src/index.ts",
             Language::JavaScript => "src/index.js",
+            Language::Go => go::SOURCE_PATH,
         }
     }
 }
@@ -118,10 +121,13 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     check_name(&args.name)?;
     if args.lang != Language::Rust && (args.data_type || args.strict || args.document) {
         return Err(CliError::Usage(
-            "--document, --data-type and --strict require --lang rust; TypeScript and JavaScript \
-             support merge functions and --validator"
+            "--document, --data-type and --strict require --lang rust; other languages support \
+             merge functions"
                 .to_owned(),
         ));
+    }
+    if args.lang == Language::Go && args.validator {
+        return Err(CliError::Usage("--validator requires --lang rust, ts or js".to_owned()));
     }
     let dir = args.path.unwrap_or_else(|| PathBuf::from(&args.name));
     let kind = match (args.strict, args.data_type) {
@@ -278,6 +284,8 @@ fn render_files(name: &str, kind: ModuleKind, language: Language) -> Vec<(String
             (source_path, rust_source),
         ];
         (templates, vendored::CRATES)
+    } else if language == Language::Go {
+        (go::TEMPLATES.to_vec(), go::SDK)
     } else {
         (javascript::templates(kind, source_path), javascript::SDK)
     };

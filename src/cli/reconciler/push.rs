@@ -102,10 +102,15 @@ pub fn expect_uploaded(
     file: &Path,
 ) -> Result<Value, CliError> {
     if reply.problem().code == "law_violated" {
-        return Err(report_law_violation(output, &reply, name, file)?);
+        let advice = "fix the module, or upload it with --accept-unlawful; siblings then accumulate \
+                      unless a table sets --fold-above";
+        return Err(report_law_violation(output, &reply, name, Some(file), advice)?);
     }
     let response = expect_change_applied(output, reply)?.json()?;
     print_warnings(&response);
+    for note in output::array_field(&response["laws"], "notes") {
+        output::warn(&format!("law check: {}", cell(note)));
+    }
     Ok(response)
 }
 
@@ -145,11 +150,12 @@ fn name_from_file(file: &Path) -> Result<String, CliError> {
 
 /// Prints the counterexample, which does not fit in a one-line error, and returns the error to exit
 /// with.
-fn report_law_violation(
+pub(super) fn report_law_violation(
     output: &Output,
     reply: &Reply,
     name: &str,
-    file: &Path,
+    file: Option<&Path>,
+    advice: &'static str,
 ) -> Result<CliError, CliError> {
     let problem: Value = reply.json()?;
     if output.json {
@@ -157,14 +163,13 @@ fn report_law_violation(
     } else {
         // Replace the `FILE` placeholder in the node's message with the local file name, which the
         // node does not know.
-        let command = format!("check {}", file.display());
+        let command = format!("check {}", file.unwrap_or(Path::new("FILE")).display());
         output.line(&cell(&problem["detail"]).replacen("check FILE", &command, 1))?;
     }
     Ok(CliError::LawViolated {
         module: name.to_owned(),
         law: problem["counterexample"]["law"].as_str().unwrap_or("a law").to_owned(),
-        advice: "fix the module, or upload it with --accept-unlawful; siblings then accumulate \
-                 unless a table sets --fold-above",
+        advice,
     })
 }
 

@@ -9,29 +9,31 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use kinfold_base::text;
 use kinfold_client::Request;
-use kinfold_reconcile::laws::{self, Dot, Sibling, Verdict};
+use kinfold_reconcile::laws::{self, Dot, Item, Sibling, Verdict};
 use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{
-    CallError, LoadedModule, Sandbox, SandboxLimits, take_debug_output, thread_fuel_consumed,
+    CallError, ConfiguredModule, Sandbox, SandboxLimits, take_debug_output, thread_fuel_consumed,
 };
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
-use crate::cli::check::CheckError;
+use crate::cli::check::{self, CheckError};
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::item::{self, ItemName};
 use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
+use crate::cli::table::{read_options, table_path};
 
 pub const EXAMPLES: &str = "\
 Reads the item's siblings from the cluster, or from the saved output of
-`kinfold get --siblings --json`, and merges them locally with the module. Nothing is uploaded
-or changed.
+`kinfold get --siblings --json`, and merges them locally with the module. The module gets the
+table's name and options, and the item's key. Nothing is uploaded or changed.
 
 Examples:
   kinfold reconciler replay my_merge.wasm carts alice
   kinfold get carts alice --siblings --json > conflict.json
-  kinfold reconciler replay my_merge.wasm --from conflict.json
+  kinfold reconciler replay my_merge.wasm carts alice --from conflict.json
   kinfold reconciler replay my_merge.wasm carts alice --save samples/ && \\
     kinfold reconciler check my_merge.wasm --samples samples/";
 
@@ -45,12 +47,23 @@ pub struct ReplayArgs {
     key: Option<OsString>,
     /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
-    /// Read the siblings from this file instead of the cluster; - reads standard input
-    #[arg(long, value_name = "FILE", conflicts_with = "table")]
+    /// Read the siblings from this file instead of the cluster; - reads standard input. Without a
+    /// table and key, the module gets `t` and `k`
+    #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
+    /// The `reconciler_options` that the module receives [default: the table's]
+    #[arg(long, value_name = "JSON|FILE")]
+    options: Option<String>,
     /// Save each sibling as a file in this directory, for `check --samples`
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
+}
+
+impl ReplayArgs {
+    fn item_name(&self) -> Option<ItemName> {
+        let (table, partition_key) = self.table.clone().zip(self.key.clone())?;
+        Some(ItemName { table, partition_key, sort_key: self.sort_key.clone() })
+    }
 }
 
 pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> {
@@ -67,13 +80,28 @@ pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliEr
     if let Some(dir) = &args.save {
         save_samples(dir, &siblings)?;
     }
-    let bytes = item::read_input(Some(&args.file))?;
+    let bytes = check::read_module(&args.file)?;
     let sandbox =
         Sandbox::new(SandboxLimits::default(), user_cache::open()).map_err(CheckError::from)?;
     let loaded_module = sandbox.prepare(&bytes);
     let loaded_module =
         loaded_module.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
-    let replay = ReplayResult::run(&sandbox, &loaded_module, &siblings);
+    let options = match (&args.options, &args.table) {
+        (Some(options), _) => read_options(options)?,
+        (None, Some(table)) if loaded_module.interfaces().options => {
+            let reply = global_args.client()?.get(&table_path(table)).await?;
+            expect_success(reply)?.json::<Value>()?["reconciler_options"].take()
+        }
+        (None, _) => Value::Null,
+    };
+    let options = check::check_options(&sandbox, &loaded_module, options)?;
+    let item = args.item_name().map_or_else(laws::sample_item, |name| Item {
+        table: name.table,
+        partition_key: name.partition_key.into_encoded_bytes(),
+        sort_key: name.sort_key.map(OsString::into_encoded_bytes),
+    });
+    let module = loaded_module.with_options(options.as_ref());
+    let replay = ReplayResult::run(&sandbox, module, &item, &siblings);
     if output.json {
         output.json(&replay.to_json())?
     } else {
@@ -86,14 +114,10 @@ pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliEr
 async fn fetch_siblings(global_args: &GlobalArgs, args: &ReplayArgs) -> Result<Value, CliError> {
     if let Some(file) = &args.from {
         let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
-        return serde_json::from_slice(&bytes)
+        return serde_json::from_slice(&text::as_utf8(&bytes).unwrap_or_default())
             .map_err(|error| CliError::Usage(format!("{} is not JSON: {error}", file.display())));
     }
-    let name = ItemName {
-        table: args.table.clone().unwrap_or_default(),
-        partition_key: args.key.clone().unwrap_or_default(),
-        sort_key: args.sort_key.clone(),
-    };
+    let name = args.item_name().expect("the arguments have an item or --from");
     let request = Request::get(name.path()).query("siblings", "true");
     Ok(expect_success(global_args.client()?.send(request).await?)?.json()?)
 }
@@ -146,24 +170,31 @@ struct ReplayResult {
 }
 
 impl ReplayResult {
-    fn run(sandbox: &Sandbox, loaded_module: &LoadedModule, siblings: &[Sibling]) -> Self {
+    fn run(
+        sandbox: &Sandbox,
+        module: ConfiguredModule<'_>,
+        item: &Item,
+        siblings: &[Sibling],
+    ) -> Self {
         drop(take_debug_output());
         let fuel_before = thread_fuel_consumed();
-        let merged_value = laws::fold(sandbox, loaded_module, siblings);
-        let result =
-            merged_value.and_then(|merged_value| match (merged_value, loaded_module.kind()) {
-                (Some(state), kind) if kind.takes_operations() => {
-                    laws::render(sandbox, loaded_module, state).map(Some)
-                }
-                (merged_value, _) => Ok(merged_value),
-            });
+        let merged_value = match siblings {
+            [only_sibling] => Ok(only_sibling.value.clone()),
+            _ => laws::fold(sandbox, module, item, siblings),
+        };
+        let result = merged_value.and_then(|merged_value| match merged_value {
+            Some(state) if module.kind().takes_operations() => {
+                laws::render(sandbox, module, item, state).map(Some)
+            }
+            merged_value => Ok(merged_value),
+        });
         let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
         let debug_output = take_debug_output();
         ReplayResult {
             result: result.map_err(|failure: CallError| failure.to_string()),
             fuel,
             debug_output,
-            law_check: laws::check_siblings(sandbox, loaded_module, siblings),
+            law_check: laws::check_siblings(sandbox, module, item, siblings),
         }
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use kinfold_base::clock::SeededRng;
-use kinfold_reconcile::laws::{Samples, SamplesError};
+use kinfold_reconcile::laws::SamplesError;
 use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{Sandbox, SandboxError, SandboxLimits};
 use kinfold_simulation::faults::{FaultKind, FaultSet};
@@ -27,7 +27,7 @@ use serde_json::json;
 
 use crate::cli::error::CliError;
 use crate::cli::output::Output;
-use crate::cli::{GlobalArgs, item};
+use crate::cli::{GlobalArgs, check};
 
 /// Exclusive upper bound for random seeds, which keeps them easy to type.
 const MAX_RANDOM_SEED: u64 = 1 << 32;
@@ -139,14 +139,11 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
             "--minutes must be a duration of at most {MAX_MINUTES}"
         )));
     }
-    let bytes = item::read_input(Some(&args.file))?;
-    let samples = match &args.samples {
-        None => None,
-        Some(dir) => match Samples::from_dir(dir).map_err(ModuleSimulationError::from)? {
-            Samples::Given(samples) => Some(samples),
-            Samples::Module => None,
-        },
-    };
+    let bytes = check::read_module(&args.file)?;
+    let files = args.samples.as_deref().map(check::read_samples).transpose();
+    let samples = files
+        .map_err(ModuleSimulationError::from)?
+        .map(|files| files.into_iter().map(|(_, sample)| sample).collect());
     let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64() % MAX_RANDOM_SEED);
     let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open())
         .map_err(ModuleSimulationError::from)?;

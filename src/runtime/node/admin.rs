@@ -17,13 +17,14 @@ use kinfold_cluster::catalog::{
 use kinfold_protocol::effect::{Effect, StoreError};
 use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::Rejection;
+use kinfold_reconcile::wasm::{LinkedModule, link_wasi};
 use tokio::runtime::Handle;
 
 use crate::dry_run::{Coverage, Preflight};
 use crate::table_names::TableNames;
 use crate::{
     AdminError, ClusterState, Driver, Feeds, Modules, Readiness, Requests, Storage, UploadCheck,
-    ValidatedUpload,
+    ValidatedUpload, host,
 };
 
 /// The result of a module upload.
@@ -34,6 +35,10 @@ pub struct UploadResult {
     pub was_changed: bool,
     /// The extent of the check on stored items.
     pub coverage: Coverage,
+    /// The notes of the law check, if it ran.
+    pub notes: Vec<String>,
+    /// The module as it is stored.
+    pub linked: LinkedModule,
 }
 
 /// Options for a module upload.
@@ -42,7 +47,7 @@ pub struct UploadOptions {
     /// Accept the module even if it violates a merge law, such as commutativity.
     pub accept_unlawful: bool,
     /// Whether a counterexample may quote values of the tables that use the module.
-    pub may_quote_table_values: bool,
+    pub may_quote_items: bool,
     /// Apply the upload even if it is unchecked, or stored items may become unreadable.
     pub is_confirmed: bool,
     /// Add the module only for tables that pin its digest, without making it the current version.
@@ -58,6 +63,7 @@ fn ensure_stays_checked(
     catalog: &Catalog,
     name: &str,
     module: &ModuleInfo,
+    notes: &[String],
 ) -> Result<(), AdminError> {
     let current = catalog.reconciler(name).and_then(|entry| entry.module(entry.current));
     let is_current_checked = current.is_some_and(|current| {
@@ -69,10 +75,11 @@ fn ensure_stays_checked(
     if module.law_check != LawCheckResult::Unchecked || !is_current_checked {
         return Ok(());
     }
+    let notes = String::from_iter(notes.iter().map(|note| format!(" ({note})")));
     Err(AdminError::ConfirmationRequired(format!(
-        "the law check could not test this version, which would replace a checked one; nothing was \
-         changed. Give the module samples that it accepts: export an array named `samples` in \
-         TypeScript, or implement `samples` in Rust. Add ?confirm={name} to deploy it unchecked"
+        "the law check could not test this version{notes}, which would replace a checked one; \
+         nothing was changed. Give the module `samples` that it accepts, or add ?confirm={name} to \
+         deploy it unchecked"
     )))
 }
 
@@ -174,18 +181,22 @@ impl CatalogAdmin {
         timeout_ms: u64,
     ) -> Result<UploadResult, AdminError> {
         self.readiness.ensure_ready()?;
-        let digest = Digest::of(&bytes);
+        let linked = host::spawn_blocking(&self.runtime, || link_wasi(bytes)).await;
+        let linked = error::map_join_error(linked)?
+            .map_err(|error| AdminError::InvalidModule(error.to_string()))?;
+        let digest = Digest::of(&linked.bytes);
         let catalog = self.cluster.catalog();
         let existing = catalog
             .reconciler(name)
             .filter(|existing| existing.current == digest || options.keep_current_version)
             .and_then(|existing| existing.module(digest));
-        let ValidatedUpload { info: module, is_cut_short } = match existing {
+        let ValidatedUpload { info: module, is_cut_short, notes } = match existing {
             // Skip validation for a module that is already in the catalog. Still replicate the
             // change, because this upload may be a retry after a failed or lost response.
             Some(module) => ValidatedUpload {
                 info: module.clone(),
                 is_cut_short: module.is_law_check_cut_short,
+                notes: Vec::new(),
             },
             None => {
                 let is_at_reconciler_limit = catalog.reconcilers().count() >= MAX_RECONCILERS;
@@ -195,12 +206,14 @@ impl CatalogAdmin {
                     );
                     return Err(AdminError::InvalidModule(text));
                 }
+                let mut tables = Vec::from_iter(catalog.resolve().into_values());
+                tables.retain(|table| table.definition.reconciler.as_deref() == Some(name));
                 let check = UploadCheck {
                     accept_unlawful: options.accept_unlawful,
-                    table_values: self.preflight.sample_table_values(name).await,
-                    may_quote_table_values: options.may_quote_table_values,
+                    items: self.preflight.sample_for_law_check(&tables).await,
+                    may_quote_items: options.may_quote_items,
                 };
-                self.modules.validate_and_install(digest, bytes, check).await?
+                self.modules.validate_and_install(digest, linked.bytes.clone(), check).await?
             }
         };
         let added_module = module.clone();
@@ -213,7 +226,7 @@ impl CatalogAdmin {
         let mut coverage = Coverage::default();
         if !options.is_confirmed {
             if !options.keep_current_version {
-                ensure_stays_checked(&self.cluster.catalog(), name, &module)?;
+                ensure_stays_checked(&self.cluster.catalog(), name, &module, &notes)?;
             }
             coverage = self.preflight.check(&change, name).await?;
         }
@@ -223,6 +236,8 @@ impl CatalogAdmin {
             module: ModuleInfo { is_law_check_cut_short: is_cut_short, ..module },
             was_changed: outcome.was_changed,
             coverage,
+            notes,
+            linked,
         })
     }
 

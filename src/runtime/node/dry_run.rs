@@ -28,6 +28,8 @@ use kinfold_cluster::catalog::{Digest, ModuleInfo, ModuleKind, Table};
 use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
+use kinfold_reconcile::laws::ItemSamples;
+use kinfold_reconcile::wasm::link_wasi;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
@@ -151,7 +153,8 @@ struct RowBatch {
 struct PreparedDryRun {
     comparator: ModuleComparator,
     candidate: ModuleInfo,
-    law_check_seed: Option<u64>,
+    /// The seed and the items of the law check, which only an uploaded candidate gets.
+    law_check: Option<(u64, Vec<ItemSamples>)>,
     /// Semaphore permit held until the dry run ends, so that only one dry run executes at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
 }
@@ -167,6 +170,7 @@ pub struct DryRuns {
     cluster: Arc<ClusterState>,
     readiness: Arc<Readiness>,
     scans: Arc<Scans>,
+    preflight: Arc<Preflight>,
     registry: Arc<dyn ModuleRegistry>,
     /// Limits the node to one dry run at a time.
     dry_run_permits: Arc<tokio::sync::Semaphore>,
@@ -177,13 +181,14 @@ impl DryRuns {
     pub(crate) fn new(
         cluster: &Arc<ClusterState>,
         readiness: &Arc<Readiness>,
-        scans: &Arc<Scans>,
+        preflight: &Arc<Preflight>,
         registry: &Arc<dyn ModuleRegistry>,
     ) -> Arc<Self> {
         Arc::new(DryRuns {
             cluster: cluster.clone(),
             readiness: readiness.clone(),
-            scans: scans.clone(),
+            scans: preflight.scans.clone(),
+            preflight: preflight.clone(),
             registry: registry.clone(),
             dry_run_permits: Arc::new(tokio::sync::Semaphore::new(1)),
             runtime: Handle::current(),
@@ -201,9 +206,14 @@ impl DryRuns {
         debug_assert!((1..=MAX_ITEM_LIMIT).contains(&item_limit));
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
         let task_table = table.clone();
-        let seed = is_upload.then(|| self.cluster.clock.now().wall_us);
+        let mut law_check = None;
+        if is_upload {
+            let items = self.preflight.sample_for_law_check(std::slice::from_ref(&table)).await;
+            law_check = Some((self.cluster.clock.now().wall_us, items));
+        }
         let prepare_task = host::spawn_compilation(&self.runtime, move || {
-            let mut prepared_run = prepare_dry_run(&*modules, task_table, candidate, seed, permit)?;
+            let mut prepared_run =
+                prepare_dry_run(&*modules, task_table, candidate, law_check, permit)?;
             prepared_run.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared_run)
         });
@@ -265,13 +275,14 @@ fn prepare_dry_run(
     modules: &dyn ModuleRegistry,
     table: Arc<Table>,
     candidate: CandidateModule,
-    law_check_seed: Option<u64>,
+    law_check: Option<(u64, Vec<ItemSamples>)>,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> Result<PreparedDryRun, AdminError> {
     let mut sandbox = modules.new_dry_run_sandbox()?;
     let candidate = match candidate {
         CandidateModule::Uploaded(bytes) => {
-            sandbox.prepare(&bytes).map_err(invalid_module_error)?
+            let linked = link_wasi(bytes).map_err(|error| invalid_module_error(error.into()))?;
+            sandbox.prepare(&linked.bytes).map_err(invalid_module_error)?
         }
         CandidateModule::Registered(info) => {
             let bytes = load_module_bytes(modules, info.digest)?;
@@ -310,7 +321,7 @@ fn prepare_dry_run(
             max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
         },
         candidate,
-        law_check_seed,
+        law_check,
         permit,
     })
 }
@@ -368,18 +379,14 @@ impl BatchMerger {
     }
 
     fn check_laws(mut self) -> Self {
-        let PreparedDryRun { comparator, candidate, law_check_seed, .. } = &mut self.prepared_run;
-        let Some(seed) = *law_check_seed else { return self };
+        let PreparedDryRun { comparator, candidate, law_check, .. } = &mut self.prepared_run;
+        let Some((seed, items)) = law_check.take() else { return self };
         let start_us = self.clock.now().wall_us;
         self.progress.send_modify(|progress| progress.is_checking_merge_laws = true);
         let progress = self.progress.clone();
         let is_client_connected = move || !progress.is_closed();
         cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
-            comparator.sandbox.check_laws(
-                candidate,
-                comparator.candidate_table.definition.reconciler_options.as_ref(),
-                seed,
-            );
+            comparator.sandbox.check_laws(candidate, &items, seed);
         });
         self.progress.send_modify(|progress| progress.is_checking_merge_laws = false);
         self.throttle.record_work(elapsed_since(&*self.clock, start_us).min(MAX_PAGE_DELAY));

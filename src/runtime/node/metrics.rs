@@ -41,6 +41,7 @@ pub use self::requests::EndpointKind;
 use self::requests::RequestMetrics;
 pub use self::state::{NodeState, config_metrics, max_open_files, node_metrics, process_metrics};
 use self::tables::TableMetrics;
+use crate::{ModuleStatus, Modules};
 
 /// Bucket bounds of the latency histograms, in seconds. They grow roughly geometrically, from a
 /// cached read to beyond the default timeout.
@@ -413,72 +414,53 @@ pub fn module_metrics(module_stats: &BTreeMap<Digest, ModuleStats>) -> Vec<Metri
 
 /// Returns metrics by reconciler name. Counters are summed over all module versions; gauges
 /// describe the current version.
-pub fn reconciler_metrics(
-    catalog: &Catalog,
-    module_stats: &BTreeMap<Digest, ModuleStats>,
-    failure_states: &BTreeMap<Digest, ModuleHealth>,
-) -> Vec<MetricFamily> {
-    let label = |name: &str| vec![("name", name.to_owned())];
-    let sum_over_versions = |select_counter: &dyn Fn(Digest) -> u64| {
-        let reconcilers = catalog.reconcilers();
-        let samples = reconcilers.map(|(name, definition)| {
-            let digests = definition.modules.iter().map(|module| module.digest);
-            (label(name), digests.map(select_counter).sum())
-        });
+pub fn reconciler_metrics(catalog: &Catalog, modules: &Modules) -> Vec<MetricFamily> {
+    let reconcilers = Vec::from_iter(catalog.reconcilers().map(|(name, definition)| {
+        (vec![("name", name.to_string())], definition.current, modules.status(catalog, name))
+    }));
+    let sum_over_versions = |counter: fn(&ModuleStatus) -> u64| {
+        let samples = reconcilers
+            .iter()
+            .map(|(labels, _, versions)| (labels.clone(), versions.values().map(counter).sum()));
         MetricSamples::Counter(samples.collect())
     };
-    let module_stat = |digest, select_counter: fn(&ModuleStats) -> u64| {
-        module_stats.get(&digest).map_or(0, select_counter)
+    let of_current_version = |gauge: fn(&ModuleHealth) -> usize| {
+        let samples = reconcilers.iter().map(|(labels, current, versions)| {
+            (labels.clone(), versions.get(current).map_or(0, |status| gauge(&status.health)) as f64)
+        });
+        MetricSamples::Gauge(samples.collect())
     };
-    let is_quarantined = |digest: Digest| {
-        let failure_state = failure_states.get(&digest);
-        failure_state.is_some_and(|failure_state| failure_state.quarantined_since_us.is_some())
-    };
-    let regression_samples = catalog.reconcilers().map(|(name, definition)| {
-        let regressed_items = failure_states.get(&definition.current);
-        let regressed_items =
-            regressed_items.map_or(0, |failure_state| failure_state.regressed_items.len());
-        (label(name), regressed_items as f64)
-    });
-    let quarantined = catalog.reconcilers().map(|(name, definition)| {
-        let quarantined = is_quarantined(definition.current);
-        (label(name), f64::from(u8::from(quarantined)))
-    });
     vec![
         MetricFamily {
             name: "kinfold_reconciler_runs",
             help: "Calls of each reconciler on this node: merges, operations, views",
-            samples: sum_over_versions(&|digest| module_stat(digest, |stats| stats.calls)),
+            samples: sum_over_versions(|status| status.stats.calls),
         },
         MetricFamily {
             name: "kinfold_reconciler_failures",
             help: "Runs of each reconciler that failed",
-            samples: sum_over_versions(&|digest| module_stat(digest, |stats| stats.failures)),
+            samples: sum_over_versions(|status| status.stats.failures),
         },
         MetricFamily {
             name: "kinfold_reconciler_fuel",
             help: "Fuel that each reconciler consumed",
-            samples: sum_over_versions(&|digest| module_stat(digest, |stats| stats.fuel)),
+            samples: sum_over_versions(|status| status.stats.fuel),
         },
         MetricFamily {
             name: "kinfold_reconciler_spared",
             help: "Requests that skipped a failing reconciler",
-            samples: sum_over_versions(&|digest| {
-                failure_states
-                    .get(&digest)
-                    .map_or(0, |failure_state| failure_state.short_circuit_count)
-            }),
+            samples: sum_over_versions(|status| status.health.short_circuit_count),
         },
         MetricFamily {
             name: "kinfold_reconciler_quarantined",
             help: "Whether the current module of each reconciler is quarantined on this node",
-            samples: MetricSamples::Gauge(quarantined.collect()),
+            samples: of_current_version(|health| health.quarantined_since_us.is_some().into()),
         },
         MetricFamily {
             name: "kinfold_reconciler_regressed_items",
             help: "Items that the current module of each reconciler rejects on this node, but \
                  another version accepts",
-            samples: MetricSamples::Gauge(regression_samples.collect()),
+            samples: of_current_version(|health| health.regressed_items.len()),
         },
     ]
 }

@@ -26,6 +26,22 @@ use crate::{
     ValidatedUpload, host,
 };
 
+/// What this node has seen of one version of a module.
+#[derive(Clone, Debug, Default)]
+pub struct ModuleStatus {
+    pub stats: ModuleStats,
+    pub health: ModuleHealth,
+}
+
+/// Returns whether `table` uses the file `digest` under another name instead of `name`.
+pub fn uses_other_name(catalog: &Catalog, table: &str, name: &str, digest: Digest) -> bool {
+    let names = || catalog.table(table).into_iter().flat_map(|table| table.module_names());
+    names().all(|used| &**used != name)
+        && names()
+            .filter_map(|used| catalog.reconciler(used))
+            .any(|used| used.module(digest).is_some())
+}
+
 /// Installs and runs modules, and tells the state machine which of them are loaded.
 pub struct Modules {
     driver: Arc<Driver>,
@@ -168,14 +184,20 @@ impl Modules {
         })
     }
 
-    /// Returns a module's execution statistics on this node.
-    pub fn stats(&self, digest: Digest) -> ModuleStats {
-        self.registry.stats(digest)
-    }
-
-    /// Returns the failure and quarantine state of each module that has failed on this node.
-    pub fn failures(&self) -> BTreeMap<Digest, ModuleHealth> {
-        self.module_runner.module_health()
+    /// Returns the statistics and health of each version of the module `name` on this node, without
+    /// the tables that use the same file under another name.
+    pub fn status(&self, catalog: &Catalog, name: &str) -> BTreeMap<Digest, ModuleStatus> {
+        let versions = catalog.reconciler(name).map_or(&[][..], |definition| &definition.modules);
+        let is_selected = |digest: Digest, table: &str| {
+            versions.iter().any(|version| version.digest == digest)
+                && !uses_other_name(catalog, table, name, digest)
+        };
+        let mut health = self.module_runner.module_health(&is_selected);
+        let status = versions.iter().map(|&ModuleInfo { digest, .. }| {
+            let stats = self.registry.stats(digest, &|table| is_selected(digest, table));
+            (digest, ModuleStatus { stats, health: health.remove(&digest).unwrap_or_default() })
+        });
+        status.collect()
     }
 
     /// Runs a module request on this node.

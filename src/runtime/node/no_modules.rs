@@ -42,11 +42,15 @@ impl ModuleRegistry for NoModules {
         unavailable()
     }
 
+    fn inspect_use(&self, _: &Bytes, _: &UploadCheck) -> Result<(), ModuleError> {
+        unavailable()
+    }
+
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
         unavailable()
     }
 
-    fn stats(&self, _: Digest) -> ModuleStats {
+    fn stats(&self, _: Digest, _: &dyn Fn(&str) -> bool) -> ModuleStats {
         ModuleStats::default()
     }
 

@@ -91,7 +91,7 @@ impl Node {
                 &storage,
             );
             let members = MemberAdmin::new(&driver, &cluster, &readiness);
-            let dry_runs = DryRuns::new(&cluster, &readiness, &scans, registry);
+            let dry_runs = DryRuns::new(&cluster, &readiness, &preflight, registry);
             let hot_keys = HotKeyCounter::new(&cluster);
             let diagnostics = Diagnostics::new(
                 &driver, &cluster, &readiness, &requests, &hot_keys, registry, store,

@@ -8,7 +8,6 @@
 //! not make calls on a thread that serves clients.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ use kinfold_protocol::effect::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
 };
 
-use crate::laws::{self, Counterexample, Samples, Verdict};
+use crate::laws::{self, ItemSamples};
 use crate::registry::describe_module;
 pub use crate::wasm::CallError;
 use crate::wasm::{
@@ -50,6 +49,12 @@ impl DryRunSandbox {
         Ok(DryRunSandbox { sandbox: Sandbox::new(limits, cache_dir)?, modules: BTreeMap::new() })
     }
 
+    /// Creates an empty sandbox that has the limits of `production`, and reuses its compiled code and
+    /// law checks.
+    pub fn beside(production: &Sandbox) -> Result<Self, DryRunError> {
+        Ok(DryRunSandbox { sandbox: production.new_isolated()?, modules: BTreeMap::new() })
+    }
+
     /// Compiles a module and returns its metadata, without property-testing its merge function.
     /// Blocks during compilation.
     pub fn prepare(&mut self, bytes: &[u8]) -> Result<ModuleInfo, DryRunError> {
@@ -61,43 +66,16 @@ impl DryRunSandbox {
 
     /// Property-tests a prepared module's merge laws, as is done for uploads, and records the result
     /// in `info`. May block for several seconds.
-    pub fn check_laws(&self, info: &mut ModuleInfo, options: Option<&ModuleOptions>, seed: u64) {
+    pub fn check_laws(&self, info: &mut ModuleInfo, items: &[ItemSamples], seed: u64) {
         let Some(module) = self.modules.get(&info.digest) else { return };
-        let report = laws::check(
-            &self.sandbox,
-            module.with_options(options),
-            &Samples::Module,
-            laws::node_settings(seed, laws::DEFAULT_CASES),
-            &mut |_| ControlFlow::Continue(()),
-        );
-        info.law_check = laws::to_law_check_result(&report.verdict);
-        info.is_law_check_cut_short = report.is_cut_short;
+        let findings = laws::check_upload(&self.sandbox, module, items, seed);
+        info.law_check = findings.to_result(true);
+        info.is_law_check_cut_short = findings.is_cut_short;
     }
 
-    /// Fails unless a prepared module accepts these options. If the module has passed the law check,
-    /// repeats that with them, and returns any counterexample. May block for several seconds.
-    pub fn check_options(
-        &self,
-        info: &ModuleInfo,
-        options: &ModuleOptions,
-        seed: u64,
-    ) -> Result<Option<Box<Counterexample>>, CallError> {
-        let module = &self.modules[&info.digest];
-        self.sandbox.check_options(module, options)?;
-        if !matches!(info.law_check, LawCheckResult::NoCounterexample { .. }) {
-            return Ok(None);
-        }
-        let (module, settings) = (
-            module.with_options(Some(options)),
-            laws::node_settings(seed, laws::TABLE_VALUE_CASES),
-        );
-        let report = laws::check(&self.sandbox, module, &Samples::Module, settings, &mut |_| {
-            ControlFlow::Continue(())
-        });
-        Ok(match report.verdict {
-            Verdict::Violated(counterexample) => Some(counterexample),
-            _ => None,
-        })
+    /// Fails unless a prepared module accepts these options.
+    pub fn check_options(&self, digest: Digest, options: &ModuleOptions) -> Result<(), CallError> {
+        self.sandbox.check_options(&self.modules[&digest], options)
     }
 
     /// Returns whether a prepared module considers two values equivalent.

@@ -4,89 +4,105 @@
 //! Guarantees: the module runs as in production, with a fresh instance and the normal limits for
 //! each call. A check consumes at most `MAX_CHECK_FUEL` in total, so an expensive module gets fewer
 //! test cases instead of occupying the node for hours, and the report says so. Exceeding the
-//! wall-clock timeout has the same effect.
+//! wall-clock timeout has the same effect. A module that is merely slow, as in an interpreter, gets a
+//! smaller default number of cases.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kinfold_laws::{Answer, Event, Item, Kind, Limit, Subject, Usage, View};
+use kinfold_laws::{Answer, Event, Kind, Limit, Subject, Usage, View};
 pub use kinfold_laws::{
-    Counterexample, Dot, Law, MAX_SAMPLE_BYTES, MAX_SAMPLE_FILES, Report, Samples, SamplesError,
-    Settings, Sibling, Verdict,
+    Counterexample, Dot, Item, Law, MAX_SAMPLE_BYTES, MAX_SAMPLE_FILES, Report, Samples,
+    SamplesError, Settings, Sibling, Verdict,
 };
 
-use kinfold_base::simulated;
 use kinfold_causality::dot::{self, Actor};
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::siblings::Version;
-use kinfold_cluster::catalog::{LawCheckResult, ModuleKind};
+use kinfold_cluster::catalog::ModuleKind;
 use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{ModuleSibling, Operation, ValidatedWrite};
 
+pub(crate) use self::deployment::ReportCache;
+pub use self::deployment::{Findings, ItemSamples, Violation, check_items, check_upload};
 use crate::cancellation;
-use crate::wasm::{CallContext, CallError, ConfiguredModule, MergeOutcome, Sandbox};
+use crate::wasm::{
+    CallContext, CallError, ConfiguredModule, MergeOutcome, Sandbox, thread_fuel_consumed,
+};
 
+mod deployment;
 #[cfg(test)]
 mod tests;
 
-/// The number of test cases run for an upload. This takes about a second for the built-in modules.
+/// The default number of test cases. This takes about a second for the built-in modules.
 pub const DEFAULT_CASES: u64 = 1_000;
+/// A default check is complete with fewer cases once it has used this much fuel, about five seconds.
+const DEFAULT_CHECK_FUEL: u64 = 6_000_000_000;
+/// The fewest cases of a complete check. They include each kind of case, such as large collections.
+const MIN_DEFAULT_CASES: u64 = 40;
 /// The total WebAssembly fuel budget of one merge law check, about 20 seconds of CPU time. The
 /// budget scales up for more than [`DEFAULT_CASES`] test cases.
 const MAX_CHECK_FUEL: u64 = 20_000_000_000;
-/// The number of test cases with the values or the options of the module's tables. They get this share of the budget.
-pub(crate) const TABLE_VALUE_CASES: u64 = 250;
-/// The number of test cases on a simulated node, where every run uploads the same few modules.
-const SIMULATED_CASES: u64 = 5;
 /// Size limit of a module's output during the merge law check, equal to a table's default value
 /// size limit.
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// Returns the settings of a node's check of `cases` test cases, which a simulation shortens.
-pub(crate) fn node_settings(seed: u64, cases: u64) -> Settings {
-    Settings::new(seed, if simulated::is_active() { SIMULATED_CASES } else { cases })
-}
+/// Receives the number of completed cases, and can stop the search.
+type Progress<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
-/// Converts the verdict of a merge law check (commutativity, associativity, idempotence) to the
-/// form stored in the catalog.
-pub fn to_law_check_result(verdict: &Verdict) -> LawCheckResult {
-    match verdict {
-        Verdict::NoCounterexample { cases } => LawCheckResult::NoCounterexample { cases: *cases },
-        Verdict::Unchecked { .. } => LawCheckResult::Unchecked,
-        Verdict::Violated(counterexample) => LawCheckResult::Unlawful {
-            law: counterexample.law.name().into(),
-            counterexample: counterexample.to_string().into(),
-        },
-    }
-}
-
-/// Searches for a counterexample to the merge laws. Periodically calls `on_progress` with the
-/// number of completed cases; the callback can stop the search.
+/// Searches for a counterexample to the merge laws, with the given number of cases.
 pub fn check<'m>(
     sandbox: &Sandbox,
     loaded_module: impl Into<ConfiguredModule<'m>>,
     samples: &Samples,
     settings: Settings,
-    on_progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
+    on_progress: Progress<'_>,
 ) -> Report {
-    let loaded_module = loaded_module.into();
-    let fuel_multiplier = settings.cases.div_ceil(DEFAULT_CASES).max(1);
-    let module = SandboxedModule {
-        sandbox,
-        loaded_module,
-        fuel_before: loaded_module.stats().fuel,
-        max_fuel: MAX_CHECK_FUEL.saturating_mul(fuel_multiplier),
+    check_until(sandbox, loaded_module.into(), samples, settings, u64::MAX, on_progress)
+}
+
+/// Like [`check`], but runs fewer cases if the module is slow.
+pub fn check_default<'m>(
+    sandbox: &Sandbox,
+    loaded_module: impl Into<ConfiguredModule<'m>>,
+    samples: &Samples,
+    settings: Settings,
+    on_progress: Progress<'_>,
+) -> Report {
+    check_until(sandbox, loaded_module.into(), samples, settings, DEFAULT_CHECK_FUEL, on_progress)
+}
+
+/// Checks the merge and the validator. Both are complete once `enough_fuel` has been used.
+fn check_until(
+    sandbox: &Sandbox,
+    loaded_module: ConfiguredModule<'_>,
+    samples: &Samples,
+    settings: Settings,
+    enough_fuel: u64,
+    on_progress: Progress<'_>,
+) -> Report {
+    let max_fuel = MAX_CHECK_FUEL.saturating_mul(settings.cases.div_ceil(DEFAULT_CASES).max(1));
+    let module = SandboxedModule::new(sandbox, loaded_module, max_fuel);
+    let mut run = |earlier_cases: Option<u64>, search: &dyn Fn(Progress<'_>) -> Report| {
+        let mut is_complete = false;
+        let report = search(&mut |tried| {
+            on_progress(earlier_cases.unwrap_or(tried))?;
+            is_complete = tried >= MIN_DEFAULT_CASES && module.fuel_used() >= enough_fuel;
+            if is_complete { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        Report { is_cut_short: report.is_cut_short && !is_complete, ..report }
     };
     if loaded_module.kind() == ModuleKind::Validator {
-        return module.check_validator(samples, settings, on_progress);
+        return run(None, &|progress| module.check_validator(samples, settings, progress));
     }
-    let mut report = kinfold_laws::check(&module, samples, settings, on_progress);
+    let mut report =
+        run(None, &|progress| kinfold_laws::check(&module, samples, settings, progress));
     if loaded_module.interfaces().validate && !matches!(report.verdict, Verdict::Violated(_)) {
         // A data type's samples are operations, which a validator never receives.
         let values =
             if loaded_module.kind().takes_operations() { &Samples::Module } else { samples };
         let validation =
-            module.check_validator(values, settings, &mut |_| on_progress(report.tried));
+            run(Some(report.tried), &|progress| module.check_validator(values, settings, progress));
         if matches!(validation.verdict, Verdict::Violated(_)) {
             return validation;
         }
@@ -96,59 +112,30 @@ pub fn check<'m>(
     report
 }
 
-/// Searches for a counterexample among values of the tables that use a reconciler. Returns `None` if
-/// the module accepts too few of them.
-pub fn check_table_values<'m>(
+/// Checks the merge laws on the given siblings of `item` only.
+pub fn check_siblings(
     sandbox: &Sandbox,
-    loaded_module: impl Into<ConfiguredModule<'m>>,
-    values: &[Vec<u8>],
-    seed: u64,
-) -> Option<Report> {
-    let loaded_module = loaded_module.into();
-    let module = SandboxedModule {
-        sandbox,
-        loaded_module,
-        fuel_before: loaded_module.stats().fuel,
-        max_fuel: MAX_CHECK_FUEL / DEFAULT_CASES * TABLE_VALUE_CASES,
-    };
-    let samples = Samples::from_stored_values(&module, values)?;
-    let settings = node_settings(seed, TABLE_VALUE_CASES);
-    Some(kinfold_laws::check(&module, &samples, settings, &mut |_| ControlFlow::Continue(())))
-}
-
-/// Checks the merge laws on the given siblings only.
-pub fn check_siblings<'m>(
-    sandbox: &Sandbox,
-    loaded_module: impl Into<ConfiguredModule<'m>>,
+    loaded_module: ConfiguredModule<'_>,
+    item: &Item,
     siblings: &[Sibling],
 ) -> Verdict {
-    let loaded_module = loaded_module.into();
-    let module = SandboxedModule {
-        sandbox,
-        loaded_module,
-        fuel_before: loaded_module.stats().fuel,
-        max_fuel: MAX_CHECK_FUEL,
-    };
+    let module = SandboxedModule::new(sandbox, loaded_module, MAX_CHECK_FUEL);
+    let module = SandboxedModule { item: Some(item), ..module };
     match kinfold_laws::check_siblings(&module, siblings.to_vec()) {
         Ok(()) => Verdict::NoCounterexample { cases: 1 },
         Err(counterexample) => Verdict::Violated(counterexample),
     }
 }
 
-/// Merges `siblings`. Returns `None` if the result is a deletion. A single sibling is returned
-/// unchanged.
-pub fn fold<'m>(
+/// Merges the `siblings` of `item`. Returns `None` if the result is a deletion.
+pub fn fold(
     sandbox: &Sandbox,
-    loaded_module: impl Into<ConfiguredModule<'m>>,
+    loaded_module: ConfiguredModule<'_>,
+    item: &Item,
     siblings: &[Sibling],
 ) -> Result<Option<Vec<u8>>, CallError> {
-    let loaded_module = loaded_module.into();
-    if let [only_sibling] = siblings {
-        return Ok(only_sibling.value.clone());
-    }
-    let item = sample_item();
     let siblings: Vec<ModuleSibling> = siblings.iter().map(to_module_sibling).collect();
-    match sandbox.fold(loaded_module, &call_context(&item), &siblings)? {
+    match sandbox.fold(loaded_module, &call_context(item), &siblings)? {
         MergeOutcome::Merged(value) => Ok(Some(value)),
         MergeOutcome::Deleted => Ok(None),
         MergeOutcome::Unresolved => {
@@ -157,18 +144,31 @@ pub fn fold<'m>(
     }
 }
 
-/// Migrates a data type's state and returns the body of its view.
-pub fn render<'m>(
+/// Fails unless a merge function accepts `value` as a sibling.
+pub fn check_value(
     sandbox: &Sandbox,
-    loaded_module: impl Into<ConfiguredModule<'m>>,
+    loaded_module: ConfiguredModule<'_>,
+    value: &[u8],
+) -> Result<(), CallError> {
+    let dot = to_store_dot(&Dot { actor: Vec::new(), counter: 1 });
+    let version = Version::new(Some(Bytes::copy_from_slice(value)), "application/json".into(), 1);
+    let siblings = [ModuleSibling { dot, version }];
+    sandbox.fold(loaded_module, &call_context(&sample_item()), &siblings).map(drop)
+}
+
+/// Migrates a data type's state and returns the body of its view.
+pub fn render(
+    sandbox: &Sandbox,
+    loaded_module: ConfiguredModule<'_>,
+    item: &Item,
     state: Vec<u8>,
 ) -> Result<Vec<u8>, CallError> {
-    let loaded_module = loaded_module.into();
-    let state = sandbox.migrate(loaded_module, &call_context(&sample_item()), state.into())?;
+    let state = sandbox.migrate(loaded_module, &call_context(item), state.into())?;
     Ok(sandbox.render(loaded_module, &state, MAX_OUTPUT_BYTES)?.body.into())
 }
 
-fn sample_item() -> Item {
+/// Returns the item that a module is called for if no real one is known.
+pub fn sample_item() -> Item {
     Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None }
 }
 
@@ -176,20 +176,35 @@ fn sample_item() -> Item {
 struct SandboxedModule<'a> {
     sandbox: &'a Sandbox,
     loaded_module: ConfiguredModule<'a>,
+    /// Replaces the generic items of the checker.
+    item: Option<&'a Item>,
     fuel_before: u64,
     max_fuel: u64,
 }
 
-impl SandboxedModule<'_> {
+impl<'a> SandboxedModule<'a> {
+    fn new(sandbox: &'a Sandbox, loaded_module: ConfiguredModule<'a>, max_fuel: u64) -> Self {
+        let fuel_before = thread_fuel_consumed();
+        SandboxedModule { sandbox, loaded_module, item: None, fuel_before, max_fuel }
+    }
+
+    fn fuel_used(&self) -> u64 {
+        thread_fuel_consumed().wrapping_sub(self.fuel_before)
+    }
+
+    fn context<'i>(&'i self, generic_item: &'i Item) -> CallContext<'i> {
+        call_context(self.item.unwrap_or(generic_item))
+    }
+
     /// Checks the module's `validate` export, within the fuel budget.
     fn check_validator(
         &self,
         samples: &Samples,
         settings: Settings,
-        on_progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
+        on_progress: Progress<'_>,
     ) -> Report {
         let item = sample_item();
-        let context = call_context(&item);
+        let context = self.context(&item);
         let report = kinfold_laws::check_validator(
             &|old, new| {
                 let [old, new] = [old, new].map(|value| value.map(Bytes::copy_from_slice));
@@ -298,7 +313,7 @@ impl Subject for SandboxedModule<'_> {
         check_cancelled()?;
         let siblings: Vec<ModuleSibling> =
             siblings.iter().map(|sibling| to_module_sibling(sibling)).collect();
-        match self.sandbox.fold(self.loaded_module, &call_context(item), &siblings) {
+        match self.sandbox.fold(self.loaded_module, &self.context(item), &siblings) {
             Ok(MergeOutcome::Merged(value)) => Ok(kinfold_laws::Outcome::Merged(value)),
             Ok(MergeOutcome::Deleted) => Ok(kinfold_laws::Outcome::Deleted),
             Ok(MergeOutcome::Unresolved) => Ok(kinfold_laws::Outcome::Unresolved),
@@ -316,7 +331,7 @@ impl Subject for SandboxedModule<'_> {
         check_cancelled()?;
         let operation = to_operation(operation, event);
         let apply_result =
-            self.sandbox.apply(self.loaded_module, &call_context(item), state, &operation);
+            self.sandbox.apply(self.loaded_module, &self.context(item), state, &operation);
         if let Err(CallError::BadOperation(..)) = &apply_result {
             // Call the module's validation function on the rejected operation, as a node would, so
             // that this function is tested too.
@@ -349,7 +364,7 @@ impl Subject for SandboxedModule<'_> {
         let base = EditBase { is_full_document: true, unseen_writes, ..EditBase::default() };
         let operation = Operation { edit_base: Some(base), ..to_operation(document, event) };
         let result =
-            self.sandbox.apply(self.loaded_module, &call_context(item), Some(state), &operation);
+            self.sandbox.apply(self.loaded_module, &self.context(item), Some(state), &operation);
         result.map(Vec::from).map_err(to_law_failure)
     }
 
@@ -363,7 +378,7 @@ impl Subject for SandboxedModule<'_> {
     fn migrate(&self, item: &Item, state: &[u8]) -> Result<Vec<u8>, kinfold_laws::Failure> {
         check_cancelled()?;
         let state = Bytes::copy_from_slice(state);
-        let migrated = self.sandbox.migrate(self.loaded_module, &call_context(item), state);
+        let migrated = self.sandbox.migrate(self.loaded_module, &self.context(item), state);
         migrated.map(Vec::from).map_err(to_law_failure)
     }
 
@@ -380,13 +395,12 @@ impl Subject for SandboxedModule<'_> {
             fuel_peak,
             fuel_limit: limits.fuel,
             memory_peak_bytes,
-            memory_limit_bytes: limits.memory_bytes as u64,
+            memory_limit_bytes: self.sandbox.memory_limit_bytes(&self.loaded_module) as u64,
             output_limit_bytes: MAX_OUTPUT_BYTES,
         })
     }
 
     fn is_spent(&self) -> bool {
-        self.loaded_module.stats().fuel - self.fuel_before > self.max_fuel
-            || cancellation::is_cancelled()
+        self.fuel_used() > self.max_fuel || cancellation::is_cancelled()
     }
 }

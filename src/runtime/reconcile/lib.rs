@@ -49,14 +49,17 @@ pub mod wasm;
 /// or on the submitting thread before [`ModuleRunner::submit`] returns.
 pub type ModuleCallback = Box<dyn FnOnce(ModuleResponse, u64) + Send>;
 
+/// Selects the calls of a module by the name of their table.
+pub type TableFilter<'a> = &'a dyn Fn(Digest, &str) -> bool;
+
 /// Executes requests to WebAssembly modules.
 pub trait ModuleRunner: Send + Sync + 'static {
     /// Runs a request, on another thread unless it is small. Responds immediately with
     /// [`ModuleResponse::Overloaded`] if the queue is full.
     fn submit(&self, request: ModuleRequest, callback: ModuleCallback);
 
-    /// Returns the failure and quarantine status of each module that has failed.
-    fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
+    /// Returns the failure and quarantine status of each module that has failed in the selected tables.
+    fn module_health(&self, _: TableFilter<'_>) -> BTreeMap<Digest, ModuleHealth> {
         BTreeMap::new()
     }
 }
@@ -77,4 +80,18 @@ pub struct ModuleStats {
     pub validator_rejections: u64,
     /// Total fuel consumed, at about one unit per WebAssembly instruction.
     pub fuel: u64,
+}
+
+impl std::ops::Add for ModuleStats {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        ModuleStats {
+            calls: self.calls + other.calls,
+            failures: self.failures + other.failures,
+            rejections: self.rejections + other.rejections,
+            validator_rejections: self.validator_rejections + other.validator_rejections,
+            fuel: self.fuel + other.fuel,
+        }
+    }
 }

@@ -32,7 +32,7 @@ use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 
 use crate::wasm::SMALL_INPUT_BYTES;
-use crate::{ModuleCallback, ModuleRunner, single_flight};
+use crate::{ModuleCallback, ModuleRunner, TableFilter, single_flight};
 
 #[cfg(test)]
 mod tests;
@@ -432,10 +432,10 @@ impl QuarantineTracker {
     }
 
     /// Returns the status of every module that has failed, including those that have recovered.
-    pub fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
+    pub fn module_health(&self, is_selected: TableFilter<'_>) -> BTreeMap<Digest, ModuleHealth> {
         let mut module_health = BTreeMap::<Digest, ModuleHealth>::new();
-        for ((digest, ..), breaker) in &self.breakers {
-            if breaker.last_failure.is_none() {
+        for ((digest, _, table), breaker) in &self.breakers {
+            if breaker.last_failure.is_none() || !is_selected(*digest, table) {
                 continue;
             }
             let health = module_health.entry(*digest).or_default();
@@ -553,7 +553,7 @@ impl ModuleRunner for QuarantineRunner {
         self.inner.submit(request, Box::new(on_complete));
     }
 
-    fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
-        lock(&self.tracker).module_health()
+    fn module_health(&self, is_selected: TableFilter<'_>) -> BTreeMap<Digest, ModuleHealth> {
+        lock(&self.tracker).module_health(is_selected)
     }
 }

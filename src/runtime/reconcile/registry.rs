@@ -10,19 +10,18 @@ mod built_in;
 
 use std::fs;
 use std::io::{self, Write};
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use kinfold_base::shared_file::sync_dir;
-use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
-use serde_json::{Value, json};
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
+use serde_json::Value;
 
 use self::built_in::built_in_binary;
 pub use self::built_in::{JSON, YJS, built_ins, describe_built_ins, is_built_in};
 pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of, renders_every_state};
-use crate::laws::{self, Counterexample, Samples, Verdict};
+use crate::laws::{self, Findings, ItemSamples};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 
 /// An error reading or storing a module binary.
@@ -64,10 +63,10 @@ pub enum LoadError {
 pub struct UploadCheck {
     /// Accept the module even if it violates a merge law.
     pub accept_unlawful: bool,
-    /// Stored values of the tables that use the module, and values that match their schemas.
-    pub table_values: Vec<Vec<u8>>,
-    /// Whether a counterexample may quote `table_values`.
-    pub may_quote_table_values: bool,
+    /// Items of the tables that use the module.
+    pub items: Vec<ItemSamples>,
+    /// Whether a counterexample may quote `items`.
+    pub may_quote_items: bool,
 }
 
 /// The metadata and law check result of an accepted upload.
@@ -76,6 +75,8 @@ pub struct ValidatedUpload {
     pub info: ModuleInfo,
     /// Whether the law check ran out of fuel or time before it had tried all its cases.
     pub is_cut_short: bool,
+    /// Why the module is unchecked, and the warnings of the law check.
+    pub notes: Vec<String>,
 }
 
 /// This node's content-addressed store of module binaries.
@@ -177,75 +178,40 @@ impl Registry {
         check: &UploadCheck,
         seed: u64,
     ) -> Result<ValidatedUpload, UploadError> {
-        let loaded_module = self.sandbox.prepare(bytes)?;
-        let report = laws::check(
-            &self.sandbox,
-            &loaded_module,
-            &Samples::Module,
-            laws::node_settings(seed, laws::DEFAULT_CASES),
-            &mut |_| ControlFlow::Continue(()),
-        );
-        for note in &report.notes {
-            tracing::info!(digest = %loaded_module.digest(), note, "note from module law check");
-        }
-        let mut law_check = laws::to_law_check_result(&report.verdict);
-        let needs_table_values = match &report.verdict {
-            Verdict::Violated(_) if check.accept_unlawful => false,
-            Verdict::Violated(counterexample) => {
-                let (text, counterexample) = (counterexample.to_string(), counterexample.to_json());
-                return Err(UploadError::LawViolation { text, counterexample });
-            }
-            // Values of different items can conflict just like mutated ones.
-            Verdict::NoCounterexample { .. } => loaded_module.allows_mutation,
-            Verdict::Unchecked { .. } => true,
+        let validate = || {
+            let module = self.sandbox.prepare(bytes)?;
+            let findings = laws::check_upload(&self.sandbox, &module, &check.items, seed);
+            check.ensure_lawful(&findings)?;
+            // The catalog is visible to clients that may not read the tables.
+            let info = describe_module(&module, findings.to_result(false));
+            Ok(ValidatedUpload { info, is_cut_short: findings.is_cut_short, notes: findings.notes })
         };
-        let mut is_cut_short = report.is_cut_short;
-        if needs_table_values
-            && loaded_module.kind() == ModuleKind::Reconciler
-            && let Some(report) =
-                laws::check_table_values(&self.sandbox, &loaded_module, &check.table_values, seed)
-        {
-            is_cut_short |= report.is_cut_short;
-            law_check = add_table_verdict(law_check, &report.verdict, check)?;
-        }
-        Ok(ValidatedUpload { info: describe_module(&loaded_module, law_check), is_cut_short })
+        validate().inspect_err(|_| self.sandbox.remove_code(digest_of(bytes)))
+    }
+
+    /// Runs the law check for `check.items` on a module that was uploaded earlier. May block for
+    /// several seconds.
+    pub fn validate_use(
+        &self,
+        bytes: &[u8],
+        check: &UploadCheck,
+        seed: u64,
+    ) -> Result<(), UploadError> {
+        let module = self.sandbox.prepare(bytes)?;
+        check.ensure_lawful(&laws::check_items(&self.sandbox, &module, &check.items, seed))
     }
 }
 
-/// Combines the result on a module's own samples with the verdict on the values of its tables.
-fn add_table_verdict(
-    own_result: LawCheckResult,
-    verdict: &Verdict,
-    check: &UploadCheck,
-) -> Result<LawCheckResult, UploadError> {
-    let counterexample: &Counterexample = match (verdict, own_result) {
-        (Verdict::Violated(counterexample), _) => counterexample,
-        (
-            Verdict::NoCounterexample { cases },
-            LawCheckResult::NoCounterexample { cases: own_cases },
-        ) => {
-            return Ok(LawCheckResult::NoCounterexample { cases: cases + own_cases });
+impl UploadCheck {
+    fn ensure_lawful(&self, findings: &Findings) -> Result<(), UploadError> {
+        match &findings.violation {
+            Some(violation) if !self.accept_unlawful => {
+                let (text, counterexample) = violation.describe(self.may_quote_items);
+                Err(UploadError::LawViolation { text, counterexample })
+            }
+            _ => Ok(()),
         }
-        (Verdict::NoCounterexample { .. }, _) => return Ok(laws::to_law_check_result(verdict)),
-        (Verdict::Unchecked { .. }, own_result) => return Ok(own_result),
-    };
-    let law = counterexample.law.name();
-    let summary = format!("not {law} on values of the tables that use the module");
-    if check.accept_unlawful {
-        // The catalog is visible to clients that may not read those tables.
-        return Ok(LawCheckResult::Unlawful { law: law.into(), counterexample: summary.into() });
     }
-    if !check.may_quote_table_values {
-        let text = format!("{summary}; they are shown only to an access key with read permission");
-        return Err(UploadError::LawViolation { text, counterexample: json!({"law": law}) });
-    }
-    let text = format!(
-        "{}\n  the inputs are derived from the stored values or the schema of a table that uses the module",
-        counterexample.tell_case()
-    );
-    let mut counterexample = counterexample.to_json();
-    counterexample["replay"] = "kinfold reconciler push FILE".into();
-    Err(UploadError::LawViolation { text, counterexample })
 }
 
 /// Builds a module's metadata from its own description and the law check result.
@@ -319,6 +285,30 @@ mod tests {
         // Storing a good copy, such as one from a peer, repairs the file.
         registry.store(digest, MISBEHAVING_MODULE).expect("kept");
         assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVING_MODULE));
+    }
+
+    #[test]
+    fn code_of_rejected_unloaded_and_unknown_modules_is_removed() {
+        const BITMAP: &[u8] = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
+        let dir = tempfile::tempdir().expect("a folder");
+        let code_dir = dir.path().join("compiled");
+        let sandbox = Sandbox::new(SandboxLimits::default(), Some(code_dir.clone()));
+        let sandbox = Arc::new(sandbox.expect("a sandbox"));
+        let registry = Registry::open(dir.path().join("modules"), sandbox.clone()).expect("opened");
+        let file_count = || fs::read_dir(&code_dir).expect("a directory").count();
+        registry.validate_upload(MISBEHAVING_MODULE, &UploadCheck::default(), 1).unwrap_err();
+        assert_eq!(file_count(), 0);
+
+        let digest = sandbox.load(BITMAP).expect("loaded").digest();
+        sandbox.retain_code(&[digest]);
+        assert_eq!(file_count(), 1);
+        sandbox.unload(digest);
+        assert_eq!(file_count(), 0);
+
+        sandbox.prepare(BITMAP).expect("compiled");
+        fs::write(code_dir.join("of-an-earlier-release.code"), "").expect("written");
+        sandbox.retain_code(&[]);
+        assert_eq!(file_count(), 0);
     }
 
     #[test]

@@ -231,8 +231,11 @@ impl ModuleRunner for SingleFlightRunner {
         self.inner.submit(request, Box::new(notify_waiters));
     }
 
-    fn module_health(&self) -> std::collections::BTreeMap<Digest, ModuleHealth> {
-        self.inner.module_health()
+    fn module_health(
+        &self,
+        is_selected: crate::TableFilter<'_>,
+    ) -> std::collections::BTreeMap<Digest, ModuleHealth> {
+        self.inner.module_health(is_selected)
     }
 }
 

@@ -19,7 +19,7 @@ use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 
 use crate::quarantine::{LastFailure, ModuleHealth};
-use crate::{ModuleCallback, ModuleRunner, single_flight};
+use crate::{ModuleCallback, ModuleRunner, TableFilter, single_flight};
 
 /// How long an item that only another module version can read is still reported after the last
 /// request for the item. Long enough for a monitoring alert to fire.
@@ -95,7 +95,11 @@ impl RejectionTracker {
 
     /// Returns, for each module, the latest failures on recently requested items that only another
     /// version of the module accepts.
-    fn regressed_items(&self, now: Now) -> BTreeMap<Digest, Vec<LastFailure>> {
+    fn regressed_items(
+        &self,
+        is_selected: TableFilter<'_>,
+        now: Now,
+    ) -> BTreeMap<Digest, Vec<LastFailure>> {
         let is_recent_regression = |item: &&RejectedItem| {
             item.is_regressed
                 && now.monotonic_ms < item.last_request_ms.saturating_add(REGRESSION_TTL_MS)
@@ -103,6 +107,7 @@ impl RejectionTracker {
         let modules = self.rejected_items_by_module.iter();
         let modules = modules.map(|(digest, items)| {
             let items = items.values().filter(is_recent_regression);
+            let items = items.filter(|item| is_selected(*digest, &item.failure.table));
             (*digest, items.map(|item| item.failure.clone()).collect())
         });
         modules.filter(|(_, items): &(_, Vec<_>)| !items.is_empty()).collect()
@@ -268,9 +273,9 @@ impl ModuleRunner for VersionFallbackRunner {
         self.inner.submit(request, Box::new(on_response));
     }
 
-    fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
-        let mut health = self.inner.module_health();
-        let regressed_items = lock(&self.tracker).regressed_items(self.clock.now());
+    fn module_health(&self, is_selected: TableFilter<'_>) -> BTreeMap<Digest, ModuleHealth> {
+        let mut health = self.inner.module_health(is_selected);
+        let regressed_items = lock(&self.tracker).regressed_items(is_selected, self.clock.now());
         for (digest, items) in regressed_items {
             health.entry(digest).or_default().regressed_items = items;
         }
@@ -344,7 +349,7 @@ mod tests {
             let (sender, receiver) = mpsc::channel();
             runner.submit(request, Box::new(move |reply, _| sender.send(reply).unwrap()));
             assert_eq!(&receiver.recv().unwrap(), if render { &done } else { current });
-            let health = runner.module_health();
+            let health = runner.module_health(&|_, _| true);
             let is_regressed = health.values().any(|health| !health.regressed_items.is_empty());
             assert_eq!(is_regressed, *current == failed);
         }

@@ -4,7 +4,8 @@
 //! - [`Sandbox`] compiles modules and runs each call in a fresh instance;
 //! - [`WorkerPool`] is the thread pool, with a bounded queue, to which the node submits requests;
 //! - [`allow_inline_calls`] lets a thread run the small requests that it submits;
-//! - [`SandboxLimits`] sets the resource limits of a call.
+//! - [`SandboxLimits`] sets the resource limits of a call;
+//! - [`link_wasi`] replaces the WASI imports of a module file with stubs.
 //!
 //! Guarantees: a module sees only its arguments (no clock, randomness, files or network), keeps no
 //! state between calls and cannot exceed its limits. The fuel and memory limits are deterministic
@@ -22,6 +23,7 @@ mod document_abi;
 mod engine;
 mod epochs;
 mod failure;
+mod host_memory;
 mod inline;
 mod limits;
 mod merge_steps;
@@ -35,6 +37,7 @@ mod shared_memory;
 mod simulated;
 #[cfg(test)]
 mod tests;
+mod wasi;
 mod wit_metadata;
 mod workers;
 
@@ -48,4 +51,5 @@ pub use module::{ConfiguredModule, LoadedModule, MAX_MODULE_BYTES};
 pub use request::run_blocking;
 pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};
 pub use simulated::{WorkerStep, simulate_workers};
+pub use wasi::{LinkedModule, link_wasi};
 pub use workers::WorkerPool;

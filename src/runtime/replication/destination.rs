@@ -188,7 +188,7 @@ impl TablePlan {
         }
         let options = UploadOptions {
             accept_unlawful: module.is_unlawful,
-            may_quote_table_values: false,
+            may_quote_items: false,
             is_confirmed: true,
             keep_current_version: !must_be_current,
         };

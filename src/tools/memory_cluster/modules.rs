@@ -87,14 +87,22 @@ impl ModuleRegistry for FakeModules {
                 counterexample: "a, b".into(),
             };
         }
-        Ok(ValidatedUpload { info: module, is_cut_short: bytes.ends_with(b"slow") })
+        Ok(ValidatedUpload {
+            info: module,
+            is_cut_short: bytes.ends_with(b"slow"),
+            notes: Vec::new(),
+        })
+    }
+
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError> {
+        self.inspect(bytes, check).map(drop)
     }
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
         Err(ModuleError::Invalid("there is no sandbox here".into()))
     }
 
-    fn stats(&self, _: Digest) -> ModuleStats {
+    fn stats(&self, _: Digest, _: &dyn Fn(&str) -> bool) -> ModuleStats {
         ModuleStats { calls: 9, failures: 3, rejections: 2, validator_rejections: 0, fuel: 0 }
     }
 

@@ -1,7 +1,7 @@
 // Tests the JavaScript SDK. Top-level code runs in QuickJS during the build, so a failed assertion
 // fails the build. prepare.mjs writes the schemas of this file to `./schemas.js`.
 
-import { equalExports, mergeExports, validateExports } from '../kinfold/exports.mjs';
+import { equalExports, memoryMiBExports, mergeExports, validateExports } from '../kinfold/exports.mjs';
 import { decodeUtf8, encodeUtf8 } from '../kinfold/json.mjs';
 import schemas from './schemas.js';
 
@@ -129,6 +129,15 @@ const siblings = [Uint8Array.of(255), Uint8Array.of(0, 254)].map((value) => ({ v
 expect(String(mergeExports(longest, bytes, {}).reconcile.fold(item, siblings).val), '0,254');
 expect(String(equalExports(longest, bytes).meaning.equal(Uint8Array.of(1), Uint8Array.of(2))), 'true');
 expect(String(mergeExports({ mutateSamples: false }, bytes, {}).sampling.allowsMutation()), 'false');
+
+const version = (value, writtenAt, actor) => ({ value, writtenAt, dot: { actor: Uint8Array.of(actor), counter: 1n } });
+const foldWith = (fold, ...versions) => mergeExports({ fold }, bytes, {}).reconcile.fold(item, versions);
+const newest = (versions) => versions.at(-1).value ?? kinfold.deleted;
+const [older, newer] = [version(Uint8Array.of(1), 9n, 17), version(Uint8Array.of(2), 10n, 2)];
+expect(String(foldWith(newest, newer, older).val), '2');
+expect(foldWith(newest, version(null, 10n, 16), newer, older).tag, 'deleted');
+expect(foldWith(() => kinfold.unresolved, older).tag, 'unresolved');
+expect(String(memoryMiBExports({ memoryMiB: 64 }).limits.memoryBytes()), '67108864');
 
 expect(new URL('../b?q=ü', 'https://bücher.example/a/').href, 'https://xn--bcher-kva.example/b?q=%C3%BC');
 expect(new TextDecoder().decode(new TextEncoder().encode('zoë😀')), 'zoë😀');

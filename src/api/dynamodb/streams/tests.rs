@@ -304,7 +304,7 @@ async fn shard_settings_cause_a_warning_if_the_stream_ignores_them() {
                 file_edit: None,
             };
             let (warnings, _) =
-                node.admin.check_table_change(&change, true).await.expect("a valid change");
+                node.admin.check_table_change(&change, true, true).await.expect("a valid change");
             assert_eq!(warnings.len(), usize::from(is_ignored), "{warnings:?}");
         }
     }

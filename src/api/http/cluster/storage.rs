@@ -193,9 +193,8 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
         if !unmerged_items.is_empty() {
             let items = readable_items(node, request, unmerged_items);
             warnings.push(format!(
-                "{name} cannot merge some items ({}); a read shows the reason. Remove the [sandbox] \
-                 limit that they exceed, fix the module, or overwrite or delete each with the \
-                 context of that read",
+                "{name} cannot merge some items ({}); a read shows the reason. Raise the [sandbox] \
+                 limit that it names, or fix the module",
                 list_items(&items, unmerged_items.len() as u64)
             ));
         }

@@ -84,6 +84,7 @@ function renderHealth(health) {
 function versionsTable(module) {
   const columns = [
     { title: 'Version' },
+    { title: 'Summary', wide: true },
     { title: 'Uploaded', number: true },
     { title: 'Size', number: true },
     { title: 'Law check', wide: true },
@@ -118,7 +119,8 @@ function versionsTable(module) {
         },
       });
     return [
-      digest(version.digest),
+      [renderText(version.version ?? ''), ' ', digest(version.digest)],
+      renderText(version.summary ?? ''),
       version.uploaded_at ? renderTime(version.uploaded_at, { distance: false }) : 'built in',
       formatBytes(version.size_bytes),
       renderLawStatus(version.laws),

@@ -265,6 +265,10 @@ impl Endpoint {
         "name": {"type": "string"}, "digest": {"$ref": "Digest"},
         "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
         "laws": {"$ref": "Laws"}, "coverage": {"$ref": "Coverage"},
+        "stubbed_imports": {
+          "type": "array", "items": {"type": "string"},
+          "description": "The WASI imports that were linked to stubs. The digest is that of the result."
+        },
         "warnings": {"type": "array", "items": {"type": "string"}}
       },
       "required": ["name", "digest", "size_bytes", "kind", "laws"]
@@ -290,7 +294,6 @@ impl Endpoint {
     "tags": ["reconcilers"], "operationId": "rollBackReconciler",
     "summary": "Roll back to an earlier module version",
     "requestBody": {
-      "required": true,
       "content": {
         "application/json": {
           "type": "object", "properties": {"digest": {"$ref": "Digest"}},

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::{Catalog, Digest};
-use kinfold_node::{ModuleHealth, Node};
+use kinfold_node::{ModuleStatus, Node, uses_other_name};
 use kinfold_protocol::module_logs::LogEntry;
 use serde_json::{Value, json};
 
@@ -99,7 +99,7 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
     let is_visible = |entry: &LogEntry| {
         tables.get(&entry.table).is_some_and(|table| table.id == entry.key.table())
             && may_read(caller, &entry.table, &entry.key)
-            && !belongs_to_other_name(&catalog, &name, entry)
+            && !uses_other_name(&catalog, &entry.table, &name, entry.digest)
     };
     let log = node.diagnostics.module_logs(&digests, timeout, is_visible).await;
     let entries: Vec<Value> =
@@ -116,16 +116,6 @@ fn may_read(caller: &Caller<'_>, table: &str, key: &ItemKey) -> bool {
     caller.is_allowed(Action::Read, Scope::Items(table, &key.partition_key()))
 }
 
-/// Returns whether the entry's table uses the same binary under another name instead of `name`.
-/// Logs are kept by digest, so both names share one buffer.
-fn belongs_to_other_name(catalog: &Catalog, name: &str, entry: &LogEntry) -> bool {
-    let is_used = |name: &str| catalog.tables_using(name).any(|table| *table == entry.table);
-    !is_used(name)
-        && catalog
-            .reconcilers()
-            .any(|(other, definition)| definition.module(entry.digest).is_some() && is_used(other))
-}
-
 fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry) -> Value {
     json!({
         "at": rfc3339(entry.at_us),
@@ -138,11 +128,16 @@ fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry) -> Value {
     })
 }
 
-/// Returns the health of this node's modules, without the messages about items that the caller may
-/// not read.
-pub(super) fn redacted_health(node: &Node, caller: &Caller<'_>) -> BTreeMap<Digest, ModuleHealth> {
-    let mut health_by_module = node.modules.failures();
-    for health in health_by_module.values_mut() {
+/// Returns the status of a module's versions on this node, without the messages about items that the
+/// caller may not read.
+pub(super) fn redacted_status(
+    node: &Node,
+    catalog: &Catalog,
+    caller: &Caller<'_>,
+    name: &str,
+) -> BTreeMap<Digest, ModuleStatus> {
+    let mut status = node.modules.status(catalog, name);
+    for ModuleStatus { health, .. } in status.values_mut() {
         for failure in health.last_failure.iter_mut().chain(&mut health.regressed_items) {
             if !may_read(caller, &failure.table, &failure.key) {
                 failure.error =
@@ -150,5 +145,5 @@ pub(super) fn redacted_health(node: &Node, caller: &Caller<'_>) -> BTreeMap<Dige
             }
         }
     }
-    health_by_module
+    status
 }

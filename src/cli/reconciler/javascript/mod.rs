@@ -4,13 +4,13 @@
 //! and samples from the author's types, bundles the code, and embeds it in the QuickJS engine.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{fs, io};
 
 use kinfold_cluster::catalog::ModuleKind;
 use serde_json::Value;
 
-use super::build::{BuildError, io_error};
+use super::build::{BuildError, io_error, run_tool};
 use super::vendored::VendoredFile;
 
 /// The SDK's files, relative to a project's `kinfold/` directory.
@@ -26,6 +26,7 @@ pub const SDK: &[VendoredFile] = &[
     ("types.mjs", include_str!("sdk/types.mjs")),
 ];
 const BUILD_SCRIPT: &str = "kinfold/build.mjs";
+const TOOLCHAIN: &str = "Node.js 20 or later, with npm";
 
 /// Returns the paths and templates of a new project's files. The extension of `source_path` selects
 /// the language.
@@ -63,10 +64,10 @@ pub fn compile(dir: &Path) -> Result<(String, Vec<u8>), BuildError> {
 
     if !has_dependencies(dir, &manifest) {
         let arguments = ["install", "--include=dev", "--ignore-scripts", "--no-audit", "--no-fund"];
-        run(Command::new("npm").args(arguments), dir, name)?;
+        run_tool(Command::new("npm").args(arguments), TOOLCHAIN, dir, name)?;
     }
     let output_dir = tempfile::tempdir().map_err(io_error(&std::env::temp_dir()))?;
-    run(Command::new("node").arg(BUILD_SCRIPT).arg(output_dir.path()), dir, name)?;
+    run_tool(Command::new("node").arg(BUILD_SCRIPT).arg(output_dir.path()), TOOLCHAIN, dir, name)?;
     let output = output_dir.path().join("module.wasm");
     Ok((name.to_owned(), fs::read(&output).map_err(io_error(&output))?))
 }
@@ -78,17 +79,4 @@ fn has_dependencies(dir: &Path, manifest: &Value) -> bool {
         .filter_map(|section| manifest[section].as_object())
         .flat_map(|packages| packages.keys())
         .all(|package| dir.join("node_modules").join(package).join("package.json").is_file())
-}
-
-/// Runs a build step. Its output goes to stderr, because stdout is reserved for the result.
-fn run(command: &mut Command, dir: &Path, name: &str) -> Result<(), BuildError> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    match command.current_dir(dir).stdin(Stdio::null()).stdout(io::stderr()).status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(BuildError::JavaScript { name: name.to_owned() }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(BuildError::NoNode { program })
-        }
-        Err(error) => Err(io_error(Path::new(&program))(error)),
-    }
 }

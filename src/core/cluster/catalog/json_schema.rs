@@ -99,10 +99,11 @@ impl JsonSchema {
     ///
     /// Returns a message for the client, with the JSON pointer and keyword of the first failure.
     pub fn check(&self, json: &[u8]) -> Result<(), String> {
-        self.check_within(json, MAX_COST).unwrap_or_else(|| {
-            Err("the value is too complex to validate against json_schema; write a smaller value, \
-                 or simplify the schema"
-                .to_owned())
+        self.check_within(json, MAX_COST).unwrap_or_else(|place| {
+            Err(format!(
+                "the value is too complex to validate against json_schema: the limit was reached in \
+                 {place}; write a smaller value, or simplify the schema"
+            ))
         })
     }
 
@@ -120,22 +121,24 @@ impl JsonSchema {
 
     /// Like [`JsonSchema::check`], but returns `None` instead of delaying the caller.
     pub(super) fn check_if_cheap(&self, json: &[u8]) -> Option<Result<(), String>> {
-        (json.len() <= MAX_CHEAP_BYTES).then(|| self.check_within(json, MAX_CHEAP_COST))?
+        (json.len() <= MAX_CHEAP_BYTES).then(|| self.check_within(json, MAX_CHEAP_COST))?.ok()
     }
 
-    /// Returns `None` if the validation would exceed `max_cost`.
-    fn check_within(&self, json: &[u8], max_cost: usize) -> Option<Result<(), String>> {
+    /// Fails with the place at which the validation would exceed `max_cost`.
+    fn check_within(&self, json: &[u8], max_cost: usize) -> Result<Result<(), String>, String> {
         let (graph, value) = match (self.compiled(), instance::parse(json)) {
             (Ok(graph), Ok(value)) => (graph, value),
-            (Err(error), _) => return Some(Err(format!("json_schema is invalid: {error}"))),
+            (Err(error), _) => return Ok(Err(format!("json_schema is invalid: {error}"))),
             (_, Err(error)) => {
-                return Some(Err(format!("json_schema requires a JSON value: {error}")));
+                return Ok(Err(format!("json_schema requires a JSON value: {error}")));
             }
         };
         match evaluate::evaluate(graph, json, &value, Budget(max_cost)) {
-            Ok(()) => Some(Ok(())),
-            Err(Stop::Invalid(failure)) => Some(Err(failure.describe(&value))),
-            Err(Stop::TooComplex) => None,
+            Ok(()) => Ok(Ok(())),
+            Err(Stop::Invalid(failure)) => Ok(Err(failure.describe(&value))),
+            Err(Stop::TooComplex(keyword)) => {
+                Err(keyword.map_or_else(|| "its root".to_owned(), |keyword| keyword.place(&value)))
+            }
         }
     }
 
@@ -143,7 +146,7 @@ impl JsonSchema {
     /// below its argument.
     pub fn sample(&self, below: &mut dyn FnMut(usize) -> usize) -> Option<String> {
         let json = samples::generate(self.compiled().as_ref().ok()?, below)?.to_string();
-        self.check_within(json.as_bytes(), 16 * MAX_CHEAP_COST)?.is_ok().then_some(json)
+        self.check_within(json.as_bytes(), 16 * MAX_CHEAP_COST).ok()?.is_ok().then_some(json)
     }
 
     fn compiled(&self) -> &Result<Graph, String> {

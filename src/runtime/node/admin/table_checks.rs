@@ -16,11 +16,13 @@ impl CatalogAdmin {
     /// # Errors
     ///
     /// Fails if the definition is invalid for this table or cluster. Unless the change is confirmed, also
-    /// fails if it would alter, invalidate or hide stored items.
+    /// fails if it would alter, invalidate or hide stored items. A counterexample of the law check shows
+    /// keys and values only with `may_quote_items`.
     pub async fn check_table_change(
         &self,
         change: &CatalogChange,
         is_confirmed: bool,
+        may_quote_items: bool,
     ) -> Result<(Vec<String>, Coverage), AdminError> {
         let CatalogChange::SetTable { name, definition, .. } = change else {
             unreachable!("expected a SetTable change");
@@ -39,6 +41,7 @@ impl CatalogAdmin {
         self.preflight.check_options(change).await?;
 
         let mut warnings = self.definition_warnings(definition);
+        warnings.extend(self.preflight.check_first_use(change, may_quote_items).await?);
         warnings.extend(ignored_stream_settings_warning(definition));
         warnings
             .extend(definition.json_schema.iter().flat_map(|schema| schema.warnings()).cloned());

@@ -290,10 +290,13 @@ impl<'p> Pass<'p> {
         let (node, file) = (self.node, &self.file.path);
         let (name, definition) = table_of(change);
         let catalog = node.cluster.catalog();
-        let result = node.admin.check_table_change(change, false).await;
+        let result = node.admin.check_table_change(change, false, false).await;
         let result = result.map_err(|error| match unconfirmed_impact(&error) {
             Some(impact) => Unapplied::Rejected(format!(
                 "{impact}; undo the edit, or force it with `kinfold config apply {file} --confirm {name}`"
+            )),
+            None if matches!(error, AdminError::LawViolated { .. }) => Unapplied::Rejected(format!(
+                "{error}, as in `kinfold config apply {file}`"
             )),
             None => classify(node, &error),
         });

@@ -83,13 +83,8 @@ impl MetricsExporter {
         families.extend(metrics::protocol_metrics(&counters));
         families.extend(metrics::strict_metrics(&self.cluster.machine()));
         families.extend(metrics::store_metrics(&self.store.stats()));
-        let module_stats = self.modules.all_stats();
-        families.extend(metrics::module_metrics(&module_stats));
-        families.extend(metrics::reconciler_metrics(
-            &self.cluster.catalog(),
-            &module_stats,
-            &self.modules.failures(),
-        ));
+        families.extend(metrics::module_metrics(&self.modules.all_stats()));
+        families.extend(metrics::reconciler_metrics(&self.cluster.catalog(), &self.modules));
         families.push(MetricFamily {
             name: "kinfold_log_lines_dropped",
             help: "Log lines dropped because the output was too slow",

@@ -28,17 +28,19 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, ModuleError>;
     /// Stores a module under its digest and prepares it for execution.
     fn install(&self, digest: Digest, bytes: &Bytes) -> Result<(), ModuleError>;
-    /// Unloads a compiled module to free memory. Its bytes remain stored.
+    /// Unloads a compiled module and removes its code. Its bytes remain stored.
     fn unload(&self, digest: Digest);
     /// Returns whether a loaded module deduplicates retried operations.
     fn is_idempotent(&self, digest: Digest) -> bool;
     /// Validates a module and returns its metadata. Rejects a module whose merge function is not
     /// commutative, associative and idempotent, unless `check` accepts that.
     fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError>;
+    /// Like [`Self::inspect`], for a module that has passed it, and only for the items in `check`.
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError>;
     /// Creates a WebAssembly sandbox for dry runs, isolated from the sandboxes that serve requests.
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError>;
-    /// Returns a module's execution statistics.
-    fn stats(&self, digest: Digest) -> ModuleStats;
+    /// Returns a module's execution statistics for the selected tables.
+    fn stats(&self, digest: Digest, is_selected: &dyn Fn(&str) -> bool) -> ModuleStats;
     /// Returns the execution statistics of all modules.
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats>;
     /// Returns a module's recent log entries on this node. Does no I/O.

@@ -105,3 +105,44 @@ fn cancelled_law_check_reports_no_false_violation() {
         }
     }
 }
+
+fn prebuilt_fixture(bytes: &[u8]) -> LawCheckFixture {
+    LawCheckFixture::new(bytes, SandboxLimits::default().fuel)
+}
+
+#[test]
+fn check_uses_real_items_and_is_not_repeated() {
+    let LawCheckFixture { sandbox, loaded_module } = prebuilt_fixture(include_bytes!(
+        "../../../../reconcilers/prebuilt/test/accounts/by_key.wasm"
+    ));
+    assert_eq!(sandbox.memory_limit_bytes(&loaded_module), 32 << 20);
+    let check = |table: &str, key: &str, seed| {
+        let item = ItemSamples {
+            table: table.to_owned(),
+            partition_key: key.into(),
+            sort_key: None,
+            options: None,
+            values: Vec::new(),
+        };
+        let fuel_before = thread_fuel_consumed();
+        let findings = check_items(&sandbox, &loaded_module, &[item], seed);
+        (findings.violation, thread_fuel_consumed() - fuel_before)
+    };
+    assert!(matches!(check("stats", "peak:1", 1), (None, 1..)));
+    assert!(matches!(check("stats", "peak:1", 2), (None, 0)));
+    assert!(check("totals", "peak:1", 1).0.is_some());
+    let violation = check("stats", "total:1", 1).0.expect("a sum is not idempotent");
+    assert!(violation.describe(true).0.contains("total:1"));
+    assert!(!violation.describe(false).0.contains("total:1"));
+}
+
+#[test]
+fn slow_module_completes_with_fewer_cases() {
+    let LawCheckFixture { sandbox, loaded_module } =
+        prebuilt_fixture(include_bytes!("../../../../reconcilers/prebuilt/test/c-bitmap.wasm"));
+    let (settings, mut on_progress) =
+        (Settings::new(1, DEFAULT_CASES), |_| ControlFlow::Continue(()));
+    let module = (&loaded_module).into();
+    let report = check_until(&sandbox, module, &Samples::Module, settings, 1, &mut on_progress);
+    assert_eq!((report.tried, report.is_cut_short), (MIN_DEFAULT_CASES, false));
+}

@@ -54,7 +54,7 @@ impl Fixture {
     }
 
     fn is_quarantined(&self, module: &str) -> bool {
-        let health_by_module = self.tracker.module_health();
+        let health_by_module = self.tracker.module_health(&|_, _| true);
         let health = health_by_module.get(&Digest::of(module.as_bytes()));
         health.is_some_and(|health| health.quarantined_since_us.is_some())
     }
@@ -148,7 +148,9 @@ fn module_failing_on_many_items_is_quarantined_and_probed() {
         assert!(text.contains("ran out of fuel"), "{text}");
     }
     assert_eq!(fixture.admitted_count, runs_before);
-    assert!(fixture.tracker.module_health()[&Digest::of(b"m")].short_circuit_count >= 1_000);
+    assert!(
+        fixture.tracker.module_health(&|_, _| true)[&Digest::of(b"m")].short_circuit_count >= 1_000
+    );
     // While probes keep failing, the backoff settles at about one probe per minute.
     for tick in 0..36_000u32 {
         fixture.submit(&merge_request("m", &format!("y{tick}"), &[1, 2]), OUT_OF_FUEL);
@@ -168,7 +170,7 @@ fn module_failing_on_many_items_is_quarantined_and_probed() {
     let admission = fixture.submit(&merge_request("m", "z", &[1, 2]), CallOutcome::Succeeded);
     assert_eq!(admission, Admission::Run { is_probe: false });
     // The module's health status still shows the last failure after the quarantine is lifted.
-    let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
+    let health = &fixture.tracker.module_health(&|_, _| true)[&Digest::of(b"m")];
     assert_eq!(health.last_failure.as_ref().unwrap().error, "ran out of fuel");
 }
 
@@ -211,7 +213,7 @@ fn failure_rate_below_half_does_not_quarantine() {
         fixture.submit(&merge_request("m", &round.to_string(), &[1, 2]), outcome);
         assert!(!fixture.is_quarantined("m"), "after {round}");
     }
-    let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
+    let health = &fixture.tracker.module_health(&|_, _| true)[&Digest::of(b"m")];
     assert!(health.failing_item_count <= MAX_FAILING_ITEMS as u64);
 }
 
@@ -223,7 +225,7 @@ fn unexecuted_requests_are_not_failures() {
             let module_request = merge_request("m", &key.to_string(), &[1, 2]);
             fixture.submit(&module_request, CallOutcome::from_response(&reply));
         }
-        assert!(fixture.tracker.module_health().is_empty());
+        assert!(fixture.tracker.module_health(&|_, _| true).is_empty());
     }
     let bad_operation_response = ModuleResponse::BadOperation {
         reason: "no".into(),
@@ -278,7 +280,7 @@ fn rejected_writes_do_not_block_later_validation() {
         fixture.submit(&merge_request("m", "k", &[1, 2]), CallOutcome::Succeeded),
         normal_admission
     );
-    assert!(fixture.tracker.module_health().is_empty());
+    assert!(fixture.tracker.module_health(&|_, _| true).is_empty());
 }
 
 #[test]
@@ -325,7 +327,7 @@ fn circuit_breaker_count_is_bounded() {
         fixture.advance_ms(1);
     }
     assert_eq!(fixture.tracker.breakers.len(), MAX_TRACKED_MODULES);
-    assert!(!fixture.tracker.module_health().contains_key(&Digest::of(b"0")));
+    assert!(!fixture.tracker.module_health(&|_, _| true).contains_key(&Digest::of(b"0")));
 }
 
 #[test]

@@ -46,6 +46,9 @@ pub const MIGRATION_INTERFACE: &str = "kinfold:reconciler/migration@1.0.0";
 /// The optional WIT interface that receives a table's `reconciler_options`.
 pub const OPTIONS_INTERFACE: &str = "kinfold:reconciler/options@1.0.0";
 
+/// The optional interface through which a module declares the memory that it needs.
+pub const LIMITS_INTERFACE: &str = "kinfold:reconciler/limits@1.0.0";
+
 /// The optional WIT interface of data types whose view is a JSON document.
 pub const DOCUMENT_INTERFACE: &str = "kinfold:reconciler/document@1.0.0";
 

@@ -20,6 +20,7 @@
 //! 0600). An attacker who can write them can also write the server's database and binary. The
 //! checksum protects against disk corruption, not tampering.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -33,8 +34,11 @@ const MAGIC: &[u8; 8] = b"kfcode\0\x01";
 const HEADER_BYTES: usize = 8 + 32;
 
 /// A directory of cached native code for modules.
+#[derive(Clone)]
 pub(super) struct CodeCache {
     dir: PathBuf,
+    /// Whether files are only read.
+    pub is_read_only: bool,
     /// Hash of the engine's version, settings and CPU features, as 16 hex digits.
     engine_fingerprint: String,
 }
@@ -48,7 +52,7 @@ impl CodeCache {
             use std::os::unix::fs::PermissionsExt;
             fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
         }
-        Ok(CodeCache { dir, engine_fingerprint: engine_fingerprint(engine) })
+        Ok(CodeCache { dir, is_read_only: false, engine_fingerprint: engine_fingerprint(engine) })
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
@@ -101,8 +105,34 @@ impl CodeCache {
 
     /// Caches a freshly compiled module. A failure is only logged.
     pub fn put(&self, digest: Digest, component: &Component) {
-        if let Err(error) = self.try_put(digest, component) {
+        if !self.is_read_only
+            && let Err(error) = self.try_put(digest, component)
+        {
             tracing::warn!(folder = %self.dir.display(), %error, "failed to cache compiled code");
+        }
+    }
+
+    /// Removes a module's code.
+    pub fn remove(&self, digest: Digest) {
+        self.remove_file(&self.path(digest));
+    }
+
+    /// Removes all files except this engine's code for `digests`.
+    pub fn retain(&self, digests: impl Iterator<Item = Digest>) {
+        let kept = BTreeSet::from_iter(digests.map(|digest| self.path(digest)));
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        for path in files.map(|file| file.path()).filter(|path| !kept.contains(path)) {
+            self.remove_file(&path);
+        }
+    }
+
+    fn remove_file(&self, path: &Path) {
+        // A link leads to the user's cache, which other processes use, and which has a size limit.
+        if !self.is_read_only
+            && !self.dir.is_symlink()
+            && let Err(error) = fs::remove_file(path)
+        {
+            tracing::debug!(path = %path.display(), %error, "compiled code was not removed");
         }
     }
 

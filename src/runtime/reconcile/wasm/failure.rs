@@ -6,7 +6,7 @@
 use kinfold_protocol::effect::{ModuleResponse, OperationFault, ResourceLimit};
 use wasmtime::{PoolConcurrencyLimitError, Trap};
 
-use super::limits::CallLimits;
+use super::limits::{CallLimits, max_call_memory_bytes};
 
 /// Maximum length of an error message from a module, which ends up in an HTTP header and in logs.
 pub const MAX_REASON_CHARS: usize = 300;
@@ -20,9 +20,11 @@ pub enum InvalidModule {
     NotWasm,
     #[error("the core module cannot be converted to a component: {0}")]
     NotEncodable(String),
+    #[error("the module's WASI imports cannot be linked: {0}")]
+    NotLinkable(String),
     #[error("the module does not compile: {0}")]
     NotCompilable(String),
-    #[error("the module imports {0}; a reconciler imports nothing")]
+    #[error("the module imports {0}; a module may import only WASI, which is linked to stubs")]
     ForbiddenImport(String),
     #[error("the module does not export {0}")]
     MissingExport(&'static str),
@@ -81,14 +83,20 @@ impl CallError {
 
 impl From<CallError> for ModuleResponse {
     fn from(error: CallError) -> Self {
-        let limit = match error {
-            CallError::OutOfFuel { .. } => Some(ResourceLimit::Fuel),
-            CallError::OutOfTime { .. } => Some(ResourceLimit::Time),
-            CallError::OutOfMemory { .. } => Some(ResourceLimit::Memory),
-            CallError::OutputTooLarge { .. } => Some(ResourceLimit::Output),
-            _ => None,
+        let (limit, advice) = match error {
+            CallError::OutOfFuel { .. } => (Some(ResourceLimit::Fuel), "; raise sandbox.fuel"),
+            CallError::OutOfTime { .. } => (Some(ResourceLimit::Time), "; raise sandbox.deadline"),
+            CallError::OutOfMemory { limit_bytes } if limit_bytes >= max_call_memory_bytes() => {
+                (Some(ResourceLimit::Memory), "; no call may use more on this node")
+            }
+            CallError::OutOfMemory { .. } => (
+                Some(ResourceLimit::Memory),
+                "; raise sandbox.memory, or leave it unset and declare more in the module",
+            ),
+            CallError::OutputTooLarge { .. } => (Some(ResourceLimit::Output), ""),
+            _ => (None, ""),
         };
-        ModuleResponse::Failed(error.to_string(), limit)
+        ModuleResponse::Failed(format!("{error}{advice}"), limit)
     }
 }
 
@@ -154,17 +162,19 @@ mod tests {
 
     #[test]
     fn exceeded_limit_is_reported_and_survives_the_wire_format() {
-        for (failure, limit) in [
-            (CallError::OutOfFuel { limit: 1 }, Some(ResourceLimit::Fuel)),
-            (CallError::OutOfTime { limit_ms: 1 }, Some(ResourceLimit::Time)),
-            (CallError::OutOfMemory { limit_bytes: 1 }, Some(ResourceLimit::Memory)),
-            (CallError::OutputTooLarge { limit_bytes: 1 }, Some(ResourceLimit::Output)),
-            (CallError::Trapped("unreachable".to_owned()), None),
-            (CallError::Rejected("ran out of fuel".to_owned()), None),
+        let memory = |limit_bytes| CallError::OutOfMemory { limit_bytes };
+        for (failure, limit, text) in [
+            (CallError::OutOfFuel { limit: 1 }, Some(ResourceLimit::Fuel), "sandbox.fuel"),
+            (CallError::OutOfTime { limit_ms: 1 }, Some(ResourceLimit::Time), "sandbox.deadline"),
+            (memory(1), Some(ResourceLimit::Memory), "raise sandbox.memory"),
+            (memory(max_call_memory_bytes()), Some(ResourceLimit::Memory), "on this node"),
+            (CallError::OutputTooLarge { limit_bytes: 1 }, Some(ResourceLimit::Output), "1 bytes"),
+            (CallError::Trapped("unreachable".to_owned()), None, "unreachable"),
+            (CallError::Rejected("ran out of fuel".to_owned()), None, "refused"),
         ] {
-            let reason = failure.to_string();
-            assert_eq!(ResourceLimit::from_wire_reason(&reason), limit, "{reason}");
-            assert_eq!(ModuleResponse::from(failure), ModuleResponse::Failed(reason, limit));
+            let ModuleResponse::Failed(reason, reported) = failure.into() else { panic!("{text}") };
+            assert!(reason.contains(text), "{reason}");
+            assert_eq!((reported, ResourceLimit::from_wire_reason(&reason)), (limit, limit));
         }
     }
 

@@ -5,12 +5,22 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::host_memory::host_memory_bytes;
+
 /// The largest input of a *small* call, which gets the base limits. [`ScaledLimits`] grow in
 /// proportion above it: by default, 61,000 units of fuel and 256 bytes of memory per input byte.
 /// That fits JavaScript modules, and values that consist of very small elements.
 pub const SMALL_INPUT_BYTES: usize = 64 << 10;
 /// The most memory that a 32-bit module can address.
 const MAX_MEMORY_BYTES: u64 = 4 << 30;
+/// The default memory limit of a small call.
+pub(super) const BASE_MEMORY_BYTES: usize = 16 << 20;
+
+/// Returns the most memory that any call gets: a quarter of the host's. The host may copy as much again
+/// as the call's output, and needs the rest for other calls and for serving.
+pub(super) fn max_call_memory_bytes() -> usize {
+    (host_memory_bytes() / 4).min(usize::try_from(MAX_MEMORY_BYTES).unwrap_or(usize::MAX))
+}
 
 /// Which limits grow with a call's input. A limit that an operator has set does not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -60,7 +70,7 @@ impl Default for SandboxLimits {
     fn default() -> Self {
         SandboxLimits {
             fuel: 4_000_000_000,
-            memory_bytes: 16 << 20,
+            memory_bytes: BASE_MEMORY_BYTES,
             deadline_ms: 30_000,
             scaled: ScaledLimits { fuel: true, memory: true, deadline: true },
             workers: 0,
@@ -86,12 +96,51 @@ impl SandboxLimits {
         }
     }
 
+    /// Adjusts a call's memory limit to what its module has declared, and to `max_bytes`.
+    pub(super) fn for_module(
+        &self,
+        call: CallLimits,
+        declared_bytes: u64,
+        max_bytes: usize,
+    ) -> CallLimits {
+        let mut memory_bytes = call.memory_bytes as u128;
+        if self.scaled.memory && declared_bytes > self.memory_bytes as u64 {
+            memory_bytes = memory_bytes * u128::from(declared_bytes) / self.memory_bytes as u128;
+        }
+        CallLimits { memory_bytes: memory_bytes.min(max_bytes as u128) as usize, ..call }
+    }
+
     /// Returns the effective number of worker threads on this host.
     pub fn worker_count(&self) -> usize {
         let cores = || std::thread::available_parallelism().map_or(1, usize::from);
         match self.workers {
             0 => cores().clamp(1, MAX_WORKERS),
             count => count.min(MAX_WORKERS),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn declared_memory_scales_up_to_the_limits_of_operator_and_host() {
+        let default = SandboxLimits::default();
+        let scaled = ScaledLimits { memory: false, ..default.scaled };
+        let configured = SandboxLimits { memory_bytes: 32 << 20, scaled, ..default.clone() };
+        for (limits, input_kib, declared_mib, expected_mib) in [
+            (&default, 1, 0, 16),
+            (&default, 1, 1, 16),
+            (&default, 1, 100, 100),
+            (&default, 128, 100, 200),
+            (&default, 16_384, 0, 512),
+            (&default, 1, u64::MAX >> 20, 512),
+            (&configured, 128, 100, 32),
+        ] {
+            let call = limits.for_call(input_kib << 10, 0);
+            let call = limits.for_module(call, declared_mib << 20, 512 << 20);
+            assert_eq!(call.memory_bytes >> 20, expected_mib, "{input_kib} {declared_mib}");
         }
     }
 }

@@ -4,9 +4,10 @@
 //! interface with the correct types or not at all, and imports only types. Errors name the
 //! offending import or export.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use kinfold_cluster::catalog::{Digest, ModuleInterfaces, ModuleKind, ModuleOptions};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
@@ -28,6 +29,10 @@ use crate::module_log::ModuleLog;
 /// The built-ins are on the order of 100 kB.
 pub const MAX_MODULE_BYTES: u64 = 16 << 20;
 
+/// The number of tables that have their own statistics per module, equal to the catalog's limit on
+/// tables. Further names, which need dropped tables, share one entry.
+const MAX_COUNTED_TABLES: usize = 1024;
+
 /// The first bytes of a core module: magic number, version and layer.
 const CORE_PREAMBLE: &[u8; 8] = b"\0asm\x01\0\0\0";
 const COMPONENT_PREAMBLE: &[u8; 8] = b"\0asm\x0d\0\x01\0";
@@ -41,6 +46,8 @@ pub struct LoadedModule {
     pub(super) is_strict_only: bool,
     /// Whether the law check may derive further values from the module's samples.
     pub allows_mutation: bool,
+    /// The memory that the module has declared for a small call, or 0.
+    pub(super) declared_memory_bytes: u64,
     pub(super) instance_pre: InstancePre<InstanceState>,
     pub(super) exports: ModuleExports,
     pub(super) counters: ModuleCallCounters,
@@ -89,6 +96,7 @@ pub(super) struct ModuleExports {
     pub equal: Option<ComponentExportIndex>,
     pub check_options: Option<ComponentExportIndex>,
     pub set_options: Option<ComponentExportIndex>,
+    pub memory_bytes: Option<ComponentExportIndex>,
     pub data_type: Option<DataTypeExports>,
 }
 
@@ -131,11 +139,7 @@ pub(super) struct StrictExports {
 
 #[derive(Default)]
 pub(super) struct ModuleCallCounters {
-    pub calls: AtomicU64,
-    pub failures: AtomicU64,
-    pub rejections: AtomicU64,
-    pub validator_rejections: AtomicU64,
-    pub fuel: AtomicU64,
+    by_table: Mutex<BTreeMap<Arc<str>, ModuleStats>>,
     pub fuel_peak: AtomicU64,
     pub memory_peak: AtomicU64,
 }
@@ -207,13 +211,22 @@ impl LoadedModule {
 
     /// Returns the module's execution statistics since it was loaded.
     pub fn stats(&self) -> ModuleStats {
-        ModuleStats {
-            calls: self.counters.calls.load(Ordering::Relaxed),
-            failures: self.counters.failures.load(Ordering::Relaxed),
-            rejections: self.counters.rejections.load(Ordering::Relaxed),
-            validator_rejections: self.counters.validator_rejections.load(Ordering::Relaxed),
-            fuel: self.counters.fuel.load(Ordering::Relaxed),
-        }
+        self.table_stats(&|_| true)
+    }
+
+    /// Like [`Self::stats`], for the selected tables.
+    pub fn table_stats(&self, is_selected: &dyn Fn(&str) -> bool) -> ModuleStats {
+        let by_table = self.counters.by_table.lock().unwrap_or_else(PoisonError::into_inner);
+        let selected = by_table.iter().filter(|(table, _)| is_selected(table));
+        selected.fold(ModuleStats::default(), |sum, (_, stats)| sum + *stats)
+    }
+
+    /// Adds a request to the statistics.
+    pub(super) fn count(&self, table: &Arc<str>, request: ModuleStats) {
+        let mut by_table = self.counters.by_table.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_entry = by_table.len() < MAX_COUNTED_TABLES || by_table.contains_key(table);
+        let stats = by_table.entry(if has_entry { table.clone() } else { "".into() }).or_default();
+        *stats = *stats + request;
     }
 }
 
@@ -289,6 +302,8 @@ pub(super) fn link(
             .optional_func::<abi::CheckParams, abi::CheckResult>(abi::OPTIONS_INTERFACE, "check")?,
         set_options: interface
             .optional_func::<abi::CheckParams, ()>(abi::OPTIONS_INTERFACE, "set")?,
+        memory_bytes: interface
+            .optional_func::<(), (u64,)>(abi::LIMITS_INTERFACE, "memory-bytes")?,
         data_type: None,
     };
     let interface = ExportedInterface { name: abi::DATA_TYPE_INTERFACE, ..interface };

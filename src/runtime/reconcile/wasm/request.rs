@@ -1,7 +1,6 @@
 //! Turns a module request into calls of the module's functions, and their results into a response.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kinfold_protocol::effect::{
@@ -13,9 +12,9 @@ use super::failure::CallError;
 use super::merge_steps;
 use super::module::ConfiguredModule;
 use super::output_limits::OutputLimits;
-use super::sandbox::{CallContext, Sandbox};
-use crate::extra_validation;
+use super::sandbox::{CallContext, Sandbox, thread_fuel_consumed};
 use crate::registry::renders_every_state;
+use crate::{ModuleStats, extra_validation};
 
 /// Executes a request on the current thread and updates the module's statistics. Can be called
 /// without a worker pool.
@@ -25,10 +24,11 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     };
     let module = module.with_options(request.options.as_ref());
     let is_validation = matches!(request.task, ModuleTask::Validate(_));
+    let fuel_before = thread_fuel_consumed();
     let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, module, request)));
     let reply = match result {
         Ok(Ok(reply)) => reply,
-        Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
+        Ok(Err(CallError::Busy)) => ModuleResponse::Overloaded,
         Ok(Err(CallError::Rejected(reason))) if is_validation => ModuleResponse::Rejected(reason),
         Ok(Err(rejection @ CallError::Rejected(_))) => {
             ModuleResponse::Rejected(rejection.to_string())
@@ -57,27 +57,23 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
             None,
         ),
     };
-    if request.is_fallback_module {
-        // Skip the statistics for a fallback module version: failing on a state written by another
-        // module version is not the fallback's fault.
-        return reply;
+    let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
+    let mut stats = ModuleStats { fuel, ..ModuleStats::default() };
+    // Failing on a state that another module version has written is not a fallback version's fault.
+    if !request.is_fallback_module && !matches!(reply, ModuleResponse::Overloaded) {
+        stats.calls = 1;
+        match &reply {
+            ModuleResponse::Failed(reason, _) => {
+                stats.failures = 1;
+                tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
+            }
+            // A validator that rejects a write works as intended.
+            ModuleResponse::Rejected(_) if is_validation => stats.validator_rejections = 1,
+            ModuleResponse::Rejected(_) => (stats.failures, stats.rejections) = (1, 1),
+            _ => {}
+        }
     }
-    module.counters.calls.fetch_add(1, Ordering::Relaxed);
-    match &reply {
-        ModuleResponse::Failed(reason, _) => {
-            module.counters.failures.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
-        }
-        // A validator that rejects a write works as intended.
-        ModuleResponse::Rejected(_) if is_validation => {
-            module.counters.validator_rejections.fetch_add(1, Ordering::Relaxed);
-        }
-        ModuleResponse::Rejected(_) => {
-            module.counters.failures.fetch_add(1, Ordering::Relaxed);
-            module.counters.rejections.fetch_add(1, Ordering::Relaxed);
-        }
-        _ => {}
-    }
+    module.count(&request.table, stats);
     reply
 }
 

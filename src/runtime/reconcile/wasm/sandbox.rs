@@ -28,15 +28,16 @@ use super::engine::{
 use super::epochs::{EPOCH_MS, EpochTicker};
 use super::failure::{CallError, InvalidModule, classify_call_error, to_single_line};
 use super::inline::{ALLOWANCE, Allowance};
-use super::limits::{CallLimits, SandboxLimits};
+use super::limits::{BASE_MEMORY_BYTES, CallLimits, SandboxLimits, max_call_memory_bytes};
 use super::module::{
     ConfiguredModule, LoadedModule, ModuleCallCounters, compile, encode_component, link,
 };
 use super::shared_memory::{Reservation, SHARED_MEMORY};
 use super::simulated::SharedEngine;
 use super::workers::on_time_slice_expired;
+use crate::laws::ReportCache;
 use crate::module_log::ModuleLog;
-use crate::registry::digest_of;
+use crate::registry::{LATEST_BUILT_INS, digest_of};
 use crate::{ModuleStats, built_in_updates};
 
 /// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
@@ -87,14 +88,14 @@ pub struct Sandbox {
     shared_engine: Option<Arc<SharedEngine>>,
     modules: RwLock<BTreeMap<Digest, Arc<LoadedModule>>>,
     pub(super) epoch_ticker: EpochTicker,
+    pub(crate) law_reports: Arc<ReportCache>,
 }
 
 /// Host-side state of one module call: memory accounting, the remaining time and captured output.
 pub(super) struct InstanceState {
     memory_limit_bytes: usize,
     memory_used: usize,
-    /// Memory above this size must be in `reservation`.
-    base_memory_bytes: usize,
+    /// Covers the memory above [`BASE_MEMORY_BYTES`].
     reservation: Reservation<'static>,
     memory_denied: bool,
     /// The number of wasmtime epoch ticks remaining until the call times out.
@@ -143,7 +144,7 @@ impl ResourceLimiter for InstanceState {
         let new_total_bytes = self.memory_used + growth_bytes;
         let is_allowed = new_total_bytes <= self.memory_limit_bytes;
         if is_allowed {
-            let shared_bytes = new_total_bytes.saturating_sub(self.base_memory_bytes);
+            let shared_bytes = new_total_bytes.saturating_sub(BASE_MEMORY_BYTES);
             // A waiting call moves to the slow lane, so that it does not occupy a worker.
             if !self.reservation.grow_to(shared_bytes, on_time_slice_expired) {
                 self.is_aborted = true;
@@ -153,6 +154,11 @@ impl ResourceLimiter for InstanceState {
         }
         self.memory_denied |= !is_allowed;
         Ok(is_allowed)
+    }
+
+    fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
+        // The module would trap, and get the blame for memory that the OS has refused.
+        if error.is::<rustix::io::Errno>() { Err(error) } else { Ok(()) }
     }
 
     fn table_growing(
@@ -202,8 +208,25 @@ impl Sandbox {
             .transpose()
             .map_err(SandboxError::Cache)?;
         let epoch_ticker = EpochTicker::start(&engine).map_err(SandboxError::Thread)?;
-        let modules = RwLock::default();
-        Ok(Sandbox { engine, limits, cache, shared_engine: None, modules, epoch_ticker })
+        let (modules, law_reports) = Default::default();
+        Ok(Sandbox {
+            engine,
+            limits,
+            cache,
+            shared_engine: None,
+            modules,
+            epoch_ticker,
+            law_reports,
+        })
+    }
+
+    /// Creates an empty sandbox with its own instances. It reads this one's compiled code, and shares
+    /// the results of law checks.
+    pub(crate) fn new_isolated(&self) -> Result<Self, SandboxError> {
+        let mut cache = self.cache.clone();
+        cache.iter_mut().for_each(|cache| cache.is_read_only = true);
+        let law_reports = self.law_reports.clone();
+        Ok(Sandbox { cache, law_reports, ..Sandbox::new(self.limits.clone(), None)? })
     }
 
     /// Returns the resource limits applied to each call.
@@ -244,12 +267,18 @@ impl Sandbox {
             },
             is_strict_only: false,
             allows_mutation: true,
+            // The module's initial memory may be part of what it declares.
+            declared_memory_bytes: u64::MAX,
             instance_pre,
             exports,
             counters: ModuleCallCounters::default(),
             inline_backoff: AtomicU32::new(0),
             log: ModuleLog::default(),
         };
+        let declared_memory = module.exports.memory_bytes.map_or(Ok((0,)), |index| {
+            self.call::<_, (u64,)>((&module).into(), index, (), self.query_limits(0))
+        });
+        (module.declared_memory_bytes,) = declared_memory.map_err(InvalidModule::DescribeFailed)?;
         let description = self.describe(&module).map_err(InvalidModule::DescribeFailed)?;
         module.description = ModuleDescription {
             summary: to_single_line(&description.summary),
@@ -289,10 +318,36 @@ impl Sandbox {
         modules.get(&digest).cloned()
     }
 
-    /// Unloads a module that no table uses. Running calls are unaffected.
+    /// Unloads a module that no table uses, and removes its compiled code. Running calls are unaffected.
     pub fn unload(&self, digest: Digest) {
-        let mut modules = self.modules.write().unwrap_or_else(PoisonError::into_inner);
-        modules.remove(&digest);
+        self.modules.write().unwrap_or_else(PoisonError::into_inner).remove(&digest);
+        self.remove_code(digest);
+    }
+
+    /// Removes the compiled code of an uploaded module, unless it is loaded.
+    pub(crate) fn remove_code(&self, digest: Digest) {
+        if let Some(cache) = &self.cache
+            && self.get_module(digest).is_none()
+            && built_in_code_digests().all(|built_in| built_in != digest)
+        {
+            cache.remove(digest);
+        }
+    }
+
+    /// Removes all compiled code except that of `digests` and of the built-in modules.
+    pub fn retain_code(&self, digests: &[Digest]) {
+        if let Some(cache) = &self.cache {
+            cache.retain(digests.iter().copied().chain(built_in_code_digests()));
+        }
+    }
+
+    /// Returns the memory limit of a module's small calls.
+    pub(crate) fn memory_limit_bytes(&self, module: &LoadedModule) -> usize {
+        self.module_limits(module, self.query_limits(0)).memory_bytes
+    }
+
+    fn module_limits(&self, module: &LoadedModule, call: CallLimits) -> CallLimits {
+        self.limits.for_module(call, module.declared_memory_bytes, max_call_memory_bytes())
     }
 
     /// Returns the execution statistics of each loaded module.
@@ -319,7 +374,7 @@ impl Sandbox {
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift + 'static,
     {
-        let allowance = ALLOWANCE.get();
+        let (limits, allowance) = (self.module_limits(&module, limits), ALLOWANCE.get());
         let (fuel, memory_limit_bytes) = match allowance {
             Some(inline) => {
                 (limits.fuel.min(inline.fuel), limits.memory_bytes.min(inline.memory_bytes))
@@ -329,7 +384,6 @@ impl Sandbox {
         let mut state = InstanceState {
             memory_limit_bytes,
             memory_used: 0,
-            base_memory_bytes: self.limits.memory_bytes,
             reservation: SHARED_MEMORY.reservation(),
             memory_denied: false,
             epochs_left: limits.deadline_ms.div_ceil(EPOCH_MS).max(1) + 1,
@@ -362,7 +416,6 @@ impl Sandbox {
         let remaining_fuel = store.get_fuel().unwrap_or(0);
         let consumed_fuel = fuel.saturating_sub(remaining_fuel);
         let counters = &module.counters;
-        counters.fuel.fetch_add(consumed_fuel, Ordering::Relaxed);
         counters.fuel_peak.fetch_max(consumed_fuel, Ordering::Relaxed);
         let memory_peak = store.data().memory_used as u64;
         counters.memory_peak.fetch_max(memory_peak, Ordering::Relaxed);
@@ -701,6 +754,11 @@ impl Sandbox {
             self.call::<_, abi::DescribeResult>(module.into(), index, (), self.query_limits(0));
         result.map(|(description,)| description)
     }
+}
+
+/// Returns the digests under which the built-in modules are compiled.
+fn built_in_code_digests() -> impl Iterator<Item = Digest> {
+    LATEST_BUILT_INS.iter().map(|(_, code)| digest_of(code))
 }
 
 /// Loads the compiled form of `code` from the cache, or compiles and caches it.

@@ -1,4 +1,4 @@
-//! Bounds the memory that module calls use beyond the base limit of each call.
+//! Bounds the memory that module calls use beyond the first 16 MiB of each call.
 //!
 //! Calls take memory from a pool as they grow. If every call waited at an empty pool, none would
 //! finish, so one call at a time may leave the pool and grow up to its own limit.
@@ -6,16 +6,20 @@
 //! Guarantees: the total is at most the pool's size plus the limit of one call. Waiting delays or
 //! aborts a call, and never changes its result.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The size of the pool. It fits several merges of items at the default size limit.
+use super::host_memory::host_memory_bytes;
+
+/// The size of the pool, or a sixteenth of the host's memory if that is less. It fits several merges of
+/// items at the default size limit.
 const POOL_BYTES: usize = 256 << 20;
 /// The interval at which a waiting call checks for shutdown or cancellation.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The pool of all sandboxes in this process, including those of dry runs.
-pub(super) static SHARED_MEMORY: SharedMemory = SharedMemory::new(POOL_BYTES);
+pub(super) static SHARED_MEMORY: LazyLock<SharedMemory> =
+    LazyLock::new(|| SharedMemory::new(POOL_BYTES.min(host_memory_bytes() / 16)));
 
 /// A pool of memory for module calls.
 pub(super) struct SharedMemory {

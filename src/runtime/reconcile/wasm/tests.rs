@@ -126,8 +126,18 @@ fn success_response(value: &str) -> ModuleResponse {
     ModuleResponse::Done { value: Some(Bytes::copy_from_slice(value.as_bytes())), view: None }
 }
 
+/// Returns the response for `reason`, with the advice for its limit.
 fn failure_response(reason: &str) -> ModuleResponse {
-    ModuleResponse::Failed(reason.to_owned(), ResourceLimit::from_wire_reason(reason))
+    let limit = ResourceLimit::from_wire_reason(reason);
+    let advice = match limit {
+        Some(ResourceLimit::Fuel) => "; raise sandbox.fuel",
+        Some(ResourceLimit::Time) => "; raise sandbox.deadline",
+        Some(ResourceLimit::Memory) => {
+            "; raise sandbox.memory, or leave it unset and declare more in the module"
+        }
+        _ => "",
+    };
+    ModuleResponse::Failed(format!("{reason}{advice}"), limit)
 }
 
 /// Tests both pooled and on-demand WASM memory allocation, which must behave identically for

@@ -21,7 +21,7 @@ use super::abi;
 const RECONCILER_WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// Each interface's export name prefix and its name in the WIT source.
-const INTERFACES: [(&str, &str); 14] = [
+const INTERFACES: [(&str, &str); 15] = [
     (abi::RECONCILE_INTERFACE, "reconcile"),
     (abi::SAMPLES_INTERFACE, "samples"),
     (abi::DATA_TYPE_INTERFACE, "data-type"),
@@ -35,6 +35,7 @@ const INTERFACES: [(&str, &str); 14] = [
     (abi::SAMPLING_INTERFACE, "sampling"),
     (abi::SYNC_INTERFACE, "sync"),
     (abi::OPTIONS_INTERFACE, "options"),
+    (abi::LIMITS_INTERFACE, "limits"),
     (abi::DOCUMENT_INTERFACE, "document"),
 ];
 

@@ -18,6 +18,7 @@ const INTERFACES = {
   equal: ['meaning'],
   validate: ['validate', 'validate-ttl'],
   configure: ['options'],
+  memoryMiB: ['limits'],
 };
 const camelCase = (name) => name.replace(/-(.)/g, (_, letter) => letter.toUpperCase());
 

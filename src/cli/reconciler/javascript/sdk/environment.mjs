@@ -65,6 +65,7 @@ const unavailable = (name) => () => {
   throw new Error(`${name} is not available, because every replica must compute the same result`);
 };
 
+globalThis.kinfold = { deleted: Symbol('deleted'), unresolved: Symbol('unresolved') };
 globalThis.console = { log, debug: log, info: log, warn: log, error: log };
 globalThis.performance = { now: unavailable('performance.now()') };
 Math.random = unavailable('Math.random()');

@@ -1,4 +1,4 @@
-// Implements kinfold's WIT interfaces with a project's `merge`, `equal`, `configure` and `validate`.
+// Implements kinfold's WIT interfaces with a project's exports, such as `merge` and `validate`.
 
 import { runCall } from './environment.mjs';
 import { InvalidValue, convert, decode, decodeUtf8, encodeUtf8, stringify } from './json.mjs';
@@ -60,21 +60,38 @@ function toItem({ table, partitionKey, sortKey }) {
   };
 }
 
+const hex = (number, digits) => number.toString(16).padStart(digits, '0');
+const compare = (a, b) => (a < b ? -1 : Number(a > b));
+
+/** Calls the project's `fold` with the siblings, oldest first. */
+function foldSiblings(project, schema, item, siblings, values) {
+  const converted = siblings.map(({ contentType, writtenAt, dot }, index) => ({
+    value: values[index],
+    contentType,
+    writtenAt: BigInt(writtenAt),
+    dot: `${Array.from(dot.actor, (byte) => hex(byte, 2)).join('')}:${hex(dot.counter, 16)}`,
+  }));
+  converted.sort((a, b) => compare(a.writtenAt, b.writtenAt) || compare(a.dot, b.dot));
+  const result = project.fold(converted, item);
+  if (result === kinfold.deleted) return { tag: 'deleted' };
+  if (result === kinfold.unresolved) return { tag: 'unresolved' };
+  return { tag: 'merged', val: encode(normalize(result, schema, 'the result of fold'), schema) };
+}
+
 function fold(project, schema, item, siblings) {
-  const values = [];
+  const decoded = siblings.map(({ value }) => (value ? tryDecode(value, schema) : undefined));
+  const values = decoded.filter((value) => value !== undefined);
   const errors = [];
-  for (const { value: bytes } of siblings) {
-    if (!bytes) continue;
-    const value = tryDecode(bytes, schema);
+  for (const value of values) {
     const error =
       value instanceof InvalidValue
         ? `invalid value: ${value}`
         : expectRejection(project.checkValue?.(value), 'checkValue');
-    if (error === undefined) values.push(value);
-    else errors.push(error);
+    if (error !== undefined) errors.push(error);
   }
   // The reported error must not depend on the order of the siblings.
   if (errors.length > 0) return errors.sort()[0];
+  if (project.fold) return foldSiblings(project, schema, item, siblings, decoded);
   if (values.length === 0) return { tag: 'deleted' };
   // A merge may normalize its result, for example by sorting an array. Merging a single value with
   // a copy gives it the same form, as idempotence requires.
@@ -137,6 +154,13 @@ export function configureExports(project, [schema]) {
       set: (bytes) => runCall(() => set(bytes)),
     },
   };
+}
+
+/** Returns the `limits` interface. */
+export function memoryMiBExports(project) {
+  const bytes = BigInt(Math.ceil(project.memoryMiB * 2 ** 20));
+  if (bytes < 0n || bytes > 2n ** 32n) throw new RangeError('memoryMiB must be from 0 to 4096');
+  return { limits: { memoryBytes: () => bytes } };
 }
 
 /** Returns the validation interfaces. A value is parsed only if the function has its parameter. */

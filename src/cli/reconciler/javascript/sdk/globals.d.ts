@@ -56,4 +56,22 @@ declare namespace kinfold {
     readonly partitionKey: string;
     readonly sortKey: string | undefined;
   }
+
+  /** One of the concurrent versions that `fold` receives, ordered by `writtenAt` and then by `dot`. */
+  interface Sibling<T> {
+    /** Undefined if this version deletes the item. */
+    readonly value: T | undefined;
+    readonly contentType: string;
+    /** Microseconds since 1970, by the clock of the node that accepted the write. */
+    readonly writtenAt: bigint;
+    /** The write's unique id. */
+    readonly dot: string;
+  }
+
+  /** The result of `fold` that deletes the item. */
+  const deleted: unique symbol;
+  /** The result of `fold` that leaves the siblings to the client. */
+  const unresolved: unique symbol;
+  /** What `fold` returns. */
+  type Outcome<T> = T | typeof deleted | typeof unresolved;
 }

@@ -117,20 +117,22 @@ export function deriveSchemas(entry) {
   const program = typeCheck(entry);
   const checker = program.getTypeChecker();
   const module = checker.getSymbolAtLocation(program.getSourceFile(entry));
-  const [merge, equal, validate, configure] = ['merge', 'equal', 'validate', 'configure'].map((name) => {
+  const exportType = (name) => {
     const symbol = module && checker.tryGetMemberInModuleExports(name, module);
-    return symbol && checker.getTypeOfSymbol(symbol).getCallSignatures()[0];
-  });
+    return symbol && checker.getTypeOfSymbol(symbol);
+  };
+  const functions = ['merge', 'fold', 'equal', 'validate', 'configure'];
+  const [merge, fold, equal, validate, configure] = functions.map(
+    (name) => exportType(name)?.getCallSignatures()[0],
+  );
   const ensure = (condition, message) => {
     if (!condition) throw new Error(`${entry}: ${message}`);
   };
-  const schemaOf = (parameter, allowsUnknownFields) =>
-    new SchemaWriter(checker, allowsUnknownFields).expression(
-      checker.getTypeOfSymbol(parameter),
-      `${entry}: ${parameter.name}`,
-    );
+  const schemaOf = (parameter, allowsUnknownFields, type = checker.getTypeOfSymbol(parameter)) =>
+    new SchemaWriter(checker, allowsUnknownFields).expression(type, `${entry}: ${parameter.name}`);
 
-  ensure(merge || validate, 'export a function named merge or validate');
+  ensure(merge || fold || validate, 'export a function named merge, fold or validate');
+  ensure(!merge || !fold, 'export either merge or fold');
   const schemas = {};
   if (merge) {
     ensure(merge.parameters.length >= 2, 'merge must take two values');
@@ -138,12 +140,25 @@ export function deriveSchemas(entry) {
     // A merge would silently drop a field that its type does not declare.
     schemas.merge = [schemaOf(merge.parameters[0], false)];
   }
-  if (merge && equal) {
+  if (fold) {
+    const [siblings] = fold.parameters;
+    const sibling = siblings && checker.getTypeOfSymbol(siblings).getNumberIndexType();
+    const value = sibling?.getProperty('value');
+    ensure(value, 'fold must take an array of kinfold.Sibling<YourValue>');
+    ensure(fold.getReturnType().symbol?.name !== 'Promise', 'fold cannot be async');
+    schemas.merge = [schemaOf(siblings, false, checker.getTypeOfSymbol(value))];
+  }
+  const memory = exportType('memoryMiB');
+  if (memory) {
+    ensure(memory.flags & TypeFlags.NumberLike, 'memoryMiB must be a number');
+    schemas.memoryMiB = [];
+  }
+  if (schemas.merge && equal) {
     const returnsBoolean = equal.getReturnType().flags & (TypeFlags.BooleanLike | UNTYPED);
     ensure(returnsBoolean, 'equal must return a boolean');
     schemas.equal = schemas.merge;
   }
-  if (merge && configure?.parameters.length === 1) {
+  if (schemas.merge && configure?.parameters.length === 1) {
     schemas.configure = [schemaOf(configure.parameters[0], false)];
   }
   if (validate) {

@@ -38,12 +38,25 @@ impl Budget {
 /// Why an evaluation has stopped.
 pub(super) enum Stop<'g> {
     Invalid(Failure<'g>),
-    TooComplex,
+    /// Has the innermost keyword that was being checked, if any.
+    TooComplex(Option<Failure<'g>>),
+}
+
+impl Stop<'_> {
+    /// Converts the result of a member or item, to which the keyword `name` applied a subschema.
+    fn in_child(self, name: &'static str, position: usize) -> Self {
+        match self {
+            Stop::Invalid(failure) => Stop::Invalid(failure.in_child(name, position)),
+            Stop::TooComplex(place) => {
+                Stop::TooComplex(place.map(|place| place.in_child(name, position)))
+            }
+        }
+    }
 }
 
 impl From<TooComplex> for Stop<'_> {
     fn from(_: TooComplex) -> Self {
-        Stop::TooComplex
+        Stop::TooComplex(None)
     }
 }
 
@@ -150,7 +163,7 @@ impl<'g, 'j> Evaluator<'g, 'j> {
         let schema = &self.graph.subschemas[id];
         self.budget.charge(STEP_COST + schema.keywords.len())?;
         if self.scope.len() == MAX_DEPTH {
-            return Err(Stop::TooComplex);
+            return Err(TooComplex.into());
         }
         if schema.is_nullable && value.is_null() {
             return Ok(());
@@ -170,6 +183,7 @@ impl<'g, 'j> Evaluator<'g, 'j> {
                 Err(Stop::Invalid(_)) if self.record((id, position), &keyword.rule, value) => {
                     Ok(())
                 }
+                Err(Stop::TooComplex(None)) => Err(Stop::TooComplex(Some(Failure::of(keyword)))),
                 outcome => outcome,
             }
         });
@@ -194,14 +208,14 @@ impl<'g, 'j> Evaluator<'g, 'j> {
         id: SubschemaId,
         value: &Value,
         evaluated: &mut Evaluated,
-    ) -> Result<Option<Failure<'g>>, TooComplex> {
+    ) -> Result<Option<Failure<'g>>, Stop<'g>> {
         self.branch_depth += 1;
         let outcome = self.apply(id, value, evaluated);
         self.branch_depth -= 1;
         match outcome {
             Ok(()) => Ok(None),
             Err(Stop::Invalid(failure)) => Ok(Some(failure)),
-            Err(Stop::TooComplex) => Err(TooComplex),
+            Err(too_complex) => Err(too_complex),
         }
     }
 
@@ -213,10 +227,7 @@ impl<'g, 'j> Evaluator<'g, 'j> {
         evaluated: &mut Evaluated,
     ) -> Outcome<'g> {
         mark(evaluated, position);
-        match self.apply(id, child, &mut []) {
-            Err(Stop::Invalid(failure)) => Err(Stop::Invalid(failure.in_child(name, position))),
-            outcome => outcome,
-        }
+        self.apply(id, child, &mut []).map_err(|stop| stop.in_child(name, position))
     }
 
     fn check(
@@ -380,10 +391,11 @@ impl<'g, 'j> Evaluator<'g, 'j> {
         id: SubschemaId,
         items: &[Value],
         evaluated: &mut Evaluated,
-    ) -> Result<u64, TooComplex> {
+    ) -> Result<u64, Stop<'g>> {
         let mut count = 0;
         for (position, item) in items.iter().enumerate() {
-            if self.attempt(id, item, &mut [])?.is_none() {
+            let failure = self.attempt(id, item, &mut []);
+            if failure.map_err(|stop| stop.in_child("contains", position))?.is_none() {
                 count += 1;
                 mark(evaluated, position);
             }

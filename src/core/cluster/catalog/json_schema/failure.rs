@@ -41,6 +41,22 @@ impl<'g> Failure<'g> {
 
     /// Returns the message for the client. `root` is the value that was validated.
     pub fn describe(&self, root: &Value) -> String {
+        let (value, pointer) = self.locate(root);
+        let (name, reason) = (self.name, self.reason(value));
+        format!("the value at \"{pointer}\" fails the json_schema keyword {name}: {reason}")
+    }
+
+    /// Names the keyword and the part of `root` that it was checking.
+    pub fn place(&self, root: &Value) -> String {
+        let pattern = match self.rule {
+            Rule::Pattern(pattern) => format!(" {}", pattern.source),
+            _ => String::new(),
+        };
+        format!("the keyword {}{pattern} at \"{}\"", self.name, self.locate(root).1)
+    }
+
+    /// Returns the failed part of `root`, and its JSON Pointer.
+    fn locate<'v>(&self, root: &'v Value) -> (&'v Value, String) {
         let (mut value, mut pointer) = (root, String::new());
         for position in self.path.iter().rev() {
             let (segment, child) = match value {
@@ -53,8 +69,7 @@ impl<'g> Failure<'g> {
             pointer.extend(["/", &segment]);
             value = child;
         }
-        let (name, reason) = (self.name, self.reason(value));
-        format!("the value at \"{pointer}\" fails the json_schema keyword {name}: {reason}")
+        (value, pointer)
     }
 
     fn reason(&self, value: &Value) -> String {

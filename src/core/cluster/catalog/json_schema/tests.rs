@@ -350,6 +350,10 @@ fn expensive_values_are_rejected() {
     let text = format!("\"{}!\"", "a".repeat(100));
     assert_rejects(&json!({"pattern": r"^(a|aa?(?=a))+$"}), &text, "keyword pattern");
     assert_rejects(&json!({"pattern": r"^(a|aa)+\1$"}), &text, "too complex");
+    let nested =
+        json!({"properties": {"a": {"contains": {"anyOf": [{"pattern": r"^(a|aa)+\1$"}]}}}});
+    let place = r#"the keyword pattern ^(a|aa)+\1$ at "/a/1""#;
+    assert_rejects(&nested, &format!(r#"{{"a":["b",{text}]}}"#), place);
     assert_eq!(JsonSchema::from(exponential).check_if_cheap(nested_arrays(12).as_bytes()), None);
 }
 

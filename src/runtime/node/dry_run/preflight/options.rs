@@ -11,8 +11,8 @@ use crate::dry_run::{Preflight, invalid_module_error, load_module_bytes};
 use crate::{AdminError, host};
 
 impl Preflight {
-    /// Rejects a change after which a table would have options that its module rejects, or with which
-    /// it violates a merge law. A confirmation does not skip this check.
+    /// Rejects a change after which a table would have options that its module rejects. A confirmation
+    /// does not skip this check.
     pub(crate) async fn check_options(&self, change: &CatalogChange) -> Result<(), AdminError> {
         let before = self.cluster.tables();
         let has_options = match change {
@@ -45,28 +45,19 @@ impl Preflight {
                 sandbox
                     .prepare(&load_module_bytes(&*modules, digest)?)
                     .map_err(invalid_module_error)?;
-                let module = table.module.as_ref().expect("the table has a digest");
                 let subject = format!("the reconciler_options of the table {}", table.name);
-                let reason = match sandbox.check_options(module, &options, origin.at_us) {
-                    Ok(None) => continue,
-                    Ok(Some(counterexample)) => {
-                        let text = format!(
-                            "the module failed the law check with {subject}; {counterexample}"
-                        );
-                        return Err(AdminError::LawViolated {
-                            text,
-                            counterexample: counterexample.to_json(),
-                        });
-                    }
+                let reason = match sandbox.check_options(digest, &options) {
+                    Ok(()) => continue,
                     Err(CallError::Busy) => {
                         return Err(AdminError::Busy("the sandbox is busy; try again"));
                     }
                     Err(CallError::Rejected(reason)) => reason,
                     Err(failure) => format!("the module {failure}"),
                 };
-                return Err(match is_upload {
-                    true => AdminError::InvalidModule(format!("it rejects {subject}: {reason}")),
-                    false => AdminError::InvalidTable(format!("reconciler_options: {reason}")),
+                return Err(if is_upload {
+                    AdminError::InvalidModule(format!("it rejects {subject}: {reason}"))
+                } else {
+                    AdminError::InvalidTable(format!("reconciler_options: {reason}"))
                 });
             }
             Ok(())

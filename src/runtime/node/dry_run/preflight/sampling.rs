@@ -66,9 +66,10 @@ pub(super) fn in_test_order(samples: &[ItemSample]) -> impl Iterator<Item = (usi
     conflicts.chain(round_robin(samples.iter().map(|sample| &sample.non_conflicts[..])))
 }
 
-fn round_robin<'a>(
-    lists: impl Iterator<Item = &'a [SampledRow]>,
-) -> impl Iterator<Item = (usize, &'a SampledRow)> {
+/// Takes one element of each list in turn, with the index of its list.
+pub(super) fn round_robin<'a, T: 'a>(
+    lists: impl Iterator<Item = &'a [T]>,
+) -> impl Iterator<Item = (usize, &'a T)> {
     let mut queue: VecDeque<_> = lists.enumerate().collect();
     std::iter::from_fn(move || {
         loop {

@@ -1,0 +1,36 @@
+;; Functions for the stubs of both WASI versions.
+
+(global $seed (mut i64) (i64.const 0))
+
+;; SplitMix64.
+(func $random (result i64)
+  (local $bits i64)
+  (global.set $seed (i64.add (global.get $seed) (i64.const 0x9e3779b97f4a7c15)))
+  (local.set $bits (call $mix (global.get $seed) (i64.const 30) (i64.const 0xbf58476d1ce4e5b9)))
+  (local.set $bits (call $mix (local.get $bits) (i64.const 27) (i64.const 0x94d049bb133111eb)))
+  (call $mix (local.get $bits) (i64.const 31) (i64.const 1)))
+
+(func $mix (param $bits i64) (param $shift i64) (param $factor i64) (result i64)
+  (i64.mul
+    (i64.xor (local.get $bits) (i64.shr_u (local.get $bits) (local.get $shift)))
+    (local.get $factor)))
+
+(func $fill_random (param $address i32) (param $length i32)
+  (loop $bytes
+    (if (local.get $length) (then
+      (local.set $length (i32.sub (local.get $length) (i32.const 1)))
+      (i64.store8 (i32.add (local.get $address) (local.get $length)) (call $random))
+      (br $bytes)))))
+
+;; The host keeps 4 KiB of a call's output, and each byte is a call into the host.
+(global $output_budget (mut i32) (i32.const 4096))
+
+;; Sends each byte as a request to grow the memory by the letter K, two zeros and that byte.
+(func $print (param $address i32) (param $length i32)
+  (loop $bytes
+    (if (select (local.get $length) (i32.const 0) (global.get $output_budget)) (then
+      (drop (memory.grow (i32.or (i32.const 0x4b000000) (i32.load8_u (local.get $address)))))
+      (local.set $address (i32.add (local.get $address) (i32.const 1)))
+      (local.set $length (i32.sub (local.get $length) (i32.const 1)))
+      (global.set $output_budget (i32.sub (global.get $output_budget) (i32.const 1)))
+      (br $bytes)))))
