@@ -8,7 +8,7 @@ import { WebsocketProvider } from "y-websocket";
 import * as Y from "yjs";
 
 const COLORS = ["#1a5fb4", "#a51d2d", "#1b6e43", "#813d9c"];
-/** The close code for a document that was deleted or has expired. The provider does not reconnect. */
+/** The close code for a document that was deleted or has expired. */
 const DELETED = 4404;
 
 const query = new URLSearchParams(location.search);
@@ -22,8 +22,11 @@ const provider = new WebsocketProvider(endpoints[node], room, doc, { disableBc: 
 // The local copy keeps the edits of a tab that closes during an outage.
 const localCopy = new IndexeddbPersistence(`docs/${room}`, doc);
 provider.on("connection-close", (event) => {
+  if (event?.code !== DELETED) return;
+  // Before version 3.1, the provider would reconnect. It is still closing, so do not reenter it.
+  provider.shouldConnect = false;
   // The next visit would otherwise upload the deleted document again.
-  if (event?.code === DELETED) localCopy.clearData();
+  localCopy.clearData();
 });
 
 const status = document.querySelector("[role=status]");

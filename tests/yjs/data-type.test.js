@@ -161,10 +161,19 @@ const nest = (root, create) => {
   }
 };
 
-const withJson = (value) => (doc) => {
-  doc.getText("a").insert(0, "text", { value });
-  doc.getText("a").insertEmbed(0, { value });
-};
+/** A format and an embed with JSON that the view shows as its source text. */
+const withJson = (value) => [
+  (doc) => {
+    doc.getText("a").insert(0, "text", { value });
+    doc.getText("a").insertEmbed(0, { value });
+  },
+  JSON.stringify([
+    JSON.stringify({ value }),
+    { format: { value: JSON.stringify(value) } },
+    "text",
+    { format: { value: null } },
+  ]),
+];
 
 /** For each unusual document, its edits and the view of its root. */
 const UNUSUAL_DOCUMENTS = {
@@ -178,11 +187,28 @@ const UNUSUAL_DOCUMENTS = {
       doc.getText("a").insert(0, "text");
       doc.getText("a").setAttribute("key", 1);
     },
-    '"text"',
+    '{"attributes":{"key":1},"children":["text"]}',
   ],
-  "a lone surrogate in JSON": [withJson("\ud83d"), '"text"'],
-  "a large integer in JSON": [withJson(1e19), '"text"'],
-  "deep JSON": [withJson(JSON.parse("[".repeat(200) + "]".repeat(200))), '"text"'],
+  "shared types in XML, as in Lexical": [
+    (doc) => {
+      const [root, paragraph] = [doc.get("a", Y.XmlText), new Y.XmlText("line")];
+      root.setAttribute("dir", "rtl");
+      root.insertEmbed(0, paragraph);
+      paragraph.insertEmbed(0, new Y.Map([["type", "text"]]));
+    },
+    '{"attributes":{"dir":"rtl"},"children":[[{"type":"text"},"line"]]}',
+  ],
+  "a list in an XML element, as in Yjs 14": [
+    (doc) => {
+      const list = new Y.XmlElement("ol");
+      doc.getXmlFragment("a").push([list]);
+      list.push([1, 2]);
+    },
+    '[{"name":"ol","attributes":{},"children":[1,2]}]',
+  ],
+  "a lone surrogate in JSON": withJson("\ud83d"),
+  "a large integer in JSON": withJson(1e19),
+  "deep JSON": withJson(JSON.parse("[".repeat(200) + "]".repeat(200))),
   "deep arrays": [
     (doc) => nest(doc.getArray("a"), () => new Y.Array()),
     "[".repeat(DEPTH + 1) + "]".repeat(DEPTH + 1),

@@ -1,6 +1,7 @@
 // Rooms on a healthy cluster: edits, presence, and clients that misbehave.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
 import WebSocket from "ws";
@@ -22,6 +23,7 @@ import {
   seededRandom,
   send,
   setTable,
+  storedUpdate,
   syncMessage,
 } from "./clients.js";
 
@@ -348,16 +350,50 @@ test("the handshake says what is wrong", async () => {
   assert.match((await (await request(a, "GET", "tables/docs/yjs/room")).json()).detail, /Upgrade/);
 });
 
-test("the two lines of the README store a document", async (t) => {
-  const [, code] = readFileSync(`${ROOT}README.md`, "utf8").match(/^```js\n(.*?)^```/ms);
+test("a client of another protocol is disconnected with a reason", async () => {
+  const socket = await openSocket(a, "minutes");
+  socket.send(Buffer.from("\x07minutes\x02"));
+  const [code, reason] = await once(socket, "close");
+  assert.deepEqual([code, /y-websocket/.test(reason)], [1007, true]);
+});
+
+test("an author gets its edit back once that is stored", async () => {
+  const socket = await openSocket(a, "acknowledged");
+  await requestDocument(socket);
+  const message = Buffer.from(syncMessage(2, insertion("saved")));
+  const isAcknowledged = new Promise((resolve) => socket.on("message", (reply) => message.equals(reply) && resolve()));
+  socket.send(message);
+  await isAcknowledged;
+  assert.equal(documentOf(await storedUpdate(b, "acknowledged")).getText("text").toString(), "saved");
+});
+
+test("writes through another node do not resend old deletions", async () => {
+  const doc = new Y.Doc();
+  doc.getText("text").insert(0, "ab".repeat(2_000));
+  doc.getText("text").applyDelta(Array.from({ length: 2_000 }, () => [{ retain: 1 }, { delete: 1 }]).flat());
+  const post = (update) => send(b, "POST", "tables/docs/items/pruned/operations", update);
+  await post(Y.encodeStateAsUpdate(doc));
+  const editor = await Editor.open(a, "pruned");
+  let bytes = 0;
+  editor.provider.ws.on("message", (message) => (bytes += message.byteLength));
+  doc.on("update", post);
+  for (let count = 0; count < 2; count += 1) {
+    doc.getText("text").applyDelta([{ delete: 1 }, { insert: `${count}` }]);
+    await editor.expectText(doc.getText("text").toString());
+  }
+  assert.ok(bytes < 1_000, `${bytes} bytes`);
+});
+
+test("the manual's provider stores a document", async (t) => {
+  const [code] = readFileSync(`${ROOT}docs/yjs.md`, "utf8").match(/new WebsocketProvider.*/);
   class BrowserProvider extends WebsocketProvider {
     constructor(...args) {
       super(...args, { WebSocketPolyfill: WebSocket });
       t.after(() => this.destroy());
     }
   }
-  const run = new Function("Y", "WebsocketProvider", `${code.replace("127.0.0.1:8101", a.address)}; return ydoc`);
-  const doc = run(Y, BrowserProvider);
+  const doc = new Y.Doc();
+  new Function("ydoc", "WebsocketProvider", code.replace("127.0.0.1:8101", a.address))(doc, BrowserProvider);
   t.after(() => doc.destroy());
   doc.getText("text").insert(0, "hello");
   await expectStored("hello", b, "team/roadmap");

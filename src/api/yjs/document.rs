@@ -17,11 +17,13 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask, SyncCa
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 use kinfold_protocol::read_request;
 
+use crate::frames::take_number;
 use crate::outbox::Close;
 use crate::room::{Check, Comparison, Content, Snapshot};
 
 /// The Yjs update that changes nothing.
 const EMPTY_UPDATE: Bytes = Bytes::from_static(&[0, 0]);
+const EMPTY_STATE_VECTOR: &[u8] = &[0];
 /// How long a call waits for a module that is busy, or is being compiled for its first use.
 const MODULE_TIMEOUT: Duration = Duration::from_secs(30);
 const MODULE_RETRY_DELAYS: Backoff = Backoff::from_millis(5, 250);
@@ -250,6 +252,22 @@ impl Document {
         }
     }
 
+    /// Returns what a state vector lacks of `view`. If an update follows the state vector, its deletions
+    /// are left out too, unless the module is from before 0.7.
+    async fn diff(&self, view: &Bytes, summary: Bytes) -> Result<Bytes, Problem> {
+        let diff = |summary| self.call(SyncCall::Diff { view: view.clone(), summary });
+        let mut rest = summary.clone();
+        let count = take_number(&mut rest).unwrap_or(0);
+        let has_update =
+            (0..2 * count).all(|_| take_number(&mut rest).is_some()) && !rest.is_empty();
+        match diff(summary.clone()).await {
+            Err(problem) if has_update && problem.code() == ErrorCode::BadOperation => {
+                diff(summary.slice(..summary.len() - rest.len())).await
+            }
+            result => result,
+        }
+    }
+
     /// Computes what each state vector lacks of the content.
     pub async fn compare(
         &self,
@@ -257,7 +275,7 @@ impl Document {
         state_vectors: BTreeSet<Bytes>,
     ) -> Result<Comparison, Problem> {
         let view = self.merge(content.unwrap_or(Content::Merged(EMPTY_UPDATE))).await?;
-        let diff = |summary| self.call(SyncCall::Diff { view: view.clone(), summary });
+        let diff = |summary| self.diff(&view, summary);
         let summary = self.call(SyncCall::Summarize { view: view.clone() }).await?;
         let (deletions, mut missing) = (diff(summary.clone()).await?, BTreeMap::new());
         for state_vector in state_vectors {
@@ -267,19 +285,20 @@ impl Document {
         Ok(Comparison { size_bytes: view.len(), summary, deletions, missing })
     }
 
-    /// Validates and combines updates. Returns `None` if they have nothing but stored deletions.
+    /// Validates and combines updates, without the stored deletions. Returns `None` if nothing is left.
     pub async fn check(&self, check: Check) -> Result<Option<Bytes>, Problem> {
         let update = self.call(SyncCall::Combine { operations: check.updates }).await?;
-        let is_known = match check.stored_deletions {
-            _ if update == EMPTY_UPDATE => true,
-            // The first byte of an update without insertions is 0.
-            Some(deletions) if update.starts_with(&[0]) => {
-                let operations = vec![deletions.clone(), update.clone()];
-                update == deletions
-                    || self.call(SyncCall::Combine { operations }).await? == deletions
-            }
-            deletions => deletions.is_some_and(|deletions| deletions == update),
+        let Some(deletions) = check.stored_deletions.filter(|_| update != EMPTY_UPDATE) else {
+            return Ok((update != EMPTY_UPDATE).then_some(update));
         };
-        Ok((!is_known).then_some(update))
+        // The first byte of an update without insertions is 0.
+        let operations = vec![deletions.clone(), update.clone()];
+        if update == deletions
+            || (update.starts_with(&[0])
+                && self.call(SyncCall::Combine { operations }).await? == deletions)
+        {
+            return Ok(None);
+        }
+        self.diff(&update, [EMPTY_STATE_VECTOR, &deletions].concat().into()).await.map(Some)
     }
 }

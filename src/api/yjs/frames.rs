@@ -65,6 +65,11 @@ fn put_bytes(output: &mut Vec<u8>, bytes: &[u8]) {
     output.extend_from_slice(bytes);
 }
 
+/// Returns whether a message has the type of sync messages.
+pub fn is_sync(message: &[u8]) -> bool {
+    message.first() == Some(&SYNC)
+}
+
 /// Decodes a message, or returns `None` if it is malformed. The result shares no memory with
 /// `message`, which would keep a socket's whole read buffer alive.
 pub fn decode(message: &[u8]) -> Option<ClientMessage> {

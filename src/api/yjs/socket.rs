@@ -8,7 +8,7 @@ use futures_util::stream::SplitStream;
 use futures_util::{Sink, SinkExt, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use tokio::time::{Instant, interval_at, sleep, timeout};
+use tokio::time::{Instant, interval_at, sleep, timeout_at};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
@@ -35,6 +35,8 @@ const MAX_PRESENCE_BYTES: usize = 64 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long a client may be silent, although it gets a ping with each keepalive.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long a new client gets to send a sync message, with which `y-websocket` starts.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client gets to confirm a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a client whose updates are still accepted. It leaves time to store them at shutdown.
@@ -121,7 +123,20 @@ fn fragments(message: Bytes) -> impl Iterator<Item = Frame> {
 /// Handles messages until the connection ends.
 async fn read_messages(stream: &mut SplitStream<Socket>, membership: &Membership) {
     let outbox = &membership.client.outbox;
-    while let Ok(Some(message)) = timeout(IDLE_TIMEOUT, stream.next()).await {
+    let mut sync_deadline = Some(Instant::now() + FIRST_SYNC_TIMEOUT);
+    loop {
+        let deadline = sync_deadline.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT);
+        let message = match timeout_at(deadline, stream.next()).await {
+            Ok(Some(message)) => message,
+            Err(_) if sync_deadline.take().is_some() => {
+                let reason = "no sync message has arrived; connect with the y-websocket provider";
+                outbox.close(Close::new(CloseCause::Malformed, reason));
+                continue;
+            }
+            _ => return,
+        };
+        sync_deadline
+            .take_if(|_| matches!(&message, Ok(Message::Binary(bytes)) if frames::is_sync(bytes)));
         let result = match message {
             Ok(_) if outbox.close_cause().is_some_and(|cause| !cause.accepts_updates()) => Ok(()),
             Ok(Message::Binary(message)) => handle_message(membership, &message).await,

@@ -66,10 +66,14 @@ impl Syncable for Yjs {
         Ok(encode::state_vector(&Update::union([view])?.state_vector()))
     }
 
-    fn diff(view: &[u8], state_vector: &[u8]) -> Result<Vec<u8>, String> {
-        let state_vector = wire::decode_state_vector(state_vector)?;
+    /// `summary` is a state vector. An update with deletions that the copy has may follow it.
+    fn diff(view: &[u8], summary: &[u8]) -> Result<Vec<u8>, String> {
+        let (state_vector, known) = wire::decode_state_vector(summary)?;
         let mut update = Update::union([view])?;
         update.subtract(&state_vector);
+        if !known.is_empty() {
+            update.subtract_deletions(&Update::union([known])?.deletions);
+        }
         Ok(encode::update(&update))
     }
 

@@ -179,6 +179,17 @@ fn assert_same_value(value: &value::Value, expected: &Any) {
 }
 
 #[test]
+fn largest_safe_integers_are_accepted() {
+    for (sign_bit, expected) in [(0, (1_i64 << 53) - 1), (0x40, 1 - (1 << 53))] {
+        let entry = [1, 1, 7, 0, 0x28, 1, 1, b'm', 1, b'k', 1, wire::INTEGER_TAG, 0xbf | sign_bit];
+        let update = |last| [&entry[..], &[0xff; 6], &[last, 0]].concat();
+        let state = merge(&[&update(0x1f)]).expect("valid");
+        assert_eq!(view_of(&state), json!({"m": {"k": expected}}));
+        assert!(merge(&[&update(0x3f)]).is_err());
+    }
+}
+
+#[test]
 fn json_that_cannot_be_represented_stays_text() {
     for source in [r#""\ud800""#, "[1e999]", "[10000000000000000000]", &"[".repeat(200)] {
         assert_same_value(&value::Value::from_json(source), &source.into());
@@ -254,6 +265,20 @@ proptest! {
             let known = encode::update(&Update { blocks: Vec::new(), deletions });
             assert_eq!(Yjs::combine(&[diff.clone(), known]).as_ref(), Ok(&diff));
         }
+    }
+
+    #[test]
+    fn diff_omits_known_deletions_and_nothing_else(seed: u64) {
+        let updates = yrs_session(seed, 60);
+        let updates = Vec::from_iter(updates.iter().map(Vec::as_slice));
+        let [earlier, state] = [&updates[..30], &updates].map(|all| merge(all).expect("valid"));
+        let diff_from = |copy: &[u8]| {
+            let summary = Yjs::summarize(copy).expect("valid");
+            let deletions = Yjs::diff(copy, &summary).expect("valid");
+            Yjs::diff(&state, &[summary, deletions].concat()).expect("valid")
+        };
+        assert_eq!(merge(&[&earlier, &diff_from(&earlier)]).as_ref(), Ok(&state));
+        assert!(Update::union([&diff_from(&state)[..]]).expect("valid").deletions.is_empty());
     }
 
     #[test]

@@ -89,6 +89,12 @@ impl<'a> Tree<'a> {
         self.sequence(parent).filter(|block| block.kind == STRING).map(characters).collect()
     }
 
+    /// Returns whether [`Tree::text`] is the whole content of a shared type.
+    pub fn has_only_characters(&self, parent: Parent<'a>) -> bool {
+        self.sequence(parent).all(|block| block.kind == STRING)
+            && self.entries(parent).next().is_none()
+    }
+
     /// Infers the kind of a root from its content, because only the clients know it.
     fn infer_kind(&self, root: Parent<'a>) -> Kind<'a> {
         if self.sequence(root).any(|block| block.kind == STRING) {

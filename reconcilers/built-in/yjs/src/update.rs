@@ -58,6 +58,14 @@ impl<'a> Update<'a> {
         self.blocks =
             std::mem::take(&mut self.blocks).into_iter().filter_map(missing_part).collect();
     }
+
+    /// Removes the deleted ranges that one of the sorted `known` ranges contains.
+    pub fn subtract_deletions(&mut self, known: &[Range<Id>]) {
+        self.deletions.retain(|range| {
+            let earlier = &known[..known.partition_point(|known| known.start <= range.start)];
+            earlier.last().is_none_or(|known| known.end < range.end)
+        });
+    }
 }
 
 /// Sorts ranges, and joins those that overlap or touch.

@@ -16,6 +16,8 @@ use crate::value::Value;
 const MAX_DEPTH: u32 = 100;
 /// The largest client id that JavaScript represents exactly.
 const MAX_CLIENT: u64 = (1 << 53) - 1;
+/// The largest encoding of an integer that JavaScript represents exactly. One bit is its sign.
+const MAX_INTEGER_BITS: u64 = (1 << 54) - 1;
 /// `yrs` subtracts clocks as 32-bit signed integers.
 const MAX_CLOCK: u64 = i32::MAX as u64;
 
@@ -98,14 +100,13 @@ pub fn decode<'a>(
     Parser::new(update).update(on_block, on_deletion).map_err(malformed)
 }
 
-/// Validates a state vector, and returns its entries in ascending order.
-pub fn decode_state_vector(state_vector: &[u8]) -> Result<Vec<Id>, String> {
+/// Validates a state vector, and returns its entries in ascending order, and the bytes after it.
+pub fn decode_state_vector(state_vector: &[u8]) -> Result<(Vec<Id>, &[u8]), String> {
     let (mut parser, mut ids) = (Parser::new(state_vector), Vec::new());
-    let result =
-        parser.repeat(|parser| parser.id().map(|id| ids.push(id))).and_then(|()| parser.end());
+    let result = parser.repeat(|parser| parser.id().map(|id| ids.push(id)));
     result.map_err(|reason| format!("not a Yjs state vector: {reason}"))?;
     ids.sort_unstable();
-    Ok(ids)
+    Ok((ids, &state_vector[parser.position..]))
 }
 
 /// Returns the size in bytes of the first `count` values of a decoded block.
@@ -306,7 +307,7 @@ impl<'a> Parser<'a> {
         }
         match self.byte()? {
             UNDEFINED_TAG | NULL_TAG | FALSE_TAG | TRUE_TAG => Ok(()),
-            INTEGER_TAG => self.number(MAX_CLIENT).map(drop),
+            INTEGER_TAG => self.number(MAX_INTEGER_BITS).map(drop),
             FLOAT32_TAG => self.take(4).map(drop),
             FLOAT64_TAG | BIGINT_TAG => self.take(8).map(drop),
             STRING_TAG => self.string().map(drop),
@@ -326,7 +327,7 @@ impl<'a> Parser<'a> {
             NULL_TAG => Value::Null,
             tag @ (FALSE_TAG | TRUE_TAG) => Value::Bool(tag == TRUE_TAG),
             INTEGER_TAG => {
-                let bits = self.number(MAX_CLIENT)?.cast_signed();
+                let bits = self.number(MAX_INTEGER_BITS)?.cast_signed();
                 let magnitude = (bits >> 7 << 6) | (bits & 0x3f);
                 Value::Integer(if bits & 0x40 == 0 { magnitude } else { -magnitude })
             }

@@ -110,6 +110,32 @@ impl<'a> XmlWriter<'a> {
     }
 }
 
+/// Returns whether [`XmlWriter::write`] shows all of a node and its descendants.
+pub fn omits_nothing<'a>(tree: &Tree<'a>, kind: Kind<'a>, parent: Parent<'a>) -> bool {
+    let mut stack = vec![(kind, parent)];
+    while let Some((kind, parent)) = stack.pop() {
+        let is_element = matches!(kind, Kind::XmlElement(_));
+        if tree.entries(parent).any(|(_, node)| !is_element || matches!(node, Node::Shared(..))) {
+            return false;
+        }
+        let (mut has_characters, mut value_count) = (false, 0);
+        for node in tree.elements(parent) {
+            match node {
+                Node::Characters(_) => has_characters = true,
+                Node::Value(_) => value_count += 1,
+                Node::Format(_, Value::Null | Value::Bool(true) | Value::Object(_)) => {}
+                Node::Format(..) | Node::Shared(Kind::Array | Kind::Map, _) => return false,
+                Node::Shared(kind, child) => stack.push((kind, child)),
+            }
+        }
+        // Yjs 14 encodes a list like this. Its values would run together.
+        if value_count > 1 && !has_characters {
+            return false;
+        }
+    }
+    true
+}
+
 /// Returns the tags of a shared type, which are empty unless it is an element.
 fn tags_of<'a>(tree: &Tree<'a>, kind: Kind<'a>, parent: Parent<'a>) -> Tags {
     let Kind::XmlElement(name) = kind else { return Tags::default() };

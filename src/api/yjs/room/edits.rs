@@ -2,7 +2,8 @@
 //!
 //! An update is *checked* by the module, together with those that arrived during the previous check.
 //! It is then relayed at once, and stored in a batch. If the table may reject it, it is *withheld*:
-//! stored first and relayed afterwards, so that no client builds on it.
+//! stored first and relayed afterwards, so that no client builds on it. A stored update is sent back to
+//! its author, as an acknowledgement.
 
 use std::time::Duration;
 
@@ -272,7 +273,15 @@ impl Room {
     pub(super) fn on_batch_stored(&mut self, batch: &[Edit]) {
         self.edits.failed_writes = 0;
         self.release(batch);
-        batch.iter().filter(|edit| edit.is_withheld).for_each(|edit| self.relay(edit));
+        for edit in batch {
+            if edit.is_withheld {
+                self.relay(edit);
+            }
+            if self.clients[&edit.author].is_open() {
+                let acknowledgement = frames::sync(SyncKind::Update, &edit.update);
+                self.effects.push(Effect::Send(edit.author, acknowledgement));
+            }
+        }
     }
 
     /// Handles a write that the table has rejected.

@@ -14,6 +14,7 @@ use kinfold_causality::id::NodeId;
 use kinfold_causality::incarnation::ItemIncarnation;
 use tokio::time::Instant;
 
+use super::storage::RESYNC_INTERVAL;
 use super::{ClientId, Effect, Room};
 use crate::frames::{self, ClientMessage, PresenceEntry, SyncKind};
 use crate::peer_messages::{ANNOUNCEMENT_TTL, PeerMessage};
@@ -52,6 +53,10 @@ impl Room {
             }
         }
         self.peers.presence.expire(now);
+        // A peer may drop an edit that it has forwarded. A resync makes a client upload all deletions,
+        // so it waits for a pause, unless the peer is gone.
+        let has_paused = |at: &mut Instant| now >= *at + RESYNC_INTERVAL;
+        self.storage.needs_resync |= self.storage.forwarded_at.take_if(has_paused).is_some();
     }
 
     /// Notifies the peers that this copy of the room has closed.
@@ -93,7 +98,7 @@ impl Room {
                 self.update_presence(Source::Peer(from), entries, now);
             }
             Some(ClientMessage::Sync(SyncKind::Update, _)) if is_current => {
-                (self.storage.needs_resync, self.storage.has_shared_content) = (true, true);
+                (self.storage.forwarded_at, self.storage.has_shared_content) = (Some(now), true);
                 self.broadcast_update(message, None);
             }
             _ => {}

@@ -24,7 +24,7 @@ use crate::token::Access;
 /// Minimum interval between a round and a read for which no client waits.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between requests to a client for edits that the stored document lacks.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAYS: Backoff = Backoff::from_millis(250, 2_000);
 /// Maximum number of different sync responses in a round, because each can hold the whole document.
 const MAX_RESPONSES: usize = 16;
@@ -94,7 +94,7 @@ struct Round {
     newcomers: Vec<ClientId>,
     /// The state vectors that the round responds to.
     requests: BTreeMap<ClientId, Bytes>,
-    /// The state vector of all clients, if they may lack writes of others.
+    /// The state vector of all clients and the deletions that they have, if they may lack writes of others.
     catch_up_from: Option<Bytes>,
     /// The context of the snapshot.
     context: Context,
@@ -116,6 +116,7 @@ pub(super) struct Storage {
     /// The state vector of that snapshot or an earlier one.
     summary: Option<Bytes>,
     is_summary_current: bool,
+    /// The deletions of the snapshot that `summary` describes.
     pub stored_deletions: Bytes,
     pub stored_bytes: usize,
     has_document: bool,
@@ -125,6 +126,8 @@ pub(super) struct Storage {
     needs_read: bool,
     /// Whether clients may have received an edit that no node is going to store.
     pub needs_resync: bool,
+    /// When a peer last forwarded an edit, if no resync has been requested for that yet.
+    pub forwarded_at: Option<Instant>,
     expires_at: Option<Instant>,
     next_read_at: Instant,
     next_resync_at: Instant,
@@ -147,6 +150,7 @@ impl Storage {
             has_shared_content: false,
             needs_read: false,
             needs_resync: false,
+            forwarded_at: None,
             expires_at: None,
             next_read_at: now,
             next_resync_at: now + RESYNC_INTERVAL,
@@ -316,7 +320,8 @@ impl Room {
         }
         let own_write_count = if is_planted(PlantedBug::RoomWriteHidesOthers) { 2 } else { 1 };
         if write_count > if batch.is_empty() { 0 } else { own_write_count } {
-            round.catch_up_from = storage.summary.clone();
+            let with_deletions = |summary| [summary, &storage.stored_deletions[..]].concat().into();
+            round.catch_up_from = storage.summary.as_deref().map(with_deletions);
         }
         round.context = snapshot.context;
         let needs_summary =
