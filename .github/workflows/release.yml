@@ -101,7 +101,7 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          awk -v release="## ${GITHUB_REF_NAME#v}" '/^## /{in_release = $0 == release; next} in_release' docs/upgrading.md >notes.md
+          cp docs/upgrading.md notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "kinfold ${GITHUB_REF_NAME#v}" --notes-file notes.md dist/*
 
   python:
