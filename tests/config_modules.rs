@@ -3,8 +3,8 @@
 use std::fs;
 
 use crate::common::{
-    Cluster, ClusterConfig, ResponseExt, item_url, read_module, run_offline, wait_for_response,
-    wait_until,
+    Cluster, ClusterConfig, ResponseExt, item_url, prebuilt_module_path, read_module, run_offline,
+    wait_for_response, wait_until,
 };
 
 const CONFIG: &str = r#"
@@ -59,6 +59,33 @@ fn config_file_deploys_a_module_but_never_replaces_it() {
     cluster.restart(2);
     cluster.nodes[2].wait_for_log("differs from the cluster's module mine");
     assert_eq!(cluster.client(2).get(&bag).text(), merged);
+}
+
+#[test]
+fn module_is_checked_for_each_table_of_a_config_file() {
+    let config = "[reconcilers.mine]\npath = 'merge.wasm'\n\
+                  [tables.peaks]\nreconciler = 'mine'\nn = 1\n\
+                  [tables.totals]\nreconciler = 'mine'\nn = 1\n";
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(config));
+    let (node, module) = (&cluster.nodes[0], read_module("test/accounts/by_key.wasm"));
+    fs::write(cluster.dir().join(&node.name).join("merge.wasm"), module).expect("a module file");
+    cluster.start_all();
+    node.wait_for_log("not idempotent with the keys, options or values of the table totals");
+    wait_for_response(204, || node.http().put(&item_url("peaks", "k"), "1"));
+    node.http().put(&item_url("totals", "k"), "1").assert_status(503);
+}
+
+#[test]
+fn check_accepts_samples_with_a_byte_order_mark_and_names_skipped_ones() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (name, text) in [("a", "{\"fig\":1}"), ("marked", "\u{feff}{\"nut\":2}"), ("wrong", "[")] {
+        fs::write(dir.path().join(format!("{name}.json")), text).expect("a file");
+    }
+    let (module, samples) = (prebuilt_module_path("cart-union.wasm"), dir.path().to_string_lossy());
+    let output =
+        run_offline(&["reconciler", "check", &module, "--samples", &samples, "--cases", "20"]);
+    let report = output.assert_exit_code(0).text();
+    assert!(report.contains("wrong.json was skipped") && !report.contains("marked"), "{report}");
 }
 
 #[test]

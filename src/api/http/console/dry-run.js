@@ -276,12 +276,15 @@ export function renderImpact(problem) {
 }
 
 /**
- * Warns if a change was applied although only some of the stored items were tested.
- * @param {{ coverage?: { complete: boolean, text?: string }, warnings?: string[] }} response
+ * Warns if a change was applied although the module or some of the stored items were not tested, or
+ * the module's imports were replaced.
+ * @param {{ coverage?: { complete: boolean, text?: string }, warnings?: string[],
+ *   laws?: { verdict: string, notes?: string[] }, stubbed_imports?: string[] }} response
  */
-export function warnIfIncomplete({ coverage, warnings = [] }) {
-  if (!coverage || coverage.complete) return;
-  const paragraphs = ['Applied with a warning.', ...warnings, coverage.text];
+export function warnIfIncomplete({ coverage, warnings = [], laws, stubbed_imports: stubs }) {
+  const notes = laws?.verdict === 'unchecked' ? (laws.notes ?? []) : [];
+  if (coverage?.complete !== false && notes.length === 0 && !stubs) return;
+  const paragraphs = ['Applied with a warning.', ...warnings, ...notes, coverage?.text];
   window.alert(paragraphs.filter(Boolean).join('\n\n'));
 }
 
