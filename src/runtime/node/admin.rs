@@ -17,7 +17,7 @@ use kinfold_cluster::catalog::{
 use kinfold_protocol::effect::{Effect, StoreError};
 use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::Rejection;
-use kinfold_reconcile::wasm::{LinkedModule, link_wasi};
+use kinfold_reconcile::registry::{LinkedModule, link_wasi};
 use tokio::runtime::Handle;
 
 use crate::dry_run::{Coverage, Preflight};

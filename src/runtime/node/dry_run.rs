@@ -29,7 +29,7 @@ use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use kinfold_reconcile::laws::ItemSamples;
-use kinfold_reconcile::wasm::link_wasi;
+use kinfold_reconcile::registry::link_wasi;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;

@@ -23,6 +23,7 @@ pub use self::built_in::{JSON, YJS, built_ins, describe_built_ins, is_built_in};
 pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of, renders_every_state};
 use crate::laws::{self, Findings, ItemSamples};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
+pub use crate::wasm::{LinkedModule, link_wasi};
 
 /// An error reading or storing a module binary.
 #[derive(Debug, thiserror::Error)]

@@ -18,7 +18,8 @@ use crate::frames::SyncKind;
 use crate::outbox::CloseCause;
 use crate::planted_bugs::PlantedBug;
 
-const DEFAULT_SEEDS: u64 = 1_000;
+/// The rarest planted bug appears in about one of 500 seeds.
+const DEFAULT_SEEDS: u64 = 3_000;
 const STEPS: usize = 300;
 
 /// Runs one schedule. Returns the guarantee that it violates, if any.

@@ -277,7 +277,7 @@ fn forbidden_import_is_named_in_error() {
     let error = new_sandbox().load(MODULE_WITH_IMPORTS).err().expect("refused");
     assert_eq!(
         error.to_string(),
-        "the module imports bad:clock/wall@0.1.0 (now); a reconciler imports nothing"
+        "the module imports bad:clock/wall@0.1.0 (now); a module may import only WASI, which is linked to stubs"
     );
 }
 
