@@ -72,7 +72,7 @@ fn module_is_checked_for_each_table_of_a_config_file() {
     cluster.start_all();
     node.wait_for_log("not idempotent with the keys, options or values of the table totals");
     wait_for_response(204, || node.http().put(&item_url("peaks", "k"), "1"));
-    node.http().put(&item_url("totals", "k"), "1").assert_status(503);
+    node.http().put(&item_url("totals", "k"), "1").assert_error(404, "no_such_table");
 }
 
 #[test]

@@ -235,7 +235,7 @@ fn law_check_uses_real_tables_and_keys_at_first_use_upload_dry_run_and_replay() 
     assert!(detail.assert_error(422, "law_violated").contains("table totals"));
     client.get("/v1/tables/totals").assert_status(404);
 
-    upload_module(&cluster, "statistics", "", "test/c-bitmap.wasm").assert_status(201);
+    upload_module(&cluster, "statistics", "", "cart-union.wasm").assert_status(201);
     create_table(&cluster, "stats", "statistics");
     let keys = ["peak:1", "peak:2", "total:1"].map(str::to_owned);
     keys.iter().for_each(|key| write_siblings(&cluster, "stats", key, &["5", "7"]));

@@ -31,7 +31,9 @@ fn module_gets_stubs_and_its_memory_and_no_blame_if_the_os_refuses_that() {
     client.create_table("large", json!({"reconciler": "large", "n": 1}));
     write_siblings(&cluster, "large", "ada", &["1", "2"]);
 
-    // This limit counts the pages that are writable, whether or not they are in use.
+    // The limit counts all writable pages, including those that the law check has left unused.
+    cluster.restart(0);
+    let client = cluster.client(0);
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("a status");
     let data_kib = status.lines().find_map(|line| line.strip_prefix("VmData:")?.strip_suffix("kB"));
     let data_bytes = data_kib.expect("a size").trim().parse::<u64>().expect("a number") << 10;

@@ -124,7 +124,9 @@ class AsyncTable:
         """Changes a JSON document: see `Table.patch`."""
         return await self._run(self._calls.patch(key, patch, minimal=minimal, **options))
 
-    async def conflicts(self, key: Key, **options: Unpack[QuorumOptions]) -> Sequence[FieldConflict]:
+    async def conflicts(
+        self, key: Key, **options: Unpack[QuorumOptions]
+    ) -> Sequence[FieldConflict]:
         """See `Table.conflicts`."""
         return await self._run(self._calls.conflicts(key, **options))
 

@@ -119,7 +119,7 @@ function versionsTable(module) {
         },
       });
     return [
-      [renderText(version.version ?? ''), ' ', digest(version.digest)],
+      h('span', {}, renderText(version.version ?? ''), ' ', digest(version.digest)),
       renderText(version.summary ?? ''),
       version.uploaded_at ? renderTime(version.uploaded_at, { distance: false }) : 'built in',
       formatBytes(version.size_bytes),

@@ -65,7 +65,7 @@ impl Violation {
         let text = format!(
             "{}\n  the module was called for the key {:?} of the table {table}, with that table's \
              options, and with inputs derived from its values or schema if it has any",
-            self.counterexample.tell_case(),
+            self.counterexample.report_case(),
             String::from_utf8_lossy(partition_key),
         );
         (text, json)
@@ -154,11 +154,13 @@ pub fn check_upload(
     });
     let mut findings =
         Findings { is_cut_short: report.is_cut_short, notes: report.notes, ..Findings::default() };
-    if let Verdict::Unchecked { reason } = &report.verdict {
-        findings.notes.push(reason.clone());
-    }
-    findings.add(report.verdict, None);
+    findings.add(report.verdict.clone(), None);
     add_items(&mut findings, sandbox, module, items, seed);
+    if let Verdict::Unchecked { reason } = report.verdict
+        && findings.to_result(false) == LawCheckResult::Unchecked
+    {
+        findings.notes.push(reason);
+    }
     findings
 }
 

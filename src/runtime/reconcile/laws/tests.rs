@@ -58,10 +58,9 @@ fn built_in_modules_satisfy_merge_laws() {
                 Verdict::Unchecked { reason } => panic!("{name}: {reason}"),
                 Verdict::Violated(counterexample) => panic!("{name}: {counterexample}"),
             }
-            // Sequence CRDTs grow with every insertion, so a note about state growth is expected.
-            let is_sequence_crdt = ["list", "text", "yjs"].contains(name);
-            let is_expected_note =
-                |note: &String| is_sequence_crdt && note.starts_with("a state grows");
+            // Sequence CRDTs grow with every insertion, and a document until its history is full.
+            let grows = ["json", "list", "text", "yjs"].contains(name);
+            let is_expected_note = |note: &String| grows && note.starts_with("a state grows");
             let notes = &report.notes;
             assert!(notes.iter().all(is_expected_note), "{name}: {notes:?}");
             let usage = report.usage.expect("the sandbox reports resource usage");

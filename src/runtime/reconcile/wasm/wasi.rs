@@ -41,7 +41,7 @@ pub struct LinkedModule {
 }
 
 impl LinkedModule {
-    /// Tells the author what was stubbed, if anything.
+    /// Returns a warning that lists the stubs, if there are any.
     pub fn warning(&self) -> Option<String> {
         let names = Vec::from_iter(self.stubbed_imports.iter().map(String::as_str));
         (!names.is_empty()).then(|| {

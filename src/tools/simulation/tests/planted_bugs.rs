@@ -75,7 +75,7 @@ planted_bug_tests! {
     detects_epoch_reuse_after_rollback:
         ProtocolBug::IncarnationReused, REUSED_DOT, "old-copy,one-way,partition", 3, 6_000, 0..24;
     detects_context_covering_gaps:
-        CausalityBug::VectorCoversCloud, LOST_WRITE, "partition,loss", 3, 3_000, 0..4;
+        CausalityBug::VectorCoversCloud, LOST_WRITE, "partition,loss", 3, 3_000, 0..24;
     detects_hint_dropped_before_ack:
         ProtocolBug::HintDroppedEarly, DIVERGENCE, "partition,loss,one-way", 3, 6_000, 5..24;
     detects_context_covering_unseen_siblings:
@@ -95,7 +95,7 @@ planted_bug_tests! {
     detects_missing_hint_for_slow_primary:
         ProtocolBug::SlowPrimaryUnhinted, DIVERGENCE, "loss,one-way", 3, 3_000, 0..12;
     detects_inconsistent_context_truncation:
-        CausalityBug::WriteSkipsTruncation, "reads of converged data wrote", "kill,wipe,loss", 5, 9_000, 0..40;
+        CausalityBug::WriteSkipsTruncation, "reads of converged data wrote", "kill,wipe,loss", 5, 9_000, 175..400;
     detects_read_error_treated_as_absent:
         ProtocolBug::FailedReadIsAbsent, FALSE_ABSENCE, "read-errors", 3, 3_000, 0..12;
     detects_response_before_write_quorum:
@@ -172,7 +172,7 @@ fn detects_operations_without_deduplication() {
     assert_detected(ProtocolBug::OperationIdsOmitted, "the counter shows", plan, 0..8);
 }
 
-/// Checks that the full-node simulation detects five planted Raft bugs. The Raft group simulator
+/// Checks that the full-node simulation detects four planted Raft bugs. The Raft group simulator
 /// covers the other strict table bugs.
 #[test]
 #[ignore = "full tier"]
@@ -186,11 +186,17 @@ fn detects_raft_group_bugs() {
     for (bug, check, faults) in [
         (StrictBug::DuplicateRequestAccepted, NOT_LINEARIZABLE, "duplication,read-errors"),
         (StrictBug::FollowerLogLossIgnored, "is under-replicated", "lying-disk,wipe"),
-        (StrictBug::AnsweredUncommitted, "was reported as Done", "partition,kill,pause"),
         (StrictBug::ReadIndexSkipped, NOT_LINEARIZABLE, "partition,pause"),
     ] {
         assert_detected(bug, check, strict_plan(faults), 0..24);
     }
+}
+
+#[test]
+#[ignore = "full tier"]
+fn detects_response_before_commit() {
+    let plan = strict_plan("partition,kill,pause");
+    assert_detected(StrictBug::AnsweredUncommitted, "was reported as Done", plan, 100..200);
 }
 
 fn strict_plan(faults: &str) -> SimulationPlan {

@@ -73,16 +73,14 @@ fn measure(build: &Build, shape: Shape, count: usize) -> [u64; 3] {
 fn fuel_is_linear_up_to_the_default_size_limit() {
     let build = Build::latest("json");
     for (shape, count) in [(FIELDS, 40_000), (RECORDS, 20_000), (NUMBERS, 140_000)] {
-        let [tiny, small, half, full] =
-            [500, 10, 2, 1].map(|divisor| measure(&build, shape, count / divisor));
+        let [tiny, small, large, full] =
+            [2, 100, 600, 1000].map(|permille| measure(&build, shape, count * permille / 1000));
         println!(
             "{} bytes: {full:?} fuel; a tenth: {small:?}; a 500th: {tiny:?}",
             shape(count, 0).len()
         );
-        // The smaller documents fit the arena, whose allocations are cheaper.
-        assert!(
-            half.iter().zip(full).all(|(half, full)| full < half * 22 / 10),
-            "{half:?}, {full:?}"
-        );
+        // Above half of the size limit, a write also renders its state, so compare two such sizes.
+        let is_linear = large.iter().zip(full).all(|(large, full)| full * 6 < large * 11);
+        assert!(is_linear, "{large:?}, {full:?}");
     }
 }

@@ -13,7 +13,7 @@ use crate::wasm::wit_metadata::embed_wit_types;
 /// The name under which a core module imports WASI preview 1.
 pub(super) const MODULE: &str = "wasi_snapshot_preview1";
 const STUBS: &str = include_str!("preview1.wat");
-/// The result of all other functions, `EBADF`. It also tells a runtime that no directory is open.
+/// The result of all other functions, `EBADF`. To a runtime, it also means that no directory is open.
 const BAD_DESCRIPTOR: u32 = 8;
 
 /// Converts a core module to a component, and adds the functions that it has stubbed to `stubbed`.
