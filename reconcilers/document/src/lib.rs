@@ -3,7 +3,7 @@
 //! To decide conflicts yourself, implement [`Rule`] and export it with [`export_document!`].
 //!
 //! A state is a tree with a multi-value register per field. A write adds an entry and removes those
-//! that its client saw, and a version vector tells a removed entry from one that has not arrived, so
+//! that its client saw, and a version vector separates removed entries from unreceived ones, so
 //! the tree needs no tombstones. Beside it, a bounded log of what each edit removed restores the version
 //! that a client read.
 //!

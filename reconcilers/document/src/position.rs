@@ -13,7 +13,7 @@ pub type Position = Vec<u64>;
 
 /// The ordinal of the first child that is inserted. Earlier ones count down from it.
 pub const ORIGIN: u32 = 1 << 31;
-/// The length from which a position is not extended if a shorter one fits. Appending for ever then takes
+/// The length from which a position is not extended if a shorter one fits. Endless appending then takes
 /// constant space, but consecutive saves of two clients can interleave at that point.
 const MAX_SEGMENTS: usize = 32;
 /// The number of leading values that two concurrent insertions share, as far as they are equal.

@@ -56,7 +56,7 @@ fn detects_every_terminating_mistake_on_every_seed() {
         (native!(truncation), &[Idempotent, Regroupable], ""),
         (native!(ignores_deletes), &[Regroupable, Idempotent], "deletions"),
         (native!(unreadable_output), &[Closed], "use the same format"),
-        (native!(traps_on_third), &[Closed], "a panic"),
+        (native!(traps_on_third), &[Closed], "a crash"),
     ];
     let mut failures = BTreeSet::new();
     for ((name, law_check), laws, expected_hint) in mistakes {

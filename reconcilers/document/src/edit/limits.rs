@@ -7,7 +7,7 @@ use crate::conflicts::is_settled;
 use crate::tree::{Container, Content, Entry, Node};
 use crate::view::{Candidate, Resolution};
 
-/// The number of losing values that an item keeps. Beyond it, nobody is resolving them.
+/// The number of losing values that an item keeps. Beyond it, no client is resolving them.
 const MAX_LOSERS: usize = 100;
 /// Their total size, not counting the newest. Every write stores them again.
 const MAX_LOSER_BYTES: usize = 256 << 10;
