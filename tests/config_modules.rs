@@ -69,6 +69,7 @@ fn module_is_checked_for_each_table_of_a_config_file() {
     let cluster = Cluster::prepare(1, ClusterConfig::from_toml(config));
     let (node, module) = (&cluster.nodes[0], read_module("test/accounts/by_key.wasm"));
     fs::write(cluster.dir().join(&node.name).join("merge.wasm"), module).expect("a module file");
+    cluster.expect_errors(&["was rejected"]);
     cluster.start_all();
     node.wait_for_log("not idempotent with the keys, options or values of the table totals");
     wait_for_response(204, || node.http().put(&item_url("peaks", "k"), "1"));

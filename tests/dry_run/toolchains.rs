@@ -32,6 +32,7 @@ fn module_gets_stubs_and_its_memory_and_no_blame_if_the_os_refuses_that() {
     write_siblings(&cluster, "large", "ada", &["1", "2"]);
 
     // The limit counts all writable pages, including those that the law check has left unused.
+    node.stop();
     cluster.restart(0);
     let client = cluster.client(0);
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("a status");

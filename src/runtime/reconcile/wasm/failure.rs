@@ -100,6 +100,11 @@ impl From<CallError> for ModuleResponse {
     }
 }
 
+/// Returns whether the OS has refused memory or address space, which is not the module's fault.
+pub(super) fn is_host_exhausted(error: &wasmtime::Error) -> bool {
+    error.is::<rustix::io::Errno>() || error.is::<std::io::Error>()
+}
+
 /// Converts a wasmtime error to a [`CallError`]. `memory_denied` is true if an allocation was
 /// denied; modules then trap with `unreachable`, which would hide the real cause.
 pub(super) fn classify_call_error(
@@ -107,10 +112,7 @@ pub(super) fn classify_call_error(
     memory_denied: bool,
     limits: &CallLimits,
 ) -> CallError {
-    // An OS error means that the host is out of memory or address space, which is not the module's
-    // fault.
-    let is_host_exhausted = error.is::<rustix::io::Errno>();
-    if is_host_exhausted || error.is::<PoolConcurrencyLimitError>() {
+    if is_host_exhausted(error) || error.is::<PoolConcurrencyLimitError>() {
         return CallError::Busy;
     }
     let out_of_memory = CallError::OutOfMemory { limit_bytes: limits.memory_bytes };

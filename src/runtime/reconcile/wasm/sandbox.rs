@@ -26,7 +26,9 @@ use super::engine::{
     build_engine,
 };
 use super::epochs::{EPOCH_MS, EpochTicker};
-use super::failure::{CallError, InvalidModule, classify_call_error, to_single_line};
+use super::failure::{
+    CallError, InvalidModule, classify_call_error, is_host_exhausted, to_single_line,
+};
 use super::inline::{ALLOWANCE, Allowance};
 use super::limits::{BASE_MEMORY_BYTES, CallLimits, SandboxLimits, max_call_memory_bytes};
 use super::module::{
@@ -158,7 +160,7 @@ impl ResourceLimiter for InstanceState {
 
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
         // The module would trap, and get the blame for memory that the OS has refused.
-        if error.is::<rustix::io::Errno>() { Err(error) } else { Ok(()) }
+        if is_host_exhausted(&error) { Err(error) } else { Ok(()) }
     }
 
     fn table_growing(
