@@ -141,7 +141,7 @@ test('a module can be dry-run, uploaded, monitored and rolled back', async () =>
   await page.getByRole('dialog').getByRole('button', { name: 'Roll back' }).click();
   await page.getByRole('button', { name: 'Roll back anyway' }).click();
   const current = page.getByRole('row').filter({ hasText: previousDigest });
-  await current.getByText('current', { exact: true }).waitFor();
+  await current.locator('.state', { hasText: 'current' }).waitFor();
   const { version, summary } = await (await send(a, 'GET', 'v1/reconcilers/cart-merge')).json();
   for (const text of [version, summary]) await current.getByText(text).waitFor();
   await page.getByText(`rolled back to ${previousDigest}`).waitFor();
