@@ -22,7 +22,7 @@ for (const [source, error] of [
   ['export const merge = (a: { at: Date }, b: never) => a;', /a\.at has the unsupported type Date/],
   ['export const validate = (value?: number) => value === 1;', /must return a string/],
   ['export function validate(value: number) {}', /must include undefined/],
-  ['function merge() {}', /export a function named merge or validate/],
+  ['function merge() {}', /export a function named merge, fold or validate/],
 ]) {
   writeFileSync('src/bad.ts', source);
   assert.throws(() => deriveSchemas('src/bad.ts'), error);

@@ -22,7 +22,7 @@ const SUSPENSION_MS: u64 = 10_000;
 pub(super) struct Contention {
     items: BTreeSet<ItemKey>,
     /// When each item stops counting, in order.
-    ends_ms: VecDeque<(u64, ItemKey)>,
+    expiries_ms: VecDeque<(u64, ItemKey)>,
     suspended_until_ms: u64,
 }
 
@@ -34,7 +34,7 @@ impl Contention {
             && self.items.len() < MAX_ITEMS
             && self.items.insert(key.clone())
         {
-            self.ends_ms.push_back((now_ms + CONTENTION_MS, key.clone()));
+            self.expiries_ms.push_back((now_ms + CONTENTION_MS, key.clone()));
         }
     }
 
@@ -46,7 +46,7 @@ impl Contention {
     /// Forgets the items whose time has passed.
     pub fn tick(&mut self, io: &Io<'_>) {
         while let Some((_, key)) =
-            self.ends_ms.pop_front_if(|(at_ms, _)| *at_ms <= io.now.monotonic_ms)
+            self.expiries_ms.pop_front_if(|(at_ms, _)| *at_ms <= io.now.monotonic_ms)
         {
             self.items.remove(&key);
         }

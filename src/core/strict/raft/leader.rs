@@ -351,7 +351,7 @@ impl Raft {
     /// all entries that earlier leaders committed (thesis §6.4).
     ///
     /// A member without peers serves at once, so that its items stay readable if its disk rejects
-    /// writes: nobody can overwrite its log. It may use its term again after a crash, so it adds no
+    /// writes: no peer can overwrite its log. It may use its term again after a crash, so it adds no
     /// peer before the term's first entry is durable.
     pub(super) fn start_serving(&mut self, actions: &mut Vec<Action>) {
         let Role::Leader(leader_state) = &mut self.role else {

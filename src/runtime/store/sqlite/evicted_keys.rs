@@ -63,7 +63,7 @@ fn to_evicted_key((key_hash, request_hash, written_at_us): Record) -> EvictedKey
 /// The keys of one generation.
 #[derive(Default)]
 struct Generation {
-    /// The low halves of the row ids, which is enough to tell them from the highest.
+    /// The low halves of the row ids, from which the highest id gives the rest.
     rows: RowIndex<u32, u32>,
     highest_row_id: i64,
     key_count: usize,
@@ -91,7 +91,7 @@ impl Index {
 
 /// The evicted keys of one file. Only its writer modifies them.
 ///
-/// A rollback changes nothing here. Its keys are then looked up in vain, and the next append records
+/// A rollback changes nothing here. Lookups of its keys then miss, and the next append records
 /// the generation.
 #[derive(Default)]
 pub struct EvictedKeyLog {
