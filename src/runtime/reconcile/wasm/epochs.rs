@@ -12,6 +12,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use kinfold_base::simulated;
+use rustix::time::{ClockId, clock_gettime};
 use wasmtime::{Engine, EngineWeak};
 
 /// The interval between wasmtime epoch ticks.
@@ -19,6 +20,26 @@ pub const EPOCH_MS: u64 = 10;
 /// The number of idle epochs after which the ticker thread parks. Waking the thread costs as much
 /// as a merge, so this value limits wakeups to one per second.
 const PARK_AFTER_IDLE_EPOCHS: u32 = 100;
+/// The CPU time that a call may use after its first epoch tick, before it is demoted to low priority:
+/// hundreds of times a typical merge.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+
+/// Measures a call's time slice in CPU time. Epochs also pass while its thread waits for a core, so
+/// counting them would demote short calls on a busy machine, where a low priority delays them most.
+#[derive(Default)]
+pub struct TimeSlice {
+    start: Option<Duration>,
+}
+
+impl TimeSlice {
+    /// Returns whether this thread has used [`TIME_SLICE`] since the first check. Module calls that end
+    /// before an epoch tick make no check, and so no system call.
+    pub fn is_used_up(&mut self) -> bool {
+        let now = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime))
+            .expect("CPU time is not negative");
+        now - *self.start.get_or_insert(now) >= TIME_SLICE
+    }
+}
 
 /// Advances the engine's epoch on a background thread, which exits when this value is dropped.
 pub struct EpochTicker {
@@ -126,5 +147,18 @@ impl TickerState {
             thread::park();
         }
         self.is_parked.store(false, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_does_not_use_up_the_time_slice() {
+        let mut time_slice = TimeSlice::default();
+        assert!(!time_slice.is_used_up());
+        thread::sleep(5 * TIME_SLICE);
+        assert!(!time_slice.is_used_up());
     }
 }

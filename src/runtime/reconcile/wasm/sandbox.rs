@@ -25,7 +25,7 @@ use super::engine::{
     MAX_CONCURRENT_CALLS, MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES,
     build_engine,
 };
-use super::epochs::{EPOCH_MS, EpochTicker};
+use super::epochs::{EPOCH_MS, EpochTicker, TimeSlice};
 use super::failure::{
     CallError, InvalidModule, classify_call_error, is_host_exhausted, to_single_line,
 };
@@ -45,9 +45,6 @@ use crate::{ModuleStats, built_in_updates};
 /// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
 /// takes a few hundred kilobytes of compiled code.
 pub const MAX_LOADED_MODULES: usize = 1024;
-/// How long a module call may run before it is demoted to low priority, in wasmtime epochs: about
-/// 20 ms, a thousand times a typical merge.
-const TIME_SLICE_EPOCHS: u64 = 2;
 /// The interval at which a long-running call checks for shutdown or cancellation.
 const RECHECK_INTERVAL_EPOCHS: u64 = 50;
 /// Extra bytes allowed beyond a module call's output limit, for metadata such as lengths, names and
@@ -102,6 +99,7 @@ pub(super) struct InstanceState {
     memory_denied: bool,
     /// The number of wasmtime epoch ticks remaining until the call times out.
     epochs_left: u64,
+    time_slice: TimeSlice,
     /// Whether the host aborted the call because of overload, shutdown or cancellation.
     is_aborted: bool,
     /// Debug output and panic messages from the module.
@@ -124,6 +122,9 @@ fn on_epoch_deadline(
     let state = context.data_mut();
     if state.epochs_left == 0 {
         return Err(Trap::Interrupt.into());
+    }
+    if !state.time_slice.is_used_up() {
+        return Ok(UpdateDeadline::Continue(next_epoch_deadline(state, 1)));
     }
     if !on_time_slice_expired() {
         state.is_aborted = true;
@@ -389,6 +390,7 @@ impl Sandbox {
             reservation: SHARED_MEMORY.reservation(),
             memory_denied: false,
             epochs_left: limits.deadline_ms.div_ceil(EPOCH_MS).max(1) + 1,
+            time_slice: TimeSlice::default(),
             is_aborted: false,
             output: DebugOutput::default(),
         };
@@ -396,10 +398,10 @@ impl Sandbox {
         if call_guard.concurrent_calls > MAX_CONCURRENT_CALLS as u64 {
             return Err(CallError::Busy);
         }
-        let time_slice_epochs = next_epoch_deadline(&mut state, TIME_SLICE_EPOCHS);
+        let first_deadline = next_epoch_deadline(&mut state, 1);
         let mut store = Store::new(&self.engine, state);
         store.limiter(|state| state);
-        store.set_epoch_deadline(time_slice_epochs);
+        store.set_epoch_deadline(first_deadline);
         store.epoch_deadline_callback(on_epoch_deadline);
         let hostcall_fuel = limits.output_bytes.saturating_add(OUTPUT_OVERHEAD_BYTES);
         store.set_hostcall_fuel(usize::try_from(hostcall_fuel).unwrap_or(usize::MAX));
