@@ -76,8 +76,11 @@ pub fn check_validator(
     }
     if accepted + report.refused > 0 {
         report.verdict = Verdict::NoCounterexample { cases: accepted + report.refused };
-        if !has_accepted_value {
-            let note = "the validator accepted no sample; provide valid values with --samples";
+        // A few random cases can miss the valid samples. A slow validator limits how many to try.
+        let mut candidates = pool.iter().take(GENERIC_SAMPLES.len());
+        if !has_accepted_value && !candidates.any(|value| validate(None, Some(value)).is_ok()) {
+            let note = "the validator accepted no sample; test it on valid values with `kinfold \
+                        reconciler check FILE --samples DIR`";
             report.notes.push(note.to_owned());
         }
     }

@@ -32,3 +32,22 @@ fn exceeded_limit_is_violation_but_rejection_is_not() {
     let report = check_failing_delete(Failure::Refused("no".into()), &Samples::Module);
     assert_eq!(report.verdict, Verdict::NoCounterexample { cases: 100 });
 }
+
+/// Returns the notes of a short check, as of a slow module, of a validator that accepts only `valid`.
+fn notes_of_short_check(valid: &[u8], seed: u64) -> Vec<String> {
+    let validate = |_: Option<&[u8]>, new: Option<&[u8]>| match new {
+        Some(value) if value != valid => Err(Failure::Refused("no".into())),
+        _ => Ok(()),
+    };
+    let settings = Settings::new(seed, 20);
+    check_validator(&validate, &Samples::Module, settings, &mut |_| ControlFlow::Continue(())).notes
+}
+
+#[test]
+fn warning_that_no_sample_is_accepted_does_not_depend_on_the_seed() {
+    for seed in 0..100 {
+        assert_eq!(notes_of_short_check(b"{}", seed), [""; 0], "seed {seed}");
+        let notes = notes_of_short_check(br#"{"owner":"ann"}"#, seed);
+        assert!(notes[0].contains("accepted no sample"), "seed {seed}: {notes:?}");
+    }
+}
