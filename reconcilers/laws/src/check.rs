@@ -526,16 +526,17 @@ impl LawCheck<'_> {
         Ok(())
     }
 
-    /// Warns about low coverage if the module rejected most mutated samples.
+    /// Warns about low coverage if the module has no samples and rejected most mutations of generic
+    /// ones. With samples in its format, that is normal for a strict parser.
     fn warn_if_mostly_rejected(&mut self) {
         let MutationStats { generated, rejected, reason: Some(reason) } = &self.mutation_stats
         else {
             return;
         };
-        if rejected * 100 >= generated * REJECTION_WARNING_PERCENT {
+        if self.unmutated.is_none() && rejected * 100 >= generated * REJECTION_WARNING_PERCENT {
             self.notes.push(format!(
                 "the module rejected {rejected} of {generated} mutated samples, so coverage is \
-                 low; give it more samples ({reason})"
+                 low; provide samples in its format ({reason})"
             ));
         }
     }

@@ -141,3 +141,21 @@ fn progress_callback_can_stop_check() {
     assert_eq!((report.tried, last_progress), (100, 100));
     assert!(matches!(report.verdict, Verdict::NoCounterexample { cases } if cases > 50));
 }
+
+#[test]
+fn rejecting_most_mutations_is_a_warning_only_without_samples() {
+    let notes = |samples: &[&str], seed| {
+        let greatest_digit = NativeSubject::fold("the greatest digit", samples, |siblings| {
+            if !values(siblings).all(|value| matches!(value[..], [b'1' | b'2'])) {
+                return Err(Failure::Refused("not 1 or 2".into()));
+            }
+            let greatest = values(siblings).max();
+            Ok(greatest.map_or(Outcome::Deleted, |value| Outcome::Merged(value.to_vec())))
+        });
+        report(&greatest_digit, seed, 50).notes
+    };
+    for seed in SEEDS {
+        assert_eq!(notes(&["1", "2"], seed), [""; 0]);
+        assert!(notes(&[], seed)[0].contains("coverage is low"));
+    }
+}
