@@ -121,10 +121,11 @@ impl Export {
         // A time from before the clock was set back says nothing about the age of the backlog.
         let latest_us = self.started_us + LOCAL_TIMEOUT_MS * 1_000 + CLOCK_TOLERANCE_US;
         let times = page.cursor.sources.iter().map(|source| source.caught_up.at_us);
-        let caught_up_us = times.map(|at_us| if at_us > latest_us { 0 } else { at_us }).min();
-        let unread_us =
-            page.has_more.then(|| self.started_us.saturating_sub(caught_up_us.unwrap_or(0)));
-        let missed_us = page.replica_lag_ms.saturating_mul(1_000).min(self.started_us);
+        let age_us = |at_us| {
+            if at_us > latest_us { u64::MAX } else { self.started_us.saturating_sub(at_us) }
+        };
+        let unread_us = page.has_more.then(|| times.map(age_us).max().unwrap_or(u64::MAX));
+        let missed_us = page.replica_lag_ms.saturating_mul(1_000);
         self.backlog_us = unread_us.max(Some(missed_us).filter(|us| *us > 0));
         self.position.cursor = page.cursor;
         self.scan()

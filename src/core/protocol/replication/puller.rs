@@ -86,7 +86,8 @@ struct Page {
     item_count: usize,
     remaining_items: usize,
     position: Position,
-    applied_until_us: u64,
+    /// `None` if the age of the source's backlog is unknown.
+    applied_until_us: Option<u64>,
     purge_before_us: Option<u64>,
 }
 
@@ -375,7 +376,7 @@ impl Puller {
             item_count: items.len(),
             remaining_items: items.len(),
             position,
-            applied_until_us: listing.requested_us.saturating_sub(backlog_us.unwrap_or(0)),
+            applied_until_us: listing.requested_us.checked_sub(backlog_us.unwrap_or(0)),
             // The source's acknowledgement counts only after everything it had logged by then.
             purge_before_us: backlog_us.is_none().then_some(listing.acknowledged_us),
         };
@@ -461,10 +462,12 @@ impl Puller {
         {
             let (page, checkpoint) = (first.remove(), &mut self.checkpoint);
             checkpoint.position = Some(page.position);
-            // What was applied stays applied, unless its time is from a clock that was ahead.
-            let previous_us =
-                Some(checkpoint.applied_until_us).filter(|us| *us <= page.requested_us);
-            checkpoint.applied_until_us = page.applied_until_us.max(previous_us.unwrap_or(0));
+            if let Some(applied_until_us) = page.applied_until_us {
+                // What was applied stays applied, unless its time is from a clock that was ahead.
+                let previous_us =
+                    Some(checkpoint.applied_until_us).filter(|us| *us <= page.requested_us);
+                checkpoint.applied_until_us = applied_until_us.max(previous_us.unwrap_or(0));
+            }
             checkpoint.purge_before_us = page.purge_before_us.unwrap_or(checkpoint.purge_before_us);
             self.applied_pages += 1;
             self.applied_items += page.item_count as u64;

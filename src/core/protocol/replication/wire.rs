@@ -66,7 +66,7 @@ pub enum SourceResponse {
         items: Vec<ListedItem>,
         position: Position,
         /// The age of the oldest change that may be unlisted, when the request arrived. `None` if
-        /// the page reaches the end of the change feed.
+        /// the page reaches the end of the change feed, and `u64::MAX` if the age is unknown.
         backlog_us: Option<u64>,
     },
     /// The response to a non-empty prefix of a [`SourceRequest::Fetch`]. Values that the destination

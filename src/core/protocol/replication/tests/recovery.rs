@@ -91,7 +91,33 @@ fn backlog_is_not_understated_after_the_sources_clock_is_set_back() {
     let ExportStep::Respond(Ok(SourceResponse::Page { backlog_us, .. })) = step else {
         panic!("expected a page: {step:?}");
     };
-    assert_eq!(backlog_us, Some(HOUR_US));
+    assert_eq!(backlog_us, Some(u64::MAX));
+}
+
+#[test]
+fn unknown_replica_lag_does_not_age_the_cursor_after_the_clock_is_set_back() {
+    let (a, b) = (&mut Cluster::new(), &mut Cluster::new());
+    let mut link = Link::new(a, b);
+    link.now_us = 5 * HOUR_US;
+    link.puller.on_source_status(SHORT_RETENTION, link.now_us);
+    link.run(a, b);
+    let now_us = link.now_us - SECOND_US;
+    for _ in 0..2 {
+        link.restart(b);
+        let actions = link.puller.poll(now_us).expect("no gap");
+        let [(id, PullAction::Send(list @ SourceRequest::List(Some(position))))] = &actions[..]
+        else {
+            panic!("expected a listing: {actions:?}");
+        };
+        assert_eq!(position.cursor, cursor(0));
+        let (mut export, step) = Export::start(a.site.clone(), list.clone(), now_us);
+        let ExportStep::ReadChanges(request) = step else { panic!("expected a read: {step:?}") };
+        let page = ChangeFeedPage { replica_lag_ms: u64::MAX, ..a.changes(request) };
+        let step = export.on_changes(Ok(page));
+        let ExportStep::Respond(Ok(response)) = step else { panic!("expected a page: {step:?}") };
+        link.puller.on_source_response(*id, response).expect("a valid page");
+        link.puller.poll(now_us).expect("no gap");
+    }
 }
 
 #[test]
