@@ -41,7 +41,9 @@ fn purged_tombstones(old: &SiblingSet, new: &SiblingSet) -> Vec<SiblingSet> {
     if old.context().iter().any(|(actor, _)| new.context().max_counter(actor) > 0) {
         return Vec::new();
     }
-    let purged_before_us = new.newest_us().saturating_sub(TOMBSTONE_EXTRA_RETENTION_MS * 1_000);
+    // The context can have a later time than any sibling, with which two deletes would remove each other.
+    let written_at_us = new.siblings().map(|(_, version)| version.written_at_us).max().unwrap_or(0);
+    let purged_before_us = written_at_us.saturating_sub(TOMBSTONE_EXTRA_RETENTION_MS * 1_000);
     old.siblings()
         .filter(|(_, version)| version.is_tombstone() && version.written_at_us < purged_before_us)
         .map(|(dot, version)| SiblingSet::delta(&Context::new(), dot, version.clone()))

@@ -185,6 +185,17 @@ fn tombstone_becomes_a_sibling_only_of_concurrent_writes() {
 }
 
 #[test]
+fn tombstones_of_two_clusters_do_not_remove_each_other() {
+    // Each delete is an hour older than a duplicate attempt, whose coordinator's clock was ahead.
+    let deleted = |node| write(node, &write(node + 1, &SiblingSet::new(), None, HOUR_US), None, 1);
+    let (a, b) = (&mut Cluster::new(), &mut Cluster::new());
+    a.write(b"k", &deleted(1));
+    b.write(b"k", &deleted(3));
+    Link::new(a, b);
+    assert_eq!(first_item(b).len(), 2);
+}
+
+#[test]
 fn clusters_agree_after_a_replicated_write_truncates_the_context() {
     let (a, b) = (&mut Cluster::new(), &mut Cluster::new());
     let (mut to_b, mut to_a) = (Link::new(a, b), Link::new(b, a));
