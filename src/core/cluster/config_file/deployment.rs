@@ -58,10 +58,11 @@ impl TableSection {
         logs_edits: bool,
     ) -> Box<FileEdit> {
         let (logs, new) = (catalog.edit_logs(table), to_texts(&self.settings));
-        // Without a log, the nodes' files most likely have the settings that are not defaults.
+        // Without any log, the nodes' files most likely have the settings that are not defaults.
+        // Otherwise they omit those that are not logged.
         let defaults = to_texts(&effective_settings(&TableDefinition::default()));
         let mut old = to_texts(&catalog.table(table).map(effective_settings).unwrap_or_default());
-        old.retain(|name, json| defaults.get(name) != Some(json));
+        old.retain(|name, json| logs.is_empty() && defaults.get(name) != Some(json));
         let changes = new.keys().chain(omissions).map(|name| {
             let logged = logs.get(name).and_then(|log| log.newest());
             let old = logged.unwrap_or_else(|| fingerprint(old.get(name)));

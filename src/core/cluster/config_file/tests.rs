@@ -441,6 +441,23 @@ fn check_rollout(events: Vec<Event>, values_repeat: bool) {
     }
 }
 
+#[test]
+fn outdated_node_recognizes_an_applied_setting_that_the_api_had_set_before() {
+    let edit = |setting| Event::Edit { table: 1, setting, value: None };
+    let events = vec![
+        edit(0),
+        Event::Deploy { node: 0 },
+        Event::Patch { table: 1, setting: 1, value: 5 },
+        edit(1),
+        Event::Apply,
+        edit(1),
+        Event::Apply,
+        Event::Wipe { node: 0, age: 2 },
+        Event::Deploy { node: 0 },
+    ];
+    check_rollout(events, false);
+}
+
 /// How a version of the file reaches the cluster.
 #[derive(Clone, Copy, Debug)]
 enum Delivery {
