@@ -138,6 +138,20 @@ fn partial_replica_repairs_a_row_of_the_only_complete_one() {
     assert_eq!((cluster.unknown_loss_count, cluster.check_placement()), (0, Ok(())));
 }
 
+/// Returns the nodes that can catch up without a snapshot. The rows of any other node may be outdated,
+/// and then are not copies of the items.
+fn nodes_within_reach_of_the_log(cluster: &mut TestCluster) -> Vec<usize> {
+    let nodes = cluster.nodes.len();
+    let log_range = |node| {
+        let StoredReplica { log, state, .. } = replica(cluster, node);
+        let end = log.keys().next_back().copied().unwrap_or(0).max(state.applied.0) + 1;
+        log.keys().next().copied().unwrap_or(end)..end
+    };
+    let ranges = Vec::from_iter((0..nodes).map(log_range));
+    let latest_start = ranges.iter().map(|range| range.start).max();
+    (0..nodes).filter(|node| Some(ranges[*node].end) >= latest_start).collect()
+}
+
 /// Damages all replicas under load and faults, but leaves one copy of each item and deduplication
 /// record. With every fourth seed, one replica stays complete and has corrupt rows instead.
 fn history_is_linearizable_across_a_merge(seeds: Range<u64>) {
@@ -168,8 +182,9 @@ fn history_is_linearizable_across_a_merge(seeds: Range<u64>) {
         }
 
         let complete_node = (seed % 4 == 3).then_some(0);
+        let keepers = nodes_within_reach_of_the_log(&mut cluster);
         for number in 0..config.item_count {
-            let keeper = cluster.rng.below(nodes as u64) as usize;
+            let keeper = keepers[cluster.rng.below(keepers.len() as u64) as usize];
             for node in (0..nodes).filter(|node| *node != keeper) {
                 if Some(node) == complete_node || cluster.rng.chance(300) {
                     cluster.corrupt_row(node, GROUP, &key(number));

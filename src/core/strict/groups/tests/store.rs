@@ -23,7 +23,7 @@ use crate::storage::{
 pub struct StoredReplica {
     hard_state: HardState,
     pub state: GroupState,
-    log: BTreeMap<Index, Arc<Entry>>,
+    pub log: BTreeMap<Index, Arc<Entry>>,
     pub items: BTreeMap<ItemKey, Item>,
     pub dedup_records: BTreeMap<StrictRequestId, DedupRecord>,
     pub missing_state: Option<MissingState>,
