@@ -76,7 +76,7 @@ pub fn check_validator(
     }
     if accepted + report.refused > 0 {
         report.verdict = Verdict::NoCounterexample { cases: accepted + report.refused };
-        // A few random cases can miss the valid samples. A slow validator limits how many to try.
+        // Random cases can miss the valid samples. The count is bounded because calls can be slow.
         let mut candidates = pool.iter().take(GENERIC_SAMPLES.len());
         if !has_accepted_value && !candidates.any(|value| validate(None, Some(value)).is_ok()) {
             let note = "the validator accepted no sample; test it on valid values with `kinfold \

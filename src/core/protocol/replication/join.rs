@@ -41,7 +41,7 @@ fn purged_tombstones(old: &SiblingSet, new: &SiblingSet) -> Vec<SiblingSet> {
     if old.context().iter().any(|(actor, _)| new.context().max_counter(actor) > 0) {
         return Vec::new();
     }
-    // The context can have a later time than any sibling, with which two deletes would remove each other.
+    // Not `newest_us`: a context can be newer than its siblings, so two deletes could remove each other.
     let written_at_us = new.siblings().map(|(_, version)| version.written_at_us).max().unwrap_or(0);
     let purged_before_us = written_at_us.saturating_sub(TOMBSTONE_EXTRA_RETENTION_MS * 1_000);
     old.siblings()
