@@ -260,9 +260,13 @@ impl RaftGroup {
                 };
                 ctx.submit_to_store(request, Job::FetchEntries { group, from });
             }
-            Action::NeedsSnapshot { .. }
-                if self.snapshot.should_merge(&self.core)
-                    && !self.snapshot.is_merge_stalled(&self.core) => {}
+            // No member can send a snapshot, but another leader may be able to send the entries.
+            Action::NeedsSnapshot { .. } if self.snapshot.should_merge(&self.core) => {
+                let GroupCore { raft, actions, .. } = &mut self.core;
+                if let Some(voter) = raft.voter_with_older_entries() {
+                    raft.transfer_leadership(ctx.now_ms(), Some(voter), actions);
+                }
+            }
             // Transfer leadership now: this leader's replica is incomplete, so it cannot send a
             // snapshot. Waiting for the term's first commit could block forever on the lagging
             // follower.

@@ -7,6 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::id::NodeId;
+
 use super::election::ELECTION_TIMEOUT_MS;
 use super::follower::FollowerState;
 use super::leader::LeadershipTransfer;
@@ -196,18 +198,43 @@ impl Raft {
         // leadership again.
         followers
             .filter(is_eligible)
-            .max_by_key(|follower| (follower.full_state_index > 0, follower.match_index))
+            .max_by_key(|follower| (follower.is_complete(), follower.match_index))
             .map(|follower| follower.member)
     }
 
-    /// Returns true if this member is the leader, and no other live voter has reported full state.
+    /// Returns true if this member is the leader, and no other live voter is known to be complete.
     pub fn leads_only_incomplete_voters(&self) -> bool {
         let Role::Leader(leader_state) = &self.role else {
             return false;
         };
         let successor =
             self.best_transfer_target().and_then(|member| leader_state.progress_of(member));
-        successor.is_none_or(|follower| follower.full_state_index == 0)
+        !successor.is_some_and(FollowerProgress::is_complete)
+    }
+
+    /// Returns true if this member is the leader, and has compacted the entries that `node` needs.
+    pub fn lacks_entries_for(&self, node: NodeId) -> bool {
+        let Role::Leader(leader_state) = &self.role else {
+            return false;
+        };
+        let mut followers = leader_state.followers.iter();
+        followers.any(|follower| follower.member.node == node && follower.needs_snapshot())
+    }
+
+    /// Returns a voter that could take over from this leader, and has entries that it has compacted.
+    pub fn voter_with_older_entries(&self) -> Option<Member> {
+        let Role::Leader(leader_state) = &self.role else {
+            return None;
+        };
+        let (members, compaction_index) = (self.members(), self.log.compaction_index());
+        let is_eligible = |follower: &&FollowerProgress| {
+            members.voters.contains(&follower.member)
+                && !members.is_witness(follower.member)
+                && follower.compaction_index < compaction_index
+                && follower.match_index >= compaction_index
+                && !follower.needs_snapshot()
+        };
+        leader_state.followers.iter().find(is_eligible).map(|follower| follower.member)
     }
 
     /// Transfers leadership to the voter `to`, or by default to the most up-to-date one (thesis

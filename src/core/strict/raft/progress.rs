@@ -85,6 +85,16 @@ impl FollowerProgress {
             && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
     }
 
+    /// Returns true if the follower has made no progress since the leader requested a snapshot.
+    pub fn needs_snapshot(&self) -> bool {
+        self.snapshot_request.is_some_and(|(next_index, _)| next_index == self.next_index)
+    }
+
+    /// Returns true if the follower has reported all items, and the log can bring them up to date.
+    pub fn is_complete(&self) -> bool {
+        self.full_state_index > 0 && !self.needs_snapshot()
+    }
+
     /// Counts the unacknowledged messages as one, so that only their size limits further appends.
     /// Always admits one more message if none of their entries is committed: the quorum may need
     /// this follower, and the leader holds those entries in memory anyway.

@@ -14,7 +14,9 @@ use crate::groups::membership::snapshot::{SnapshotEnv, SnapshotReceiver};
 use crate::groups::membership::status::StoreFault;
 use crate::groups::messages::SnapshotMessage;
 use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::storage::{SnapshotPage, StorageResult, StrictStoreReply, StrictStoreRequest};
+use crate::storage::{
+    SnapshotCursor, SnapshotPage, StorageResult, StrictStoreReply, StrictStoreRequest,
+};
 
 impl RaftGroup {
     /// Returns true if this replica has all items and may serve reads.
@@ -80,7 +82,7 @@ impl RaftGroup {
                 from: cursor,
                 applied,
                 accepts_partial: true,
-            } if self.snapshot.is_active() => {
+            } if self.snapshot.is_active() || cursor == SnapshotCursor::StateOnly => {
                 self.with_snapshot(|snapshot, env| {
                     snapshot.on_merge_request(env, ctx, (from, rpc_id), cursor, applied)
                 });

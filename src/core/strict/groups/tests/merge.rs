@@ -96,6 +96,53 @@ fn lagging_member_does_not_undo_a_deletion_or_a_write() {
     assert_eq!(readable_items(&mut cluster), [2, 3]);
 }
 
+/// Returns a stopped cluster in which node 2 has missed the deletion of item 0, and has the only row
+/// of item 2. The `compacted` nodes no longer have the entries that it needs.
+fn cluster_with_outdated_member(compacted: &[usize], is_partial: bool) -> TestCluster {
+    let mut cluster = cluster_with_items();
+    cluster.crash(2);
+    if is_partial {
+        salvage(&mut cluster, 2, &[]);
+    }
+    let delete = RequestKind::Delete { condition: Condition::None };
+    assert!(is_success(&call(&mut cluster, 0, &delete)));
+    (0..3).for_each(|_| assert!(is_success(&call(&mut cluster, 1, &put("value")))));
+    cluster.run_until(cluster.now_ms + 2_000);
+    (0..2).for_each(|node| salvage(&mut cluster, node, &[2]));
+    for node in compacted {
+        let StoredReplica { log, state, .. } = replica(&mut cluster, *node);
+        log.retain(|index, _| *index >= state.applied.0);
+    }
+    cluster
+}
+
+#[test]
+fn member_behind_every_log_does_not_block_a_merge() {
+    for is_partial in [true, false] {
+        let mut cluster = cluster_with_outdated_member(&[0, 1], is_partial);
+        start_and_settle(&mut cluster, &[0, 1, 2]);
+        assert_eq!(readable_items(&mut cluster), [1, 3], "{is_partial}");
+        assert_eq!((cluster.unknown_loss_count, cluster.check_placement()), (1, Ok(())));
+    }
+}
+
+#[test]
+fn outdated_member_catches_up_from_the_longest_log() {
+    for case in 0..8 {
+        let (compacted, starts_late, is_partial) = (case & 1, case & 2 > 0, case & 4 > 0);
+        let mut cluster = cluster_with_outdated_member(&[compacted], is_partial);
+        let other = 1 - compacted;
+        if starts_late {
+            start_and_settle(&mut cluster, &[compacted, 2]);
+            start_and_settle(&mut cluster, &[other]);
+        } else {
+            start_and_settle(&mut cluster, &[0, 1, 2]);
+        }
+        assert_eq!(readable_items(&mut cluster), [1, 2, 3], "case {case}");
+        assert_eq!(cluster.unknown_loss_count > 0, is_partial, "case {case}");
+    }
+}
+
 #[test]
 fn recovery_keeps_the_items_of_all_partial_survivors() {
     for (survivors, lost) in [([0, 1], 2), ([0, 2], 1), ([1, 2], 0)] {
@@ -196,7 +243,7 @@ fn history_is_linearizable_across_a_merge(seeds: Range<u64>) {
         for node in (0..nodes).filter(|node| Some(*node) != complete_node) {
             salvage(&mut cluster, node, &[]);
             let records = &mut replica(&mut cluster, node).dedup_records;
-            records.retain(|id, _| usize::from(id.0[15]) % nodes == node);
+            records.retain(|id, _| keepers[usize::from(id.0[15]) % keepers.len()] == node);
         }
 
         (0..nodes).for_each(|node| cluster.start(node));
@@ -206,7 +253,8 @@ fn history_is_linearizable_across_a_merge(seeds: Range<u64>) {
         cluster.read_all_items();
         assert_eq!(cluster.check_placement(), Ok(()), "seed {seed}");
         assert_eq!(cluster.lost_items, [], "seed {seed}");
-        assert_eq!(cluster.unknown_loss_count > 0, complete_node.is_none(), "seed {seed}");
+        let has_complete_keeper = complete_node.is_some_and(|node| keepers.contains(&node));
+        assert_eq!(cluster.unknown_loss_count == 0, has_complete_keeper, "seed {seed}");
         check_consistency(cluster, seed).unwrap_or_else(|error| panic!("{error}"));
     }
 }

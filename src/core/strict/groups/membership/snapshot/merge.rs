@@ -7,6 +7,9 @@
 //! Guarantees: the result has every item of which a member had an intact copy, and no deleted one. A
 //! merge finishes only after every member has responded, and never if one of them is complete. It is
 //! valid for one term, and members respond only to their leader, so two merges cannot both finish.
+//!
+//! Limits: a member that needs entries which all voters have compacted is outdated. It counts as
+//! empty, since any of its rows may have been overwritten or deleted.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +24,6 @@ use crate::groups::context::GroupContext;
 use crate::groups::group_core::GroupCore;
 use crate::groups::messages::SnapshotMessage;
 use crate::storage::{MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate};
-
-/// After this many consecutive timeouts per member, a merge counts as stalled. One is normal, because
-/// a member applies its log only on request.
-const STALL_TIMEOUTS_PER_MEMBER: usize = 2;
 
 /// The leader's progress in copying the rows of one member.
 #[derive(Debug)]
@@ -75,16 +74,6 @@ impl SnapshotReceiver {
         self.partial_catch_up_index().is_some() && core.raft.leads_only_incomplete_voters()
     }
 
-    /// Returns true if the members that this term's merge still needs do not respond.
-    pub fn is_merge_stalled(&self, core: &GroupCore) -> bool {
-        self.transfer.as_ref().is_some_and(|transfer| {
-            transfer.merge.as_ref().is_some_and(|merge| {
-                merge.term == core.raft.hard_state().term
-                    && transfer.failed_attempts > STALL_TIMEOUTS_PER_MEMBER * merge.sources.len()
-            })
-        })
-    }
-
     /// Lets a partial replica apply its log up to `index`. Returns true once the store has done so,
     /// and false if the replica is not partial.
     pub fn catch_up_partial_replica(&mut self, env: &mut SnapshotEnv<'_>, index: Index) -> bool {
@@ -99,7 +88,7 @@ impl SnapshotReceiver {
         env.core.store_applied_position.0 >= index
     }
 
-    /// Reads a page of this incomplete replica for a leader that has applied index `applied`.
+    /// Reads a page of this incomplete or outdated replica for a leader that has applied `applied`.
     pub fn on_merge_request(
         &mut self,
         env: &mut SnapshotEnv<'_>,
@@ -110,6 +99,10 @@ impl SnapshotReceiver {
     ) {
         if env.core.raft.leader().is_none_or(|leader| leader.node != from) {
             return;
+        }
+        // The leader has found this replica outdated. It keeps its rows until the leader is complete.
+        if cursor == SnapshotCursor::StateOnly {
+            return read_page(env.core, ctx, (from, rpc_id), cursor, true);
         }
         let is_caught_up = self.catch_up_partial_replica(env, applied);
         let Some(transfer) = &mut self.transfer else {
@@ -160,6 +153,12 @@ impl SnapshotReceiver {
             sources.entry(node).or_insert_with(|| Source::at_start(false));
         }
 
+        // Give up on outdated rows last, because any other member may still have the missing entries.
+        let raft = &env.core.raft;
+        let are_remaining_rows_outdated = raft.voter_with_older_entries().is_none()
+            && (sources.iter())
+                .all(|(node, source)| source.cursor.is_none() || raft.lacks_entries_for(*node));
+
         // Copy from the members that respond first, so that a forced reconfiguration without the
         // others keeps their rows.
         let next_page = (sources.iter_mut())
@@ -169,6 +168,7 @@ impl SnapshotReceiver {
             self.finish_merge(env, ctx);
             return true;
         };
+        let from = if are_remaining_rows_outdated { SnapshotCursor::StateOnly } else { from };
         source.attempts += 1;
         let rpc_id = *source.rpc_id.get_or_insert_with(|| (ctx.rng)());
         transfer.step = SnapshotStep::AwaitingPage(rpc_id);
