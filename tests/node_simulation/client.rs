@@ -76,7 +76,13 @@ impl Response {
 
     /// Returns whether a later attempt may succeed.
     pub fn is_retryable(&self) -> bool {
-        self.status == 429 || self.status >= 500
+        // The DynamoDB API reports overload with status 400, and the AWS SDKs retry it.
+        let is_throttled = || {
+            self.json()["__type"]
+                .as_str()
+                .is_some_and(|name| name.ends_with("#ThrottlingException"))
+        };
+        self.status == 429 || self.status >= 500 || self.status == 400 && is_throttled()
     }
 
     /// Returns a header's value, or `None` if it is absent.
