@@ -355,12 +355,6 @@ fn join_planned_row(
     (Some(new_row), MutationOutcome::Replaced)
 }
 
-/// Returns whether `new` has lost a sibling of `old` to a truncated removal, and has nothing that `old`
-/// lacks. A linked cluster with `old` would then ignore the change, and keep that sibling forever.
-fn only_forgets_sibling(old: &SiblingSet, new: &SiblingSet) -> bool {
-    old.siblings().any(|(dot, _)| !new.context().covers(dot)) && !old.clone().sync(new)
-}
-
 /// Applies a mutation. Returns the row to store (`None` if unchanged) and the outcome.
 pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutcome) {
     let row = row.unwrap_or_default();
@@ -408,7 +402,7 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
             let mut new_row = row.clone();
             new_row.set.sync(&set);
             new_row.set.truncate(limits);
-            let changed = new_row != row && !only_forgets_sibling(&row.set, &new_row.set);
+            let changed = new_row != row;
             (changed.then_some(new_row), MutationOutcome::Synced { changed })
         }
         Mutation::Replace { expected, row: new_row } => {

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use crate::context::{Context, ContextLimits};
-use crate::dot::{Actor, Dot, Epoch};
+use crate::dot::{Dot, Epoch};
 use crate::id::NodeId;
 use crate::replica::{
     ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply,
     mint_operation_dot, plan_merge, plan_operation,
 };
-use crate::siblings::{SiblingSet, Version};
+use crate::siblings::SiblingSet;
 use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
 
 #[test]
@@ -191,29 +191,4 @@ fn total_sibling_size_is_limited_to_one_message() {
     assert!(matches!(write(1), MutationOutcome::Written(_)));
     assert!(matches!(write(2), MutationOutcome::Written(_)));
     assert_eq!(write(3), MutationOutcome::TooManySiblings(3));
-}
-
-#[test]
-fn late_delta_removes_a_sibling_only_if_the_row_can_record_that() {
-    let dot = |node| Dot { actor: Actor { node: NodeId(node), epoch: Epoch(1) }, counter: 1 };
-    let write = |node, context: &Context| {
-        let version = Version::new(Some(Bytes::from_static(b"v")), "text/plain".into(), node);
-        SiblingSet::delta(context, dot(node), version)
-    };
-    let sync = |row: &Row, set: &SiblingSet, max_actors| {
-        let limits = ContextLimits::new(max_actors);
-        apply(Some(row.clone()), Mutation::Sync { set: set.clone(), limits }).0
-    };
-    let old = write(1, &Context::new());
-    let overwrite = write(2, old.context());
-    let row = Row { last_minted: None, set: old.clone() };
-    let overwritten = sync(&row, &overwrite, 1).expect("the write is new");
-    assert!(!overwritten.set.context().covers(dot(1)));
-    let resurrected = sync(&overwritten, &old, 1).expect("the overwrite was forgotten");
-    assert!(resurrected.set.is_live(dot(1)));
-
-    // A linked cluster that has both siblings would see nothing new in a row without the old one.
-    assert_eq!(sync(&resurrected, &overwrite, 1), None);
-    let recorded = sync(&resurrected, &overwrite, 2).expect("the context has room");
-    assert_eq!(recorded.set, overwrite);
 }
