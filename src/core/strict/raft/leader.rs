@@ -552,6 +552,9 @@ impl Raft {
             if needed_index != from_index || is_in_memory || !follower.can_send() {
                 continue;
             }
+            if entries.is_empty() && follower.move_compacted_probe(self.log.compaction_index()) {
+                continue;
+            }
             match (prev_log, entries.first()) {
                 (_, None) => {
                     follower.snapshot_request = Some((follower.next_index, self.now_ms));

@@ -195,6 +195,18 @@ impl FollowerProgress {
         self.in_flight_appends.clear();
         self.in_flight_bytes = 0;
     }
+
+    /// Moves a probe whose entry was compacted before it could be sent to the new `compaction_index`.
+    /// Returns false if the follower is known to lack that entry, or if no such probe is pending.
+    pub fn move_compacted_probe(&mut self, compaction_index: Index) -> bool {
+        let is_compaction_probe = self.is_probing && self.next_index > self.match_index + 1;
+        let may_match = is_compaction_probe
+            && (self.next_index..self.last_sent_prev_log_index).contains(&compaction_index);
+        if may_match {
+            self.next_index = compaction_index + 1;
+        }
+        may_match
+    }
 }
 
 /// Returns the highest value that a quorum has reached. Joint consensus requires majorities of both

@@ -6,6 +6,7 @@ mod failover;
 mod invariants;
 mod model;
 mod planted_bugs;
+mod probing;
 mod randomized;
 pub(crate) mod samples;
 mod simulation;

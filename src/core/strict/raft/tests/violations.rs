@@ -13,7 +13,7 @@ use crate::raft::{Action, Message, MessageBody, Raft};
 use crate::storage::{HardState, StoredGroup};
 use crate::tests::seeded_tests;
 
-fn member(number: u64) -> Member {
+pub(super) fn member(number: u64) -> Member {
     Member { node: NodeId(number), store_id: number }
 }
 
