@@ -7,6 +7,7 @@ use kinfold_causality::id::Partition;
 use kinfold_causality::limits::Limit;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
+use super::join::possibly_forgotten_sibling;
 use super::wire::{ListedItem, Position, SourceRequest, SourceResponse};
 use super::{CLOCK_TOLERANCE_US, LOCAL_TIMEOUT_MS, Site};
 use crate::changes::{
@@ -262,7 +263,10 @@ impl Export {
                 Response::Siblings { set, .. } if is_sufficient(&set) => {
                     let is_omitted =
                         set.is_absent() && is_planted(PlantedBug::ReplicationSkipsTombstones);
-                    if known.clone().sync(&set) && !is_omitted {
+                    let max_actors = self.site.table.definition.max_actors as usize;
+                    let is_needed = known.clone().sync(&set)
+                        || possibly_forgotten_sibling(known, set.context(), max_actors).is_some();
+                    if is_needed && !is_omitted {
                         let set = set.without_values_in(known.context());
                         self.response_bytes += set.max_encoded_bytes();
                         self.sets[index] = Some(set);

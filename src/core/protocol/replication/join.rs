@@ -7,7 +7,8 @@
 //! still covers them and the deleted values, so every replica that receives it drops both.
 
 use kinfold_causality::context::{Context, ContextLimits};
-use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::siblings::{SiblingSet, Version};
 
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 
@@ -33,6 +34,36 @@ pub(super) fn forgets_superseded_sibling(
     let mut stored = joined.clone();
     stored.truncate(ContextLimits::new(max_actors));
     source.siblings().any(|(dot, _)| !stored.context().covers(dot))
+}
+
+/// Returns a `local` sibling that the source lacks, and may have removed without a record: a late
+/// message can remove a sibling whose actor is then truncated at once.
+pub(super) fn possibly_forgotten_sibling<'a>(
+    local: &'a SiblingSet,
+    source: &Context,
+    max_actors: usize,
+) -> Option<(Dot, &'a Version)> {
+    let mut unknown_siblings = local.siblings().filter(|(dot, _)| !source.covers(*dot));
+    unknown_siblings.find(|(dot, version)| {
+        let mut context = source.clone();
+        context.add(*dot, version.written_at_us);
+        context.truncate(max_actors, |_| false);
+        !context.covers(*dot)
+    })
+}
+
+/// Makes the source fetch the item again if it has a [`possibly_forgotten_sibling`]. Only a changed
+/// row is listed, so this advances the time of the sibling's actor by a microsecond.
+pub(super) fn relist_forgotten_sibling(
+    local: &mut SiblingSet,
+    source: &Context,
+    max_actors: usize,
+) {
+    if let Some((dot, version)) = possibly_forgotten_sibling(local, source, max_actors) {
+        let mut context = Context::new();
+        context.add(dot, local.context().last_write_us(dot.actor).saturating_add(1));
+        local.sync(&SiblingSet::delta(&context, dot, version.clone()));
+    }
 }
 
 /// Returns deltas that remove the tombstones of `old`, if `new` was created after their purge: it

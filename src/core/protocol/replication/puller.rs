@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::SiblingSet;
 
-use super::join::{forgets_superseded_sibling, join};
+use super::join::{forgets_superseded_sibling, join, relist_forgotten_sibling};
 use super::wire::{ListedItem, MAX_FETCH_ITEMS, Position, SourceRequest, SourceResponse};
 use super::{CLOCK_TOLERANCE_US, Checkpoint, Site};
 use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
@@ -337,6 +337,7 @@ impl Puller {
                         Some(Some(set)) => {
                             join(&mut item.set, &set);
                             let max_actors = self.site.table.definition.max_actors as usize;
+                            relist_forgotten_sibling(&mut item.set, set.context(), max_actors);
                             item.needs_refetch =
                                 forgets_superseded_sibling(&item.set, &set, max_actors);
                             if item.set.max_encoded_bytes() > MAX_UNMEASURED_BYTES {

@@ -55,9 +55,12 @@ impl Cluster {
     fn write(&mut self, key: &[u8], set: &SiblingSet) {
         let key = ItemKey::new(self.site.table.id, key, None);
         let stored = self.items.entry(key.clone()).or_default();
+        let previous = stored.clone();
         stored.sync(set);
         stored.truncate(ContextLimits::new(self.site.table.definition.max_actors as usize));
-        self.log.push(key);
+        if *stored != previous || stored.is_empty() {
+            self.log.push(key);
+        }
     }
 
     fn execute(&mut self, requests: Vec<ItemRequest>) -> Vec<Response> {

@@ -214,3 +214,32 @@ fn clusters_agree_after_a_replicated_write_truncates_the_context() {
     to_a.run(b, a);
     assert_eq!(first_item(a), first_item(b));
 }
+
+#[test]
+fn clusters_agree_after_a_late_removal_that_truncation_forgets() {
+    let (a, b) = (&mut Cluster::new(), &mut Cluster::new());
+    let (mut to_b, mut to_a) = (Link::new(a, b), Link::new(b, a));
+    let value = || Some(Bytes::from_static(b"v"));
+    let old = write(1, &SiblingSet::new(), value(), 1);
+    let overwrite = write(2, &old, value(), 2);
+    a.write(b"k", &overwrite);
+    for node in 3..2 + u64::from(a.site.table.definition.max_actors) {
+        a.write(b"k", &write(node, &SiblingSet::new(), value(), node));
+    }
+    // The overwrite is truncated from the context, so the old value returns.
+    a.write(b"k", &old);
+    to_b.run(a, b);
+    to_a.run(b, a);
+    // A late hint removes it again, and brings nothing that `b` lacks.
+    a.write(b"k", &overwrite);
+    assert_eq!(first_item(a).len() + 1, first_item(b).len());
+    assert!(!first_item(b).sync(&first_item(a)));
+
+    to_b.run(a, b);
+    to_a.run(b, a);
+    assert_eq!(first_item(a), first_item(b));
+    let log_lengths = (a.log.len(), b.log.len());
+    to_b.run(a, b);
+    to_a.run(b, a);
+    assert_eq!((a.log.len(), b.log.len()), log_lengths, "replication must become idle");
+}
