@@ -38,8 +38,8 @@ pub struct LeaderState {
     confirmed_read_round: u64,
     /// The start index and start time of the in-flight read of log entries from disk.
     pending_fetch: Option<(Index, u64)>,
-    /// The commit index at the last heartbeat. Learners must reach it before they are promoted
-    /// (thesis §4.2.1).
+    /// The commit index at the last heartbeat or snapshot request. Learners must reach it before
+    /// they are promoted (thesis §4.2.1).
     pub catch_up_index: Index,
     /// The membership that the leader is moving the group to, if any.
     pub target_membership: Option<Membership>,
@@ -558,6 +558,8 @@ impl Raft {
             match (prev_log, entries.first()) {
                 (_, None) => {
                     follower.snapshot_request = Some((follower.next_index, self.now_ms));
+                    // A learner with fewer entries could discard its replica after its promotion.
+                    leader_state.catch_up_index = self.log.commit_index();
                     let member = follower.member;
                     actions.push(Action::NeedsSnapshot { member });
                 }
