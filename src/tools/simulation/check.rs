@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::dot::Dot;
 use kinfold_causality::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
-use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_cluster::catalog::DEFAULT_MAX_ACTORS;
 use kinfold_protocol::machine::RepairSettings;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
@@ -155,7 +155,7 @@ pub(super) fn read_all_items(run: &mut WorkloadRun) -> Result<(), Violation> {
 /// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
 /// nothing. If a primary `may_lack_expiry` tombstones, compares only the causal contexts.
 fn check_replicas(
-    run: &WorkloadRun,
+    run: &mut WorkloadRun,
     item_index: usize,
     set: &SiblingSet,
     may_lack_expiry: bool,
@@ -168,13 +168,32 @@ fn check_replicas(
         let is_primary = preference_list[..replica_count].contains(&run.sim.node_id(node));
         let expected = if is_primary { set.clone() } else { SiblingSet::new() };
         let has_every_write = stored_siblings.context() == expected.context();
-        if stored_siblings != expected && !(may_lack_expiry && has_every_write) {
+        if differs_only_in_retry_timestamps(&stored_siblings, &expected)
+            && context_may_be_truncated(history.table.workload_kind, set)
+        {
+            run.sim.coverage.record_exemption(Exemption::RetryTimestampTruncated);
+        } else if stored_siblings != expected && !(may_lack_expiry && has_every_write) {
             let name = history.name();
-            let message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
+            let mut message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
+            if stored_siblings.hash() == expected.hash() {
+                let mut pairs = stored_siblings.siblings().zip(expected.siblings());
+                message += &format!("; differing versions: {:?}", pairs.find(|(a, b)| a != b));
+            }
             return Err(violation(run, 2, Some(item_index), message));
         }
     }
     Ok(())
+}
+
+/// Returns true if the sets differ, but only in the timestamps of writes with an idempotency key.
+fn differs_only_in_retry_timestamps(set: &SiblingSet, other: &SiblingSet) -> bool {
+    let mut pairs = set.siblings().zip(other.siblings());
+    set != other
+        && set.hash() == other.hash()
+        && pairs.all(|((_, version), (_, other))| {
+            let retimed = Version { written_at_us: other.written_at_us, ..version.clone() };
+            version == other || version.idempotency_dot().is_some() && retimed == *other
+        })
 }
 
 /// Checks all invariants at the end of a run.

@@ -129,6 +129,9 @@ pub enum Exemption {
     /// A retry was executed again because all primaries that knew its idempotency key were
     /// replaced.
     RetryAtNewPrimaries,
+    /// A replica kept the timestamp of a late attempt, because the others had truncated the actor of
+    /// the first attempt, and so had the same state hash.
+    RetryTimestampTruncated,
     /// A change feed reader saw a write that was later lost with its only replica.
     FeedSawLostWrite,
     /// A change feed reader skipped a change whose sequence number was reused, because a node
@@ -141,6 +144,7 @@ impl Exemption {
     pub fn name(self) -> &'static str {
         match self {
             Exemption::RetryAtNewPrimaries => "retry-at-new-primaries",
+            Exemption::RetryTimestampTruncated => "retry-timestamp-truncated",
             Exemption::FeedSawLostWrite => "feed-saw-lost-write",
             Exemption::FeedSequenceReused => "feed-sequence-reused",
         }
