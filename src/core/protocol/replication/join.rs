@@ -52,8 +52,8 @@ pub(super) fn possibly_forgotten_sibling<'a>(
     })
 }
 
-/// Makes the source fetch the item again if it has a [`possibly_forgotten_sibling`]. Only a changed
-/// row is listed, so this advances the time of the sibling's actor by a microsecond.
+/// Makes the other cluster pull `local` again, if it has a [`possibly_forgotten_sibling`]. The change
+/// feed lists only changed rows, so this advances the time of the sibling's actor by a microsecond.
 pub(super) fn relist_forgotten_sibling(
     local: &mut SiblingSet,
     source: &Context,

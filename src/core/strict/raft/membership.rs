@@ -221,7 +221,7 @@ impl Raft {
         followers.any(|follower| follower.member.node == node && follower.needs_snapshot())
     }
 
-    /// Returns a voter that could take over from this leader, and has entries that it has compacted.
+    /// Returns a voter that could take over, and whose log starts earlier than this leader's.
     pub fn voter_with_older_entries(&self) -> Option<Member> {
         let Role::Leader(leader_state) = &self.role else {
             return None;

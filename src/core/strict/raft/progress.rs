@@ -196,8 +196,8 @@ impl FollowerProgress {
         self.in_flight_bytes = 0;
     }
 
-    /// Moves a probe whose entry was compacted before it could be sent to the new `compaction_index`.
-    /// Returns false if the follower is known to lack that entry, or if no such probe is pending.
+    /// Probes at `compaction_index` instead, if compaction has removed the entry of a pending probe.
+    /// Returns false if no probe is pending, or if the follower has already rejected that position.
     pub fn move_compacted_probe(&mut self, compaction_index: Index) -> bool {
         let is_compaction_probe = self.is_probing && self.next_index > self.match_index + 1;
         let may_match = is_compaction_probe

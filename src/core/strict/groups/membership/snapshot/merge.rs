@@ -9,7 +9,7 @@
 //! valid for one term, and members respond only to their leader, so two merges cannot both finish.
 //!
 //! Limits: a member that needs entries which all voters have compacted is outdated. It counts as
-//! empty, since any of its rows may have been overwritten or deleted.
+//! empty even if it is complete, since any of its rows may have been overwritten or deleted.
 
 use std::collections::BTreeMap;
 
