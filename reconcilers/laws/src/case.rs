@@ -24,6 +24,9 @@ const LARGE_CASE_ONE_IN: usize = 48;
 const LONG_HISTORY_ONE_IN: usize = 8;
 /// The value sizes used in cases with large values.
 const LARGE_VALUE_SIZES: &[usize] = &[128, 256, 512, 1024, 2048, 4096, 8192, 24 << 10];
+/// Large values may grow by this much with each case. A slow module runs only the first few dozen
+/// cases, and one case of the largest size could exhaust its fuel budget.
+const LARGE_VALUE_BYTES_PER_CASE: u64 = 64;
 /// Large collections are tested after each of these cases: late enough for simple bugs to get small
 /// counterexamples, and before an expensive module exhausts the fuel budget.
 const EARLY_COLLECTION_CASES: Range<u64> = 30..50;
@@ -194,7 +197,7 @@ impl CaseGenerator {
             return Case::SiblingSet(self.basic_case(rng, number));
         }
         if self.allows_mutation && rng.once_in(LARGE_CASE_ONE_IN) {
-            return Case::SiblingSet(self.large_case(rng));
+            return Case::SiblingSet(self.large_case(rng, number));
         }
         Case::SiblingSet(self.siblings(rng))
     }
@@ -334,8 +337,9 @@ impl CaseGenerator {
         SiblingSet { item: random_item(rng), siblings, is_large: false }
     }
 
-    fn large_case(&self, rng: &mut SampleRng) -> SiblingSet {
-        let bytes = *rng.pick(LARGE_VALUE_SIZES);
+    fn large_case(&self, rng: &mut SampleRng, number: u64) -> SiblingSet {
+        let max_bytes = usize::try_from(number.saturating_mul(LARGE_VALUE_BYTES_PER_CASE));
+        let bytes = max_bytes.unwrap_or(usize::MAX).min(*rng.pick(LARGE_VALUE_SIZES));
         let count = 2 + rng.below(2);
         let values = (0..count)
             .map(|_| {

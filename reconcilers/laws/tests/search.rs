@@ -159,3 +159,16 @@ fn rejecting_most_mutations_is_a_warning_only_without_samples() {
         assert!(notes(&[], seed)[0].contains("coverage is low"));
     }
 }
+
+#[test]
+fn largest_values_are_tested_only_after_the_cases_that_a_slow_module_runs() {
+    let subject = NativeSubject::fold("maximum", &[r#"{"a":1}"#, r#"{"b":2}"#], |siblings| {
+        Ok(values(siblings).max().map_or(Outcome::Deleted, |value| Outcome::Merged(value.to_vec())))
+    });
+    let largest_value_bytes = |seeds: u64, cases| {
+        (0..seeds).map(|seed| report(&subject, seed, cases).largest_output_bytes).max().unwrap()
+    };
+    let (early, late) = (largest_value_bytes(100, 60), largest_value_bytes(5, 1_000));
+    // The early cases include collections that grow by up to 8 KiB.
+    assert!(early < 9 << 10 && late > 20 << 10, "{early} and {late} bytes");
+}
