@@ -19,9 +19,6 @@ const HEARTBEAT_INTERVAL_MS: u64 = 100;
 /// The maximum size of the entries in one AppendEntries message.
 const MAX_APPEND_BYTES: usize = 256 * 1024;
 
-/// The minimum interval between two [`Action::NeedsSnapshot`] actions for the same follower.
-const SNAPSHOT_RETRY_MS: u64 = 5000;
-
 /// The volatile state of a Raft leader.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct LeaderState {
@@ -262,10 +259,8 @@ impl Raft {
                 && index > leader_state.term_start_index
                 && now_ms >= follower.last_contact_ms + ELECTION_TIMEOUT_MS;
             let is_blocked = is_silent || follower.next_index <= index && !follower.can_send();
-            let is_due = follower
-                .snapshot_request
-                .is_none_or(|(_, since_ms)| now_ms >= since_ms + SNAPSHOT_RETRY_MS);
-            if is_blocked && is_due && is_full(follower.member.node) {
+            if is_blocked && follower.may_request_snapshot(now_ms) && is_full(follower.member.node)
+            {
                 follower.snapshot_request = Some((follower.next_index, now_ms));
                 actions.push(Action::NeedsSnapshot { member: follower.member });
             }
@@ -386,9 +381,7 @@ impl Raft {
         for follower in &mut leader_state.followers {
             let fetch_from = header.send_entries(follower, &self.log, actions);
             let awaits_snapshot =
-                follower.snapshot_request.is_some_and(|(requested_index, since_ms)| {
-                    requested_index == follower.next_index && now_ms < since_ms + SNAPSHOT_RETRY_MS
-                });
+                follower.needs_snapshot() && !follower.may_request_snapshot(now_ms);
             let is_fetching = leader_state
                 .pending_fetch
                 .is_some_and(|(_, since_ms)| now_ms < since_ms + ELECTION_TIMEOUT_MS);
@@ -552,7 +545,7 @@ impl Raft {
             if needed_index != from_index || is_in_memory || !follower.can_send() {
                 continue;
             }
-            if entries.is_empty() && follower.move_compacted_probe(self.log.compaction_index()) {
+            if entries.is_empty() && follower.probe_after_compaction(self.log.compaction_index()) {
                 continue;
             }
             match (prev_log, entries.first()) {

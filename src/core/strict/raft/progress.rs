@@ -15,6 +15,9 @@ const MAX_IN_FLIGHT_BYTES: usize = 1024 * 1024;
 /// The limit on unacknowledged AppendEntries messages per follower. Further entries are batched.
 const MAX_IN_FLIGHT_MESSAGES: usize = 32;
 
+/// The minimum interval between two snapshot requests for the same follower.
+const SNAPSHOT_RETRY_MS: u64 = 5000;
+
 /// The leader's replication state for one follower.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct FollowerProgress {
@@ -30,6 +33,8 @@ pub struct FollowerProgress {
     is_probing: bool,
     /// The `prev_log` index of the last message that carried entries.
     last_sent_prev_log_index: Index,
+    /// The entry that the follower last rejected. Its log may match at any earlier index.
+    rejected_index: Index,
     /// The last index and byte size of each unacknowledged message.
     in_flight_appends: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
@@ -63,6 +68,7 @@ impl FollowerProgress {
             last_sent_entry: (0, 0),
             is_probing: true,
             last_sent_prev_log_index: 0,
+            rejected_index: 0,
             in_flight_appends: VecDeque::new(),
             in_flight_bytes: 0,
             full_state_index: 0,
@@ -88,6 +94,11 @@ impl FollowerProgress {
     /// Returns true if the follower has made no progress since the leader requested a snapshot.
     pub fn needs_snapshot(&self) -> bool {
         self.snapshot_request.is_some_and(|(next_index, _)| next_index == self.next_index)
+    }
+
+    /// Returns true unless the leader has requested a snapshot for the follower recently.
+    pub fn may_request_snapshot(&self, now_ms: u64) -> bool {
+        self.snapshot_request.is_none_or(|(_, since_ms)| now_ms >= since_ms + SNAPSHOT_RETRY_MS)
     }
 
     /// Returns true if the follower has reported all items, and the log can bring them up to date.
@@ -189,23 +200,27 @@ impl FollowerProgress {
             match_index < compaction_index && compaction_index < rejected_index;
         let probe_index =
             if should_probe_compaction_index { compaction_index } else { match_index };
-        self.next_index = probe_index.max(self.match_index) + 1;
+        self.rejected_index = rejected_index;
+        self.start_probe(probe_index.max(self.match_index));
+    }
+
+    /// Probes at `compaction_index` after compaction has removed the next entry to send. Returns
+    /// false if the follower has rejected that entry or an earlier one, and so needs a snapshot.
+    pub fn probe_after_compaction(&mut self, compaction_index: Index) -> bool {
+        let may_match = (self.next_index..self.rejected_index).contains(&compaction_index);
+        if may_match {
+            self.start_probe(compaction_index);
+        }
+        may_match
+    }
+
+    /// Forgets the messages in flight, and continues after the entry at `index`.
+    fn start_probe(&mut self, index: Index) {
+        self.next_index = index + 1;
         self.last_sent_entry = (0, 0);
         self.is_probing = true;
         self.in_flight_appends.clear();
         self.in_flight_bytes = 0;
-    }
-
-    /// Probes at `compaction_index` instead, if compaction has removed the entry of a pending probe.
-    /// Returns false if no probe is pending, or if the follower has already rejected that position.
-    pub fn move_compacted_probe(&mut self, compaction_index: Index) -> bool {
-        let is_compaction_probe = self.is_probing && self.next_index > self.match_index + 1;
-        let may_match = is_compaction_probe
-            && (self.next_index..self.last_sent_prev_log_index).contains(&compaction_index);
-        if may_match {
-            self.next_index = compaction_index + 1;
-        }
-        may_match
     }
 }
 

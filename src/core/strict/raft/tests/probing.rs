@@ -3,7 +3,7 @@
 use kinfold_causality::id::Partition;
 
 use super::violations::member;
-use crate::entry::{Command, Index, Membership};
+use crate::entry::{Command, Entry, Index, Membership};
 use crate::raft::{Action, Message, MessageBody, Raft};
 use crate::storage::{HardState, StoredGroup};
 
@@ -78,6 +78,24 @@ fn probe_follows_a_compaction_until_it_reaches_the_rejected_entry() {
         assert_eq!(fetched_indexes(&actions), fetched);
         assert_eq!(raft.lacks_entries_for(member(1).node), fetched.is_empty());
     }
+}
+
+#[test]
+fn compaction_that_overtakes_a_matched_follower_causes_one_probe_before_a_snapshot() {
+    let (mut raft, mut actions) = (leader_that_probes_its_first_entry(), Vec::new());
+    let entry = |index| Entry { index, term: 1, command: Command::Noop };
+    raft.on_entries(NOW_MS, 20, vec![entry(20), entry(21)], &mut actions);
+    deliver(&mut raft, append_response(21, None), &mut actions);
+    // The follower may have any entry before 30, although it has acknowledged only 21.
+    raft.log.compact_to(25);
+    raft.on_entries(NOW_MS, 22, Vec::new(), &mut actions);
+    assert_eq!(fetched_indexes(&actions), [22, 25]);
+    assert!(!raft.lacks_entries_for(member(1).node));
+
+    raft.on_entries(NOW_MS, 25, vec![entry(25), entry(26)], &mut actions);
+    deliver(&mut raft, append_response(21, Some(25)), &mut actions);
+    raft.on_entries(NOW_MS, 21, Vec::new(), &mut actions);
+    assert!(raft.lacks_entries_for(member(1).node), "{actions:?}");
 }
 
 #[test]
