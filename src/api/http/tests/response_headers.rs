@@ -86,6 +86,9 @@ async fn misspelled_header_gets_warning() {
     // The `Kinfold-*` headers that peer nodes send do not trigger the misspelled-header warning.
     let peer = server.get_with_headers("/internal/v1/peer", &[("kinfold-node", "b")]).await;
     assert!(peer.body == "peer" && !peer.has_header("kinfold-warning"));
+    // Nor does the header that a linked cluster sends.
+    let linked = server.get_with_headers(ITEM_PATH, &[("kinfold-format", "9")]).await;
+    assert!(!linked.has_header("kinfold-warning"), "{linked:?}");
 }
 
 #[tokio::test]
