@@ -45,6 +45,8 @@ class Shell:
     def run(self, script: str) -> tuple[bool, str]:
         """Returns whether all commands succeeded, and their combined stdout and stderr."""
         assert self._process.stdin and self._process.stdout
+        # A background job keeps writing to the file of the command that started it.
+        self._output.unlink(missing_ok=True)
         self._process.stdin.write(
             "_failed=0; trap _failed=1 ERR\n"
             f"eval {shlex.quote(script)} </dev/null >{shlex.quote(str(self._output))} 2>&1\n"

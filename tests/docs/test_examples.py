@@ -103,6 +103,12 @@ def test_typescript_tutorial_and_sdk(shell: Shell, monkeypatch: pytest.MonkeyPat
         sdk_result.result()
 
 
+def test_background_job_does_not_write_to_the_output_of_later_commands(tmp_path: Path) -> None:
+    with closing(Shell(tmp_path)) as shell:
+        shell.run("mkfifo resume; { read <resume; echo a warning from the background; } &")
+        assert shell.run("echo >resume; wait; echo foreground") == (True, "foreground\n")
+
+
 def test_readme_starts_with_run_and_test_commands() -> None:
     first = code_blocks((REPOSITORY / "README.md").read_text(encoding="utf-8"))[0]
     commands = [line.partition("#")[0].strip() for line in first.text.splitlines()]
