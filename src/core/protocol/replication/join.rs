@@ -43,6 +43,9 @@ pub(super) fn possibly_forgotten_sibling<'a>(
     source: &Context,
     max_actors: usize,
 ) -> Option<(Dot, &'a Version)> {
+    if source.len() < max_actors {
+        return None;
+    }
     let mut unknown_siblings = local.siblings().filter(|(dot, _)| !source.covers(*dot));
     unknown_siblings.find(|(dot, version)| {
         let mut context = source.clone();
