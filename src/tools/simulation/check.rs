@@ -560,3 +560,40 @@ fn context_may_be_truncated(kind: WorkloadKind, set: &SiblingSet) -> bool {
         actors.count() >= MAX_ACTORS
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kinfold_causality::context::Context;
+    use kinfold_causality::dot::Actor;
+    use kinfold_causality::idempotency::IdempotencyRecord;
+
+    use super::*;
+
+    #[test]
+    fn retry_timestamp_exemption_rejects_other_differences() {
+        let key_dot = IdempotencyRecord::from_hashes(77, 88).dot();
+        let set = |counter, version: &Version| {
+            let dot = Dot { actor: Actor::from_bytes([1; 16]), counter };
+            let mut context = Context::new();
+            // Later times in the context keep the version's timestamp out of the state hash.
+            context.add(Dot { counter: 3, ..dot }, 30);
+            context.add(key_dot, 30);
+            SiblingSet::delta(&context, dot, version.clone())
+        };
+        let retimed = |version: &Version| Version { written_at_us: 20, ..version.clone() };
+        let unkeyed = Version::new(Some(Bytes::from("a")), "text/plain".into(), 10);
+        let keyed = Version { origin_dot: Some(key_dot), ..unkeyed.clone() };
+        let other_value = Version { value: Some(Bytes::from("b")), ..retimed(&keyed) };
+
+        assert!(differs_only_in_retry_timestamps(&set(1, &keyed), &set(1, &retimed(&keyed))));
+        for (one, other) in [
+            (set(1, &keyed), set(1, &keyed)),
+            (set(1, &keyed), set(2, &retimed(&keyed))),
+            (set(1, &keyed), set(1, &other_value)),
+            (set(1, &unkeyed), set(1, &retimed(&unkeyed))),
+        ] {
+            assert!(!differs_only_in_retry_timestamps(&one, &other), "{one:?}, {other:?}");
+        }
+    }
+}
