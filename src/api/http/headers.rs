@@ -6,7 +6,6 @@ use hyper::header::{
     CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
     IF_UNMODIFIED_SINCE, ORIGIN,
 };
-use kinfold_protocol::replication::wire::FORMAT_HEADER;
 
 use crate::problem::{ErrorCode, Problem};
 
@@ -99,9 +98,7 @@ pub fn is_unknown_kinfold_header(name: &str) -> bool {
             ATTEMPT,
             SENT,
         ];
-        !known_headers.iter().any(|header| header == name)
-            && !MULTIPART_HEADERS.contains(&name)
-            && name != FORMAT_HEADER
+        !known_headers.iter().any(|header| header == name) && !MULTIPART_HEADERS.contains(&name)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of the response headers that caches, proxies, browsers and retrying clients rely on.
 
+use kinfold_protocol::replication::wire::FORMAT_HEADER;
+
 use super::*;
 
 const ITEM_PATH: &str = "/v1/tables/raw/items/k";
@@ -87,7 +89,7 @@ async fn misspelled_header_gets_warning() {
     let peer = server.get_with_headers("/internal/v1/peer", &[("kinfold-node", "b")]).await;
     assert!(peer.body == "peer" && !peer.has_header("kinfold-warning"));
     // Nor does the header that a linked cluster sends.
-    let linked = server.get_with_headers(ITEM_PATH, &[("kinfold-format", "9")]).await;
+    let linked = server.get_with_headers(ITEM_PATH, &[(FORMAT_HEADER, "9")]).await;
     assert!(!linked.has_header("kinfold-warning"), "{linked:?}");
 }
 

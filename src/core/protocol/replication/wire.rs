@@ -16,7 +16,8 @@ use crate::format;
 pub const MEDIA_TYPE: &str = "application/vnd.kinfold.replication";
 
 /// The request header in which a destination states its newest format version, since release 0.7.
-pub const FORMAT_HEADER: &str = "kinfold-format";
+/// Without the `x-` prefix, a source would log it as a misspelt client header.
+pub const FORMAT_HEADER: &str = "x-kinfold-format";
 
 /// The format version that introduced replication between clusters.
 const FIRST_VERSION: u32 = 6;
