@@ -60,6 +60,17 @@ struct FaultInjector {
 }
 
 impl FaultInjector {
+    fn new(network: Option<TestNetwork>, shims: Vec<FaultShim>, seed: u64) -> Self {
+        FaultInjector {
+            network,
+            shims,
+            rng: SeededRng::from_seed(seed),
+            has_wiped_disk: false,
+            fault_counts: BTreeMap::new(),
+            recovery_times: Vec::new(),
+        }
+    }
+
     fn random_below(&mut self, bound: u64) -> u64 {
         self.rng.next_u64() % bound
     }
@@ -82,10 +93,8 @@ impl FaultInjector {
         faults
     }
 
-    /// Injects one or two simultaneous faults on different nodes, heals them and waits for
-    /// recovery.
-    fn run_random_faults(&mut self, cluster: &Cluster) {
-        let clock = SystemClock::new();
+    /// Chooses one or two simultaneous faults, and a different node for each.
+    fn choose_faults(&mut self) -> Vec<(Fault, usize)> {
         let first = self.random_below(NODE_COUNT as u64) as usize;
         let mut faults = Vec::new();
         for index in 0..1 + self.random_below(2) as usize {
@@ -97,8 +106,17 @@ impl FaultInjector {
             {
                 continue;
             }
+            self.has_wiped_disk |= fault == Fault::Wipe;
             faults.push((fault, (first + index) % NODE_COUNT));
         }
+        faults
+    }
+
+    /// Injects random faults, heals them and waits for recovery.
+    fn run_random_faults(&mut self, cluster: &Cluster) {
+        let clock = SystemClock::new();
+        let faults = self.choose_faults();
+        let (_, first) = faults[0];
         let names: Vec<String> = faults.iter().map(|(fault, _)| format!("{fault:?}")).collect();
         let names = names.join(" + ");
         for &(fault, node) in &faults {
@@ -131,7 +149,6 @@ impl FaultInjector {
             Fault::Wipe => {
                 nodes[node].kill9();
                 nodes[node].wipe_data();
-                self.has_wiped_disk = true;
             }
             Fault::IsolateNode => network.expect("possible").split(&[node]),
             Fault::OneWayPartition => network.expect("possible").cut_one_way(node, other),
@@ -173,6 +190,16 @@ fn format_median_and_max(durations: &[Duration]) -> String {
 }
 
 #[test]
+fn round_wipes_at_most_one_disk() {
+    let wipe_counts = (0..200).map(|seed| {
+        let mut injector = FaultInjector::new(None, Vec::new(), seed);
+        let faults = (0..FAULT_STEPS_PER_ROUND).flat_map(|_| injector.choose_faults());
+        faults.filter(|(fault, _)| *fault == Fault::Wipe).count()
+    });
+    assert_eq!(wipe_counts.max(), Some(1));
+}
+
+#[test]
 #[ignore = "long tier"]
 fn faults_at_random() {
     let network = match try_isolate(TEST_NAME, NETWORK_PROBE_COMMANDS) {
@@ -201,14 +228,7 @@ fn faults_at_random() {
         }
     }
     cluster.start_all();
-    let mut injector = FaultInjector {
-        network,
-        shims,
-        rng: SeededRng::from_seed(seed),
-        has_wiped_disk: false,
-        fault_counts: BTreeMap::new(),
-        recovery_times: Vec::new(),
-    };
+    let mut injector = FaultInjector::new(network, shims, seed);
     let clock = SystemClock::new();
     let mut rounds: Vec<History> = Vec::new();
     let mut convergence_times = Vec::new();
