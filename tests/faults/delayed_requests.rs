@@ -102,8 +102,15 @@ fn requests_queued_during_process_pause_are_rejected() {
         let mut first = [0; 1];
         existing_connection.peek(&mut first).map_err(|error| error.to_string())
     });
+    // The node is already waiting for the body of this request.
+    let head = "HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n";
+    let mut upload = send_without_reading(&node.address(), &format!("PUT {} {head}", paths[0]));
+    let mut interim_response = *b"HTTP/1.1 ??? Continue\r\n\r\n";
+    upload.read_exact(&mut interim_response).expect("read interim response");
+    assert!(interim_response.starts_with(b"HTTP/1.1 100 "));
     node.pause();
-    let mut queued_requests = Vec::new();
+    upload.write_all(b"old").expect("send body");
+    let mut queued_requests = vec![upload];
     for path in &paths {
         let request = format!("PUT {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nold");
         queued_requests.push(send_without_reading(&node.address(), &request));

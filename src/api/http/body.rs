@@ -16,6 +16,7 @@ use hyper::body::{Body as _, Incoming};
 
 use crate::headers::HeaderFlags;
 use crate::problem::{ErrorCode, Problem};
+use crate::stale_requests::ProcessPaused;
 
 /// Timeout for reading a request body. One megabyte in 30 s is 280 kbit/s; slower clients would
 /// hold memory for too long.
@@ -79,6 +80,9 @@ impl RequestBody {
             let mut buffer = BytesMut::new();
             while let Some(frame) = incoming.frame().await {
                 let frame = frame.map_err(|error| {
+                    if ProcessPaused::is_cause_of(&error) {
+                        return ProcessPaused::problem();
+                    }
                     Problem::bad_request(format_args!("the body ended early: {error}"))
                 })?;
                 // Ignore HTTP trailers.

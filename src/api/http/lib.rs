@@ -75,7 +75,7 @@ pub mod response_body;
 pub mod scans;
 mod settings_log;
 pub mod siblings;
-mod stale_requests;
+pub mod stale_requests;
 mod startup;
 mod strict;
 pub mod tables;

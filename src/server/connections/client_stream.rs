@@ -15,6 +15,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use kinfold_api::limiter::{self, ConcurrencyLimiter};
+use kinfold_api::stale_requests::ProcessPaused;
 use kinfold_net::ReceiveAge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::futures::OwnedNotified;
@@ -130,10 +131,7 @@ impl ReadGate {
         }
         if self.state.has_active_request.load(Ordering::Relaxed) {
             // The handler has already started on this request, so abort it by failing the read.
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "the process was paused while receiving this request",
-            ));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, ProcessPaused));
         }
         self.state.request_is_stale.store(true, Ordering::Relaxed);
         Ok(())
