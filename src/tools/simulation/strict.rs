@@ -207,7 +207,7 @@ impl Simulation {
     }
 
     /// Runs until no member reports an under-replicated Raft group. A timeout is tolerated if
-    /// `raft_state_lost` is set and replicas disagree about a group's membership.
+    /// `raft_state_lost` is set and a group's replicas have applied conflicting entries.
     pub(super) fn wait_for_full_replication(
         &mut self,
         raft_state_lost: bool,
@@ -218,7 +218,7 @@ impl Simulation {
             match members.find_map(|node| self.replication_warning(node)) {
                 None => break,
                 Some(_) if self.now_ms < deadline_ms => self.run(STATUS_POLL_MS),
-                Some(_) if raft_state_lost && self.memberships_diverge() => break,
+                Some(_) if raft_state_lost && self.applied_logs_diverge() => break,
                 Some(reason) => {
                     return Err(format!("the strict table is under-replicated: {reason}"));
                 }
@@ -227,18 +227,23 @@ impl Simulation {
         Ok(())
     }
 
-    /// Returns true if two replicas of a Raft group have different memberships at the same applied
-    /// index.
-    fn memberships_diverge(&self) -> bool {
-        let mut members_by_index = BTreeMap::new();
-        self.members().into_iter().any(|node| {
+    /// Returns true if two replicas of a Raft group have applied entries that no single log contains.
+    fn applied_logs_diverge(&self) -> bool {
+        let groups = |node: usize| {
             let raft_state = load_strict_state(|request| self.nodes[node].disk.inspect(request));
-            let groups = raft_state.unwrap_or_default().groups.into_iter();
-            groups.filter(|state| state.missing_state.is_none()).any(|state| {
-                let first_seen_members = members_by_index.entry((state.group, state.applied.0));
-                *first_seen_members.or_insert_with(|| state.members.clone()) != state.members
-            })
-        })
+            raft_state.unwrap_or_default().groups
+        };
+        let states = self.members().into_iter().flat_map(groups);
+        let states: Vec<_> = states.filter(|state| state.missing_state.is_none()).collect();
+        let conflict = |one: &StoredGroup, other: &StoredGroup| {
+            let ((index, term), (other_index, other_term)) = (one.applied, other.applied);
+            // Terms never decrease along a log.
+            index >= other_index && term < other_term
+                || index == other_index && one.members != other.members
+        };
+        states
+            .iter()
+            .any(|one| states.iter().any(|other| one.group == other.group && conflict(one, other)))
     }
 
     /// Checks that replicas at the same applied index have identical items, and that no background
