@@ -24,8 +24,8 @@ const LARGE_CASE_ONE_IN: usize = 48;
 const LONG_HISTORY_ONE_IN: usize = 8;
 /// The value sizes used in cases with large values.
 const LARGE_VALUE_SIZES: &[usize] = &[128, 256, 512, 1024, 2048, 4096, 8192, 24 << 10];
-/// Large values may grow by this much with each case. A slow module runs only the first few dozen
-/// cases, and one case of the largest size could exhaust its fuel budget.
+/// A large value's size is at most this times the case number. A slow module runs only the first few
+/// dozen cases, and one case of the largest size could exhaust its fuel budget.
 const LARGE_VALUE_BYTES_PER_CASE: u64 = 64;
 /// Large collections are tested after each of these cases: late enough for simple bugs to get small
 /// counterexamples, and before an expensive module exhausts the fuel budget.

@@ -205,7 +205,7 @@ impl FollowerProgress {
     }
 
     /// Probes at `compaction_index` after compaction has removed the next entry to send. Returns
-    /// false if the follower has rejected that entry or an earlier one, and so needs a snapshot.
+    /// false if the follower needs a snapshot, because it has rejected no entry after that index.
     pub fn probe_after_compaction(&mut self, compaction_index: Index) -> bool {
         let may_match = (self.next_index..self.rejected_index).contains(&compaction_index);
         if may_match {
