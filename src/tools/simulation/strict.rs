@@ -7,6 +7,7 @@
 mod clients;
 mod outcomes;
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 pub use self::clients::StrictClients;
@@ -16,6 +17,7 @@ use kinfold_cluster::catalog::{Consistency, TableDefinition};
 use kinfold_protocol::effect::{Input, RequestId, StoreReply, StoreRequest};
 use kinfold_protocol::strict_tables::{StrictItemRequest, StrictStatusQuery};
 use kinfold_store::memory::MemoryStore;
+use kinfold_strict::entry::{Index, Membership, Term};
 use kinfold_strict::request::Response;
 use kinfold_strict::storage::{StoredGroup, StrictStoreReply, StrictStoreRequest};
 
@@ -236,14 +238,10 @@ impl Simulation {
         let states = self.members().into_iter().flat_map(groups);
         let states: Vec<_> = states.filter(|state| state.missing_state.is_none()).collect();
         let conflict = |one: &StoredGroup, other: &StoredGroup| {
-            let ((index, term), (other_index, other_term)) = (one.applied, other.applied);
-            // Terms never decrease along a log.
-            index >= other_index && term < other_term
-                || index == other_index && one.members != other.members
+            one.group == other.group
+                && logs_conflict((one.applied, &one.members), (other.applied, &other.members))
         };
-        states
-            .iter()
-            .any(|one| states.iter().any(|other| one.group == other.group && conflict(one, other)))
+        states.iter().any(|one| states.iter().any(|other| conflict(one, other)))
     }
 
     /// Checks that replicas at the same applied index have identical items, and that no background
@@ -276,14 +274,49 @@ impl Simulation {
     }
 }
 
+/// A replica's last applied entry, and the membership as of that entry.
+type AppliedState<'a> = ((Index, Term), &'a Membership);
+
+/// Returns true if no single Raft log leads to both states.
+fn logs_conflict(one: AppliedState<'_>, other: AppliedState<'_>) -> bool {
+    let (((index, term), members), ((other_index, other_term), other_members)) = (one, other);
+    match index.cmp(&other_index) {
+        Ordering::Equal => term != other_term || members != other_members,
+        // Terms never decrease along a log.
+        Ordering::Less => term > other_term,
+        Ordering::Greater => term < other_term,
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::NodeId;
+    use kinfold_strict::entry::Member;
     use kinfold_strict::request::RequestKind;
 
     use super::*;
     use crate::explore::run_seed;
     use crate::plan::{SimulationPlan, Tempo};
     use crate::settings::SimSettings;
+
+    /// A conflict excuses an under-replicated group, so lag alone must not count as one.
+    #[test]
+    fn lagging_replica_has_no_log_conflict() {
+        let [old, new] = [1, 2]
+            .map(|id| Membership::from_voters(vec![Member { node: NodeId(id), store_id: 0 }]));
+        let state = ((10, 3), &old);
+        for (other, expected) in [
+            (state, false),
+            (((9, 3), &old), false),
+            (((9, 2), &new), false),
+            (((9, 4), &old), true),
+            (((10, 4), &old), true),
+            (((10, 3), &new), true),
+        ] {
+            assert_eq!(logs_conflict(state, other), expected, "{other:?}");
+            assert_eq!(logs_conflict(other, state), expected, "{other:?}");
+        }
+    }
 
     /// In this run, one node is wiped while another is replaced by a witness (a Raft voter without
     /// the table's data), which then becomes leader.
