@@ -7,6 +7,7 @@ use std::net::TcpStream;
 
 use super::isolation::enter_namespaces;
 use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
+use super::startup::{assert_dynamodb_error, read_until_closed};
 use crate::common::{
     Cluster, ClusterConfig, Node, Request, ResponseExt, concurrently, eventually, item_url,
     wait_until,
@@ -87,6 +88,16 @@ fn send_without_reading(address: &str, request: &str) -> TcpStream {
     stream
 }
 
+/// Sends the head of a request with a three-byte body, and waits until the node asks for the body.
+fn start_upload(node: &Node, head: &str) -> TcpStream {
+    let request = format!("{head}\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n");
+    let mut upload = send_without_reading(&node.address(), &request);
+    let mut interim_response = *b"HTTP/1.1 ??? Continue\r\n\r\n";
+    upload.read_exact(&mut interim_response).expect("read interim response");
+    assert!(interim_response.starts_with(b"HTTP/1.1 100 "));
+    upload
+}
+
 #[test]
 fn requests_queued_during_process_pause_are_rejected() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(LWW_TABLE_CONFIG));
@@ -102,14 +113,13 @@ fn requests_queued_during_process_pause_are_rejected() {
         let mut first = [0; 1];
         existing_connection.peek(&mut first).map_err(|error| error.to_string())
     });
-    // The node is already waiting for the body of this request.
-    let head = "HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n";
-    let mut upload = send_without_reading(&node.address(), &format!("PUT {} {head}", paths[0]));
-    let mut interim_response = *b"HTTP/1.1 ??? Continue\r\n\r\n";
-    upload.read_exact(&mut interim_response).expect("read interim response");
-    assert!(interim_response.starts_with(b"HTTP/1.1 100 "));
+    let mut upload = start_upload(node, &format!("PUT {} HTTP/1.1", paths[0]));
+    let dynamodb_head = "POST / HTTP/1.1\r\nX-Amz-Target: DynamoDB_20120810.ListTables\r\n\
+        Content-Type: application/x-amz-json-1.0";
+    let mut dynamodb_upload = start_upload(node, dynamodb_head);
     node.pause();
     upload.write_all(b"old").expect("send body");
+    dynamodb_upload.write_all(b"{ }").expect("send body");
     let mut queued_requests = vec![upload];
     for path in &paths {
         let request = format!("PUT {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nold");
@@ -125,9 +135,10 @@ fn requests_queued_during_process_pause_are_rejected() {
         cluster.client(2).put_with_context(path, "new", &context).assert_status(204);
     }
     node.resume();
-    for mut stream in queued_requests {
-        let mut response = String::new();
-        stream.read_to_string(&mut response).expect("read response until close");
+    // The AWS SDKs retry this error, but not a ValidationException.
+    assert_dynamodb_error(&read_until_closed(dynamodb_upload), 500, "InternalServerError");
+    for stream in queued_requests {
+        let response = read_until_closed(stream);
         assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
         assert!(response.contains("nothing was done"), "{response}");
     }
