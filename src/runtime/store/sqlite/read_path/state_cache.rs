@@ -171,6 +171,9 @@ impl StateHashCache {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use kinfold_base::simulated::Environment;
     use kinfold_causality::id::TableId;
 
     use super::*;
@@ -188,6 +191,8 @@ mod tests {
     #[test]
     #[ignore = "full tier"]
     fn returns_latest_hash_or_miss_and_evicts_oldest() {
+        // Fixes the hash key: with about one in 500, two of these three million items collide.
+        let _entered = Environment::new(1, Duration::default).enter();
         let cache = StateHashCache::default();
         let partition = Partition(7);
         let capacity = CACHE_WAYS * CACHE_BYTES / size_of::<CacheLine>();
