@@ -191,7 +191,7 @@ mod tests {
     #[test]
     #[ignore = "full tier"]
     fn returns_latest_hash_or_miss_and_evicts_oldest() {
-        // Fixes the hash key: with about one in 500, two of these three million items collide.
+        // Seed the hasher. With about one seed in 500, two of these three million keys collide.
         let _entered = Environment::new(1, Duration::default).enter();
         let cache = StateHashCache::default();
         let partition = Partition(7);
@@ -214,6 +214,10 @@ mod tests {
             "{cached_count} of {capacity}"
         );
         let last_key_number = 2 * capacity as u64 - 1;
+        for key_number in last_key_number - 5_000..=last_key_number {
+            let cached_hash = cache.get(partition, &key(key_number));
+            assert!(cached_hash.is_ok(), "recent key {key_number} was evicted");
+        }
         assert!(cache.get(Partition(8), &key(last_key_number)).is_err());
         cache.set(partition, &key(last_key_number), None);
         assert!(cache.get(partition, &key(last_key_number)).is_err());

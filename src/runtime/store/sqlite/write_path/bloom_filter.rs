@@ -165,10 +165,6 @@ fn out_of_order_error() -> rusqlite::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use kinfold_base::simulated::Environment;
-
     use super::*;
 
     /// Creates an index with `key_count` keys and an empty Bloom filter.
@@ -233,8 +229,6 @@ mod tests {
 
     #[test]
     fn false_positive_rate_is_low_with_a_million_keys() {
-        // Fixes the hash key, because the count varies with it.
-        let _entered = Environment::new(1, Duration::default).enter();
         // The theoretical false positive rate is one in ten thousand.
         let false_positives = count_false_positives(1_000_000);
         assert!(false_positives <= 40, "{false_positives} of 200,000");
