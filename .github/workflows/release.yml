@@ -1,4 +1,4 @@
-# Publishes a release when a tag such as v0.7.0 is pushed. See CONTRIBUTING.md for the one-time
+# Publishes a release when a tag such as v0.8.0 is pushed. See CONTRIBUTING.md for the one-time
 # setup.
 name: release
 

@@ -96,7 +96,7 @@ spec:
       containers:
         - name: kinfold
           # Point this at your registry, or preload the image on every host.
-          image: kinfold:0.7.0
+          image: kinfold:0.8.0
           env:
             - name: KINFOLD_CONFIG
               value: /etc/kinfold/kinfold.toml

@@ -48,7 +48,7 @@ spec:
           initContainers:
             - name: backup
               # Use the same image as the nodes.
-              image: kinfold:0.7.0
+              image: kinfold:0.8.0
               args: [backup, all.backup, --keep, 30d]
               workingDir: /backup
               env:
@@ -64,7 +64,7 @@ spec:
                 - {name: backup, mountPath: /backup}
                 - {name: temporary, mountPath: /tmp}
             - name: verify
-              image: kinfold:0.7.0
+              image: kinfold:0.8.0
               args: [backup, verify, all.backup]
               workingDir: /backup
               securityContext: *restricted
@@ -72,7 +72,7 @@ spec:
           containers:
             - name: upload
               # Build it from deploy/offsite/Containerfile, and point this at your registry.
-              image: kinfold-offsite:0.7.0
+              image: kinfold-offsite:0.8.0
               args: [upload, all.backup]
               workingDir: /backup
               env:

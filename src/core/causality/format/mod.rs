@@ -12,6 +12,7 @@
 //! | 7 | 0.5 | key ranges in comparisons of Merkle leaves; gossip carries failing repairs and the cluster's origin |
 //! | 8 | 0.6 | requests for a node's config drift and storage report; responses for a missing leaf index or row copy; reads for a group commit; operations without a view; gossip reports a full disk |
 //! | 9 | 0.7 | which write set an item's expiry; replicas truncate long dot clouds |
+//! | 10 | 0.8 | no change of an encoding |
 //!
 //! Guarantees:
 //!
@@ -54,7 +55,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 10 } else { 9 };
+pub const NEWEST: u32 = if cfg!(feature = "next-release") { 11 } else { 10 };
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {
@@ -66,7 +67,8 @@ pub fn release_name(version: u32) -> &'static str {
         7 => "0.5",
         8 => "0.6",
         9 => "0.7",
-        _ => "newer than 0.7",
+        10 => "0.8",
+        _ => "newer than 0.8",
     }
 }
 
