@@ -56,6 +56,11 @@ const RELEASE_0_6: ReleaseFixture = ReleaseFixture {
     addresses: ["127.0.0.1:18821", "127.0.0.1:18822", "127.0.0.1:18823"],
 };
 
+const RELEASE_0_7: ReleaseFixture = ReleaseFixture {
+    release: "0.7",
+    addresses: ["127.0.0.1:18825", "127.0.0.1:18826", "127.0.0.1:18827"],
+};
+
 /// Name of the custom module in the archived clusters.
 const UPLOADED_MODULE: &str = "maxbytes";
 
@@ -303,6 +308,27 @@ fn check_operations_on_old_state(cluster: &Cluster, expected: &Value) {
     }
 }
 
+/// Checks that a save with the old release's context changes only its difference from the document that
+/// the old release stored. Archives have documents since 0.7.
+fn check_saves_of_old_documents(cluster: &Cluster, expected: &Value) {
+    let items = expected["items"].as_object().expect("items");
+    let has_documents = |item: &str| {
+        item.split_once('/')
+            .is_some_and(|(table, _)| expected["tables"][table]["reconciler"] == "json")
+    };
+    for (item, recorded) in items.iter().filter(|(item, _)| has_documents(item)) {
+        let (path, context) = recorded_context(expected, item);
+        let original =
+            STANDARD.decode(recorded["value"].as_str().expect("a value")).expect("base64");
+        let mut document: Value = serde_json::from_slice(&original).expect("a document");
+        cluster.client(0).apply_operation(&path, json!({"patched": true}));
+        document["saved"] = json!(true);
+        cluster.client(1).put_with_context(&path, document.to_string(), context).assert_status(204);
+        document["patched"] = json!(true);
+        assert_eq!(cluster.client(2).get(&path).assert_status(200).json_body(), document, "{item}");
+    }
+}
+
 /// Restarts the nodes with the access mode changed from `warn` to `enforce`.
 fn enforce_access(cluster: &Cluster) {
     for node in &cluster.nodes {
@@ -488,6 +514,11 @@ fn data_from_0_6_is_fully_readable() {
     check_cluster_with_strict_tables(&RELEASE_0_6);
 }
 
+#[test]
+fn data_from_0_7_is_fully_readable() {
+    check_cluster_with_strict_tables(&RELEASE_0_7);
+}
+
 /// Runs all checks on the cluster of release 0.3 or later.
 fn check_cluster_with_strict_tables(fixture: &ReleaseFixture) {
     let _reserved = reserve_addresses(&fixture.addresses);
@@ -505,6 +536,7 @@ fn check_cluster_with_strict_tables(fixture: &ReleaseFixture) {
     check_strict_writes(&cluster, &expected);
     check_old_context_tokens(&cluster, &expected);
     check_operations_on_old_state(&cluster, &expected);
+    check_saves_of_old_documents(&cluster, &expected);
     check_old_backup(&cluster);
     assert_no_logged_errors(&cluster);
     enforce_access(&cluster);

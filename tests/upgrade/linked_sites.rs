@@ -33,6 +33,11 @@ fn site_of_0_6_replicates_and_switches_over_in_both_directions() {
     replicate_and_switch_over("0.6");
 }
 
+#[test]
+fn site_of_0_7_replicates_and_switches_over_in_both_directions() {
+    replicate_and_switch_over("0.7");
+}
+
 fn replicate_and_switch_over(old_version: &str) {
     let Some(release) = Release::earlier(old_version) else { return };
     let records_successor = old_version != "0.4";

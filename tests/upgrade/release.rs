@@ -11,13 +11,14 @@ use std::sync::OnceLock;
 use crate::common::{Cluster, ClusterConfig, KINFOLD_BIN, Node, remove_on_exit, report_skipped};
 
 /// The version and commit of each earlier release.
-const EARLIER_RELEASES: [(&str, &str); 6] = [
+const EARLIER_RELEASES: [(&str, &str); 7] = [
     ("0.1", "0eaefda"),
     ("0.2", "f472325"),
     ("0.3", "56fcb7c"),
     ("0.4", "0248b3f"),
     ("0.5", "7af75d4"),
     ("0.6", "94b98be"),
+    ("0.7", "791f53a"),
 ];
 
 /// The errors that 0.4 and 0.5 log on a machine with four or more cores. The current build would log

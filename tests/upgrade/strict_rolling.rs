@@ -269,3 +269,8 @@ fn strict_tables_survive_rolling_upgrade_from_0_6_and_downgrade() {
         assert_json_schema_enforced(cluster, index);
     });
 }
+
+#[test]
+fn strict_tables_survive_rolling_upgrade_from_0_7_and_downgrade() {
+    upgrade_and_downgrade("0.7", assert_json_schema_enforced);
+}

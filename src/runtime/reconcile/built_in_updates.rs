@@ -51,6 +51,8 @@ mod differential_tests;
 mod fixture;
 #[cfg(test)]
 mod fuel_tests;
+#[cfg(test)]
+mod json_state_tests;
 
 #[cfg(test)]
 mod tests {

@@ -36,7 +36,7 @@ use crate::storage_reports::{StorageReport, StorageReportRequest};
 /// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
 /// The format version of the latest release. Golden files up to this version are never regenerated.
-const LAST_RELEASED_VERSION: u32 = 8;
+const LAST_RELEASED_VERSION: u32 = 9;
 
 fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
@@ -244,6 +244,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     }
     if version >= 9 {
         messages.extend((900..).zip(proposal_messages()));
+        messages.extend((910..).zip(release_0_7::messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();

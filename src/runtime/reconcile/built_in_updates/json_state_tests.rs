@@ -1,0 +1,105 @@
+//! Pins the state of `json`: the latest build must read and edit what the released one has stored.
+
+use bytes::Bytes;
+use kinfold_causality::siblings::Version;
+use kinfold_protocol::editing::{DotRange, EditBase};
+use kinfold_protocol::effect::{
+    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
+};
+use serde_json::{Value, json};
+
+use super::fixture::{Build, operation};
+use crate::samples;
+use crate::wasm::run_blocking;
+
+/// Runs a call on `states` in a table with every policy. Returns the state and the view.
+fn call(
+    build: &Build,
+    states: &[&Bytes],
+    task: ModuleTask,
+    operation: Option<Operation>,
+) -> (Bytes, Value) {
+    let options = json!({"fields": {
+        "/at": "whole", "/best": "max", "/bio": "text", "/coins": "sum", "/tags": "set",
+        "/status": {"order": ["placed", "paid", "shipped"]},
+    }});
+    let sibling = |(state, node): (&&Bytes, u64)| ModuleSibling {
+        dot: self::operation("", node, 1, None).dot,
+        version: Version::new(Some((*state).clone()), "".into(), 1),
+    };
+    let request = ModuleRequest {
+        options: Some(serde_json::from_value(options).expect("options")),
+        operation,
+        task,
+        render: true,
+        ..samples::merge(build.module.digest(), states.iter().zip(1..).map(sibling).collect())
+    };
+    match run_blocking(&build.sandbox, &request) {
+        ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+            (state, serde_json::from_slice(&view.body).expect("JSON"))
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Saves a document on `node`, for a client that has not seen the writes of the nodes in `unseen`.
+fn save(
+    build: &Build,
+    states: &[&Bytes],
+    node: u64,
+    unseen: &[u64],
+    document: &Value,
+) -> (Bytes, Value) {
+    let unseen_write = |node: &u64| DotRange {
+        actor: operation("", *node, 1, None).dot.actor,
+        first_counter: 1,
+        last_counter: 1,
+    };
+    let unseen_writes = unseen.iter().map(unseen_write).collect();
+    let edit_base = Some(EditBase { is_full_document: true, unseen_writes, ..EditBase::default() });
+    let save = Operation { edit_base, ..operation(&document.to_string(), node, 1, None) };
+    call(build, states, ModuleTask::Merge, Some(save))
+}
+
+#[test]
+fn latest_build_continues_the_states_of_the_released_one() {
+    let (released, latest) = (Build::first_released("json"), Build::latest("json"));
+    let first = json!({
+        "at": {"x": 0, "y": 0}, "best": 1, "bio": "a dog", "city": "Rome", "coins": 10, "list": [1, 2],
+        "old": true, "rows": [{"id": 1}, {"id": 2}], "status": "placed", "tags": ["a"],
+    });
+    let with = |changes: Value| {
+        let mut document = first.as_object().expect("an object").clone();
+        document.extend(changes.as_object().expect("an object").clone());
+        document.retain(|_, value| !value.is_null());
+        Value::Object(document)
+    };
+    let left = with(json!({
+        "best": 5, "bio": "a big dog", "city": "Oslo", "coins": 12.5, "list": [0, 1, 2], "old": null,
+        "status": "shipped", "tags": ["b"],
+    }));
+    let right = with(json!({
+        "at": {"x": 1, "y": 0}, "best": 3, "city": "Graz", "coins": 7, "status": "paid",
+        "rows": [{"done": true, "id": 1}, {"id": 2}],
+    }));
+    let (created, _) = save(&released, &[], 1, &[], &first);
+    let (left, _) = save(&released, &[&created], 2, &[], &left);
+    let (right, _) = save(&released, &[&created], 3, &[], &right);
+    let (merged, _) = call(&released, &[&left, &right], ModuleTask::Merge, None);
+
+    let mut expected = json!({
+        "at": {"x": 1, "y": 0}, "best": 5, "bio": "a big dog", "city": "Graz", "coins": 9.5,
+        "list": [0, 1, 2], "rows": [{"done": true, "id": 1}, {"id": 2}], "status": "shipped",
+        "tags": ["b"],
+    });
+    for states in [&[&left, &right][..], &[&merged]] {
+        assert_eq!(call(&latest, states, ModuleTask::Merge, None).1, expected);
+        let conflicts = call(&latest, states, ModuleTask::Conflicts, None).1;
+        assert_eq!(conflicts, json!([{"path": "/city", "values": ["Graz", "Oslo"]}]));
+    }
+    // Only the stored history shows that this client has left the other fields alone.
+    let (edited, view) = save(&latest, &[&merged], 4, &[2, 3], &with(json!({"coins": 11})));
+    expected["coins"] = json!(10.5);
+    assert_eq!(view, expected);
+    assert_eq!(call(&released, &[&edited], ModuleTask::Merge, None).1, expected);
+}
