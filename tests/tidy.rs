@@ -420,7 +420,7 @@ fn affected_stages(paths: &str) -> Vec<String> {
 #[test]
 fn changed_paths_select_their_stages() {
     assert_eq!(affected_stages("tests/docs/check tests/console/check"), ["console", "docs"]);
-    let unit_tests = ["default-tier", "ignore-reasons", "planted-bugs-and-models"];
+    let unit_tests = ["default-tier", "ignore-reasons", "models"];
     assert_eq!(affected_stages("src/core/protocol/put/tests.rs"), unit_tests);
     for path in [
         "src/core/protocol/hint.rs",

@@ -228,10 +228,11 @@ mod tests {
     use crate::scenario::run_only;
 
     #[test]
+    #[ignore = "planted bug"]
     fn finds_deleted_items_in_an_incremental_backup() {
         let run =
             |seed| simulate(seed, |cluster| run_only(cluster, |site| Box::pin(super::run(site))));
-        let command = "cargo test --test node_simulation backups -- --nocapture";
+        let command = "cargo test --test node_simulation backups -- --include-ignored --nocapture";
         Seeds { run, command }.assert_finds(
             PlantedBug::BackupHashesUnverified,
             "the restore differs",

@@ -224,7 +224,15 @@ fn seeds() -> impl Iterator<Item = u64> {
 
 #[test]
 fn fixed_seeds_pass() {
-    for seed in seeds().take(10) {
+    for seed in seeds().take(4) {
+        crate::SEEDS.assert_passes(seed);
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn more_fixed_seeds_pass() {
+    for seed in seeds().skip(4).take(6) {
         crate::SEEDS.assert_passes(seed);
     }
 }
@@ -236,17 +244,20 @@ fn strict_items_stay_readable_when_no_write_succeeds() {
 }
 
 #[test]
+#[ignore = "planted bug"]
 fn seeds_find_writes_that_full_disks_hide() {
     let check = "a read misses an acknowledged write";
     crate::SEEDS.assert_finds(PlantedBug::FullPrimaryReplaced, check, seeds());
 }
 
 #[test]
+#[ignore = "planted bug"]
 fn seeds_find_procedures_that_bad_sectors_block() {
     crate::SEEDS.assert_finds(StoreBug::BadPageRetried, "the node has left", seeds());
 }
 
 #[test]
+#[ignore = "planted bug"]
 fn seeds_find_a_deleted_last_copy() {
     let bug = kinfold_strict::planted_bugs::PlantedBug::UnreadableRowGivenUp;
     crate::SEEDS.assert_finds(bug, "a read misses an acknowledged write", seeds());

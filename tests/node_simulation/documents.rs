@@ -163,10 +163,12 @@ mod tests {
     use crate::scenario::run_only;
 
     #[test]
+    #[ignore = "planted bug"]
     fn finds_a_tab_that_misses_the_deletion() {
         let run =
             |seed| simulate(seed, |cluster| run_only(cluster, |site| Box::pin(super::run(site))));
-        let command = "cargo test --test node_simulation documents -- --nocapture";
+        let command =
+            "cargo test --test node_simulation documents -- --include-ignored --nocapture";
         Seeds { run, command }.assert_finds(
             PlantedBug::RoomMissesRecreation,
             "a tab missed the deletion",

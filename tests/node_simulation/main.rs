@@ -37,8 +37,10 @@ mod strict;
 
 use kinfold_simulated_host::Seeds;
 
-const SEEDS: Seeds<u64> =
-    Seeds { run: run_seed, command: "cargo test --test node_simulation -- --ignored --nocapture" };
+const SEEDS: Seeds<u64> = Seeds {
+    run: run_seed,
+    command: "cargo test --test node_simulation -- --ignored --nocapture random_seeds",
+};
 
 fn has_operator(seed: u64) -> bool {
     std::env::var("KINFOLD_ONLY").map_or(seed % 5 == 3, |only| only == "operator")
@@ -66,18 +68,26 @@ fn run_seed(seed: u64) -> u64 {
 
 #[test]
 fn seeds_replay_identically() {
-    (0..4).for_each(|seed| SEEDS.assert_replays(seed));
+    (0..2).for_each(|seed| SEEDS.assert_replays(seed));
 }
 
 #[test]
 fn fixed_seeds_pass() {
-    for seed in 4..25 {
+    for seed in 2..12 {
         SEEDS.assert_passes(seed);
     }
 }
 
 #[test]
 #[ignore = "long tier"]
+fn more_fixed_seeds_pass_and_replay_identically() {
+    for seed in 12..25 {
+        SEEDS.assert_replays(seed);
+    }
+}
+
+#[test]
+#[ignore = "manual: the stage node-seeds runs it"]
 fn random_seeds() {
     SEEDS.run_from_env();
 }

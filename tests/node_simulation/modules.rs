@@ -284,9 +284,11 @@ mod tests {
     use crate::cluster::simulate;
     use crate::scenario::{Activity, run_only};
 
-    const COMMAND: &str = "cargo test --test node_simulation modules::tests -- --nocapture";
+    const COMMAND: &str =
+        "cargo test --test node_simulation modules::tests -- --include-ignored --nocapture";
 
     #[test]
+    #[ignore = "planted bug"]
     fn finds_unmerged_reads_on_a_ready_node() {
         const ACTIVITY: Activity = |site| Box::pin(run_with(site, Kind::MergeFunction));
         let run = |seed| simulate(seed, |cluster| run_only(cluster, ACTIVITY));
@@ -298,6 +300,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "planted bug"]
     fn finds_effects_out_of_order() {
         const ACTIVITY: Activity = |site| Box::pin(run_with(site, Kind::StrictDataType));
         let run = |seed| simulate(seed, |cluster| run_only(cluster, ACTIVITY));

@@ -160,6 +160,7 @@ impl Operator {
 }
 
 #[test]
+#[ignore = "planted bug"]
 fn seeds_find_a_config_file_applied_before_the_join() {
     crate::SEEDS.assert_finds(PlantedBug::ConfigAppliedBeforeJoin, "no operator changed", 6..50);
 }

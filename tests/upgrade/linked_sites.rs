@@ -24,11 +24,13 @@ fn site_of_0_4_replicates_and_switches_over_in_both_directions() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn site_of_0_5_replicates_and_switches_over_in_both_directions() {
     replicate_and_switch_over("0.5");
 }
 
 #[test]
+#[ignore = "long tier"]
 fn site_of_0_6_replicates_and_switches_over_in_both_directions() {
     replicate_and_switch_over("0.6");
 }

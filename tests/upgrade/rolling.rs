@@ -93,6 +93,7 @@ fn rolling_upgrade_from_0_1_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn rolling_upgrade_from_0_2_and_downgrade() {
     if let Some(release) = Release::earlier("0.2") {
         upgrade_and_downgrade(&release, &Release::under_test());
@@ -100,6 +101,7 @@ fn rolling_upgrade_from_0_2_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn rolling_upgrade_from_0_3_and_downgrade() {
     if let Some(release) = Release::earlier("0.3") {
         upgrade_and_downgrade(&release, &Release::under_test());
@@ -107,6 +109,7 @@ fn rolling_upgrade_from_0_3_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn rolling_upgrade_from_0_4_and_downgrade() {
     if let Some(release) = Release::earlier("0.4") {
         upgrade_and_downgrade(&release, &Release::under_test());
@@ -114,6 +117,7 @@ fn rolling_upgrade_from_0_4_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn rolling_upgrade_from_0_5_and_downgrade() {
     if let Some(release) = Release::earlier("0.5") {
         upgrade_and_downgrade(&release, &Release::under_test());
@@ -121,6 +125,7 @@ fn rolling_upgrade_from_0_5_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn rolling_upgrade_from_0_6_and_downgrade() {
     if let Some(release) = Release::earlier("0.6") {
         upgrade_and_downgrade(&release, &Release::under_test());

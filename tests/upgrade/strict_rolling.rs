@@ -243,6 +243,7 @@ fn strict_tables_survive_rolling_upgrade_from_0_3_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn strict_tables_survive_rolling_upgrade_from_0_4_and_downgrade() {
     upgrade_and_downgrade("0.4", |cluster, index| {
         create_table_with_lookahead(cluster, index).assert_error(409, "nodes_too_old");
@@ -251,6 +252,7 @@ fn strict_tables_survive_rolling_upgrade_from_0_4_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn strict_tables_survive_rolling_upgrade_from_0_5_and_downgrade() {
     upgrade_and_downgrade("0.5", |cluster, index| {
         create_table_with_lookahead(cluster, index).assert_status(201);
@@ -261,6 +263,7 @@ fn strict_tables_survive_rolling_upgrade_from_0_5_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn strict_tables_survive_rolling_upgrade_from_0_6_and_downgrade() {
     upgrade_and_downgrade("0.6", |cluster, index| {
         let lookbehind = json!({"json_schema": {"pattern": r"(?<=\d+)px"}}).to_string();

@@ -91,7 +91,7 @@ fn seeds_replay_identically() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn random_seeds_find_planted_store_bugs() {
     use PlantedBug::*;
     /// Several times as many as the rarest bug needs.

@@ -83,7 +83,7 @@ fn fail_each_call(original: &World, workload: fn(&mut World), fault: Fault, coun
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "long tier"]
 fn store_survives_an_error_at_each_io_call() {
     fail_each_call(&small_world(0), short_workload, Fault::AnyError, 1);
 }
@@ -153,7 +153,7 @@ fn interrupted_recovery_still_reports_a_loss() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "long tier"]
 fn power_loss_during_a_salvage_keeps_the_readable_rows() {
     /// Startup reads this table, which holds no items.
     const PROPERTIES_PAGE: usize = 9 * PAGE_BYTES;

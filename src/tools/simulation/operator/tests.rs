@@ -70,7 +70,7 @@ fn transfer_makes_progress_until_it_repeats_itself() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn operator_detects_planted_bugs() {
     const UNDER_REPLICATED: &str = "is only on the nodes";
     fn assert_detected(bug: impl Bug, check: &str, procedure: Procedure) {

@@ -231,7 +231,7 @@ fn acknowledged_catalog_change_is_durable_on_majority() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn planted_publish_bugs_are_detected() {
     for bug in [
         PlantedBug::PublishedWithoutQuorum,

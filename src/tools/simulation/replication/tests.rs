@@ -63,19 +63,19 @@ fn many_seeds_converge_under_faults() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_unreplicated_delete() {
     assert_detected(PlantedBug::ReplicationSkipsTombstones, "none", 0);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_checkpoint_ahead_of_applied_changes() {
     assert_detected(PlantedBug::ReplicationCheckpointsEarly, "kill", 0);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_fetch_from_stale_replica() {
     assert_detected(PlantedBug::ReplicationAcceptsStaleRead, "slow-disk,disk-full,read-errors", 13);
 }

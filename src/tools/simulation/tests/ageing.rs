@@ -328,7 +328,7 @@ fn sizes_level_off(writes: u64, cycles: u64) {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "long tier"]
 fn sizes_level_off_over_100_000_writes_to_all_kinds() {
     sizes_level_off(12_000, 8);
 }

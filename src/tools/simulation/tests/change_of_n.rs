@@ -157,7 +157,7 @@ fn quorums_overlap_in_every_stage() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn model_detects_planted_bugs() {
     use PlantedBug::*;
     for bug in [NewPrimariesReadEarly, OldPrimariesNotWritten, OldPrimariesDroppedEarly] {

@@ -201,7 +201,7 @@ fn every_table_is_exact_through_every_fault() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "long tier"]
 fn every_table_is_exact_with_more_seeds() {
     assert_exactly_once(1..kinfold_test_support::runs().unwrap_or(4));
 }
@@ -220,7 +220,7 @@ fn assert_finds(bug: impl Bug, table: usize, fault: Fault, expected: &str) {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn finds_operations_that_are_applied_twice() {
     let bug = PlantedBug::OperationStoredLocallyFirst;
     for table in [1, 2, 3, 4] {
@@ -390,7 +390,7 @@ fn retry_of_an_operation_succeeds_after_a_delete() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn finds_deletes_that_keep_what_was_read() {
     for table in [1, 2, 3] {
         assert_finds(PlantedBug::TombstoneRemovesNothing, table, Fault::None, "unexpected");
@@ -398,14 +398,14 @@ fn finds_deletes_that_keep_what_was_read() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn finds_stale_attempts_that_overwrite_later_writes() {
     assert_finds(CausalityBug::LateAttemptKeepsTimestamp, 7, Fault::Pause, "the value is");
     assert_finds(PlantedBug::MergeSkipsKeyLookup, 8, Fault::Pause, "the value is");
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn finds_writes_that_return_after_an_outage() {
     assert_finds(PlantedBug::KeysExpireDuringOutage, 9, Fault::LongOutage, "the value is");
     assert_finds(PlantedBug::ReadIgnoresEvictedKeys, 9, Fault::LongOutage, "the value is");

@@ -50,7 +50,7 @@ fn assert_detected(bug: impl Bug, check: &str, plan: SimulationPlan, seeds: Rang
 macro_rules! planted_bug_tests {
     ($upkeep:ident: $($name:ident: $bug:expr, $check:expr, $faults:literal, $nodes:literal, $lasts_ms:literal, $seeds:expr;)*) => {
         $(#[test]
-        #[ignore = "full tier"]
+        #[ignore = "planted bug"]
         fn $name() {
             assert_detected($bug, $check, fault_plan($faults, $nodes, $lasts_ms, $upkeep), $seeds);
         })*
@@ -127,7 +127,7 @@ planted_bug_tests! {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_rebuild_planned_before_the_catalog_arrives() {
     let mut plan = fault_plan("wipe,delay", 3, 3_000, FAST_REPAIR);
     plan.settings.setup.table_source = crate::setup::TableSource::Api;
@@ -140,7 +140,7 @@ fn detects_rebuild_planned_before_the_catalog_arrives() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_stale_trees_after_a_crash() {
     let mut plan = fault_plan("kill", 3, 3_000, NO_REPAIR);
     plan.limits = plan.limits.with(Limit::BufferedLeaves, 8);
@@ -149,7 +149,7 @@ fn detects_stale_trees_after_a_crash() {
 
 /// Without idempotency keys, a retried write would be applied twice.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_ignored_idempotency_keys() {
     let plan = fault_plan("none", 3, 3_000, NO_REPAIR).with_duplicate_writes();
     assert_detected(CausalityBug::IdempotencyKeysIgnored, DUPLICATE_WRITE, plan, 0..4);
@@ -158,7 +158,7 @@ fn detects_ignored_idempotency_keys() {
 /// Replicas must still recognize idempotency keys that were evicted from an item's causal context.
 /// Otherwise a late retry would resurrect a superseded write.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_loss_of_evicted_idempotency_keys() {
     let plan = fault_plan("none", 3, 6_000, NO_REPAIR).with_late_retries();
     assert_detected(CausalityBug::EvictedKeysIgnored, RESURRECTION, plan, 4..12);
@@ -166,7 +166,7 @@ fn detects_loss_of_evicted_idempotency_keys() {
 
 /// Without operation ids, a CRDT operation executed by two nodes would be counted twice.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_operations_without_deduplication() {
     let plan = fault_plan("partition,delay", 4, 3_000, NO_REPAIR).with_duplicate_writes();
     assert_detected(ProtocolBug::OperationIdsOmitted, "the counter shows", plan, 0..8);
@@ -175,7 +175,7 @@ fn detects_operations_without_deduplication() {
 /// Checks that the full-node simulation detects four planted Raft bugs. The Raft group simulator
 /// covers the other strict table bugs.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_raft_group_bugs() {
     assert_detected(
         ProtocolBug::BootstrapWithoutSeeds,
@@ -193,7 +193,7 @@ fn detects_raft_group_bugs() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_response_before_commit() {
     let plan = strict_plan("partition,kill,pause");
     assert_detected(StrictBug::AnsweredUncommitted, "was reported as Done", plan, 100..200);
@@ -209,7 +209,7 @@ fn strict_plan(faults: &str) -> SimulationPlan {
 
 /// Checks that the simulation detects responses that misstate the outcome of a strict write.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_misreported_outcomes() {
     for (bug, check) in [
         (StrictBug::AbortReportsProvisionalWrites, "a transfer aborted, but reported"),
@@ -223,7 +223,7 @@ fn detects_misreported_outcomes() {
 /// Shows that the torn-writes fault is needed: ordinary crashes do not expose the planted bug that
 /// updates a row in two separate commits.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn non_atomic_row_write_is_invisible_without_torn_writes() {
     for seed in 0..8 {
         let plan = fault_plan("kill,power-loss,slow-disk", 3, 1_500, NO_REPAIR);
@@ -234,21 +234,21 @@ fn non_atomic_row_write_is_invisible_without_torn_writes() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_expiry_by_local_clock() {
     let plan = fault_plan("clock-drift", 3, 3_000, FAST_REPAIR).with_ttl();
     assert_detected(ProtocolBug::ExpiryByLocalClock, "reported the item as expired", plan, 0..8);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_resurrected_expired_version() {
     let plan = fault_plan("partition,kill", 3, 6_000, FAST_REPAIR).with_ttl();
     assert_detected(CausalityBug::ExpiredValueResurrected, "the expired value", plan, 57..96);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_expiry_removing_unseen_writes() {
     let plan = fault_plan("partition", 3, 6_000, FAST_REPAIR).with_ttl();
     assert_detected(CausalityBug::RemovalCoversUnseen, LOST_WRITE, plan, 45..48);
@@ -257,7 +257,7 @@ fn detects_expiry_removing_unseen_writes() {
 /// Tests short read protection with a scripted scenario, because random runs rarely make the
 /// primaries diverge enough to cause a short read.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_missing_short_read_protection() {
     assert!(crate::scans::tests::scan_includes_write_on_single_primary());
     assert!(!planted_bugs::with_bug(
@@ -267,7 +267,7 @@ fn detects_missing_short_read_protection() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_scan_cursor_skipping_items() {
     let plan = fault_plan("none", 3, 6_000, NO_REPAIR).with_scans();
     assert_detected(ProtocolBug::CursorSkips, "missed the item", plan, 0..8);
@@ -275,7 +275,7 @@ fn detects_scan_cursor_skipping_items() {
 
 /// Uses 16 partitions so that some hold only tombstones, at which a buggy scan stops early.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_scan_stopping_at_tombstones() {
     let mut plan = fault_plan("none", 3, 6_000, NO_REPAIR).with_scans();
     plan.settings.partitions = 16;
@@ -283,21 +283,21 @@ fn detects_scan_stopping_at_tombstones() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_transfer_missing_from_change_log() {
     let plan = fault_plan("partition,kill", 3, 3_000, FAST_REPAIR).with_change_feed();
     assert_detected(StoreBug::TransferUnlogged, "a change feed reader has", plan, 0..24);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_feed_cursor_ahead_of_commit() {
     let plan = fault_plan("none", 3, 3_000, FAST_REPAIR).with_change_feed();
     assert_detected(StoreBug::CursorAheadOfCommit, "did not catch up", plan, 0..8);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_feed_replay_after_failover() {
     let plan = fault_plan("none", 3, 3_000, FAST_REPAIR).with_change_feed();
     assert_detected(
@@ -319,7 +319,7 @@ fn long_fault_plan(faults: &str) -> SimulationPlan {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_forwarded_write_past_deadline() {
     assert_detected(
         ProtocolBug::TransitTimeIgnored,
@@ -330,7 +330,7 @@ fn detects_forwarded_write_past_deadline() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_stale_write_after_process_pause() {
     assert_detected(
         ProtocolBug::ProcessPauseIgnored,
@@ -342,7 +342,7 @@ fn detects_stale_write_after_process_pause() {
 
 /// Uses a scripted scenario with two concurrent writes, of which the later one expires first.
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_expiry_missing_from_change_feed() {
     assert_eq!(crate::change_feed::tests::expiry::unreported_expirations(), [] as [String; 0]);
     let unreported_expirations = planted_bugs::with_bug(

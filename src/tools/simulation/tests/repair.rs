@@ -369,7 +369,7 @@ fn misplaced_rows_move_to_their_primaries() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_layout_marked_synced_without_transfer() {
     assert_detects(PlantedBug::RebuildSkipped, "a primary lacks key", || {
         membership_churn_scenario(NO_REPAIR)
@@ -377,7 +377,7 @@ fn detects_layout_marked_synced_without_transfer() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_misplaced_row_dropped_before_ack() {
     assert_detects(
         PlantedBug::MisplacedRowDroppedEarly,
@@ -387,7 +387,7 @@ fn detects_misplaced_row_dropped_before_ack() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_deleted_rows_left_in_merkle_tree() {
     assert_detects(
         PlantedBug::TreesKeepRemovedRows,
@@ -430,7 +430,7 @@ fn rollback_past_tombstone_gc_does_not_resurrect_item() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_merge_of_outdated_disk_image() {
     assert_detects(
         ClusterBug::StaleDiskMerged,

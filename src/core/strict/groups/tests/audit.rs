@@ -79,7 +79,7 @@ fn identical_replicas_are_not_reported() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_audit_that_ignores_concurrent_writes() {
     let bug = PlantedBug::AuditIgnoresConcurrentWrites;
     assert_found(bug, "replicas of strict items differ", 0..200, |seed| {

@@ -287,7 +287,7 @@ fn forced_reconfiguration_decides_once() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_proposer_that_ignores_accepted_proposal() {
     for scenario in [joining_scenario(), recovery_scenario()] {
         assert_found(

@@ -283,7 +283,7 @@ fn late_row_repair_response_is_ignored() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_repair_with_stale_row() {
     assert_breaks_linearizability(PlantedBug::RepairedWithStaleRow, CORRUPTION_CONFIG, 200, 6_000);
 }

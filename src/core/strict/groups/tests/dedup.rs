@@ -32,7 +32,7 @@ fn single_group_transaction_is_applied_once_although_a_retry_times_out() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 #[should_panic(expected = "after a timeout of")]
 fn detects_single_group_commit_without_record() {
     planted_bugs::with_bug(

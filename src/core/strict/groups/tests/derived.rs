@@ -248,7 +248,7 @@ fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_request_forwarded_without_index_definitions() {
     assert_found(
         PlantedBug::RequestOmitsDerivation,

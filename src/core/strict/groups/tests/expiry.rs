@@ -152,7 +152,7 @@ fn lock_may_expire_late_but_never_early() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_early_lock_expiry() {
     assert!(lock_lasts_full_ttl());
     for bug in [PlantedBug::LockExpiresByWallClock, PlantedBug::LockTtlNotRestarted] {

@@ -235,7 +235,7 @@ fn hot_counter_is_exact_under_faults(seeds: Range<u64>) {
 seeded_tests!(hot_counter_is_exact_under_faults, quick: 2, full: 12);
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_misuse_of_uncommitted_state() {
     use PlantedBug::{AnsweredUncommitted, RejectionPrecedesCommit, UncommittedAttemptIgnored};
     for (bug, check) in [

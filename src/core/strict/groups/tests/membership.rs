@@ -145,7 +145,7 @@ fn membership_churn_and_disk_loss_lose_no_data(seeds: Range<u64>) {
 seeded_tests!(membership_churn_and_disk_loss_lose_no_data, quick: 2, full: 20);
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn planted_snapshot_bugs_are_detected() {
     use PlantedBug::{SnapshotKeepsOldItems, SnapshotOmitsDedupTable, StaleSnapshotPageApplied};
     for bug in [SnapshotKeepsOldItems, StaleSnapshotPageApplied, SnapshotOmitsDedupTable] {

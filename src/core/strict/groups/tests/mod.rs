@@ -157,7 +157,7 @@ fn assert_breaks_linearizability(
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn planted_bugs_are_detected() {
     use PlantedBug::{AnsweredUncommitted, LateFirstAttemptApplied, StaleStoreReadUsed};
     use PlantedBug::{ItemVersionRegresses, RejectionNotRecorded, RejectionSkipsReadIndex};
@@ -193,7 +193,7 @@ fn retry_after_dedup_expiry_is_not_executed_again() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_dedup_expiry_without_log_entry() {
     assert_breaks_linearizability(
         PlantedBug::DedupExpiredLocally,

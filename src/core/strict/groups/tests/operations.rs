@@ -118,7 +118,7 @@ fn each_operation_is_applied_exactly_once() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_operation_that_misses_an_applied_entry() {
     assert_found(PlantedBug::StaleStoreReadUsed, "two clients received", 0..500, |seed| {
         run_concurrent_increments(seed).err()
@@ -152,7 +152,7 @@ fn operation_is_rerun_after_concurrent_write() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_operation_on_stale_state() {
     assert_found(PlantedBug::OperationOnStaleState, "a write was lost", 0..20, |seed| {
         (!racing_put_is_preserved(seed)).then(|| "a write was lost".to_owned())

@@ -272,7 +272,7 @@ fn vote_for_new_leader_invalidates_batched_read_index() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_uncounted_term_changes() {
     assert_eq!(read_from_deposed_leader(), Some(Bytes::from_static(b"second")));
     let stale_value =

@@ -240,7 +240,7 @@ fn recovery_preserves_all_data_of_survivors(seeds: Range<u64>) {
 seeded_tests!(recovery_preserves_all_data_of_survivors, quick: 2, full: 20);
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn planted_recovery_bugs_are_detected() {
     for (bug, check) in [
         (PlantedBug::RecoveryFromShorterLog, "the recovery kept"),

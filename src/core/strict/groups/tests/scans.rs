@@ -134,7 +134,7 @@ fn scan_returns_consistent_snapshot() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn detects_scan_that_misses_an_applied_entry() {
     assert_found(PlantedBug::StaleStoreReadUsed, "the scan returned", 0..10, |seed| {
         run_concurrent_scans(seed).err()

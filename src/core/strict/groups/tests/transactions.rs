@@ -488,7 +488,7 @@ fn transfers_make_progress_without_faults() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn planted_transaction_bugs_are_detected() {
     for bug in [
         PlantedBug::ReadOnlySkipsValidation,

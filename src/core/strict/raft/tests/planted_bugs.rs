@@ -18,7 +18,7 @@ fn assert_detected(bug: PlantedBug, faults: &[Fault], expected_message: &str) {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn each_planted_bug_is_detected() {
     use Fault::{Crash, DiskLoss, MembershipChange, NetworkPartition, SlowDisk};
 

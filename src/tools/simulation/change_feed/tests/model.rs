@@ -544,7 +544,7 @@ fn assert_models_pass(models: &[ChangeFeedModel]) {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "long tier"]
 fn change_feed_resumes_across_layout_change() {
     assert_models_pass(&[DELETION_MODEL, ANTI_ENTROPY_MODEL]);
 }
@@ -557,7 +557,7 @@ fn change_feed_resumes_across_several_layout_changes_at_length() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[ignore = "planted bug"]
 fn model_checker_detects_planted_change_feed_bugs() {
     let bug = [
         (DELETION_MODEL, FeedBug::GcIgnoresRetention),

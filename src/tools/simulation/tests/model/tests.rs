@@ -296,7 +296,7 @@ at_length! {
 macro_rules! planted_bug_tests {
     ($($test:ident: $broken:ident within $bounds:ident breaks $harm:ident;)*) => {
         $(#[test]
-        #[ignore = "full tier"]
+        #[ignore = "planted bug"]
         fn $test() {
             assert_bug_detected(ModelBug::$broken, $bounds, $harm);
         })*

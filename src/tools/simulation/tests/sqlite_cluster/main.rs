@@ -87,7 +87,7 @@ fn fixed_seeds_pass() {
 }
 
 #[test]
-#[ignore = "long tier"]
+#[ignore = "manual: the stage sqlite-seeds runs it"]
 fn random_seeds() {
     if is_tracing() {
         logging::init("info", LogFormat::Text).expect("the filter is valid");
@@ -118,6 +118,7 @@ fn assert_found(
 macro_rules! planted_bug_tests {
     ($($name:ident: $bug:expr, $check:literal, $recorded_seed:literal, $is_candidate:expr;)*) => {$(
         #[test]
+        #[ignore = "planted bug"]
         fn $name() {
             assert_found($bug, $check, $recorded_seed, $is_candidate);
         }

@@ -91,7 +91,7 @@ fn interrupted_passes_lose_no_item() {
 }
 
 #[test]
-#[ignore = "long tier"]
+#[ignore = "manual: the stage sqlite-seeds runs it"]
 fn transfer_seeds() {
     SEEDS.run_from_env();
 }
