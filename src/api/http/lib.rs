@@ -256,14 +256,6 @@ pub struct Api {
     unknown_header_log_throttle: LogThrottle,
 }
 
-/// The result of the CORS and authorization checks that precede a handler.
-struct AccessDecision {
-    /// The origin of an allowed cross-origin request, to be echoed in the CORS headers.
-    cors_origin: Option<HeaderValue>,
-    /// A rejection or CORS preflight response to send instead of calling the handler.
-    early_response: Option<Box<Response<Body>>>,
-}
-
 /// Records a request's status and latency on drop, so that cancelled requests are also counted.
 struct RequestMetricsGuard<'a> {
     metrics: &'a Metrics,
@@ -416,8 +408,13 @@ impl Api {
             &*self.clock,
         );
         let caller = caller.with_remote_addr(remote_addr).with_keys_not_synced(keys_not_synced);
-        let AccessDecision { cors_origin, early_response: reply } =
-            self.check_access(&caller, header_flags, &parts, route.as_ref());
+        let browser_policy = &self.access_control.browser_policy;
+        let cors_origin = browser_policy.allowed_origin(header_flags, &parts.headers);
+        let reply = if cors_origin.is_some() && cors::is_preflight(&parts) {
+            Some(Box::new(cors::preflight_response()))
+        } else {
+            self.check_access(&caller, header_flags, &parts, route.as_ref())
+        };
         let mut response = match (reply, &route) {
             (Some(reply), _) => {
                 RequestBody::new(header_flags, body).discard();
@@ -482,12 +479,7 @@ impl Api {
         if status != StatusCode::NO_CONTENT && !is_peer {
             response_headers.insert(X_CONTENT_TYPE_OPTIONS, headers::NO_SNIFFING);
         }
-        if self.access_control.browser_policy.varies_by_origin() {
-            cors::add_vary_origin(response_headers);
-        }
-        if let Some(cors_origin) = cors_origin {
-            cors::add_cors_headers(cors_origin, response_headers);
-        }
+        browser_policy.add_headers(cors_origin, response_headers);
         if status == StatusCode::TOO_MANY_REQUESTS {
             // Record the request's metrics before delaying the 429 response, so that the request
             // does not count as in flight during the delay.
@@ -497,30 +489,23 @@ impl Api {
         response
     }
 
-    /// Runs the cross-origin and permission checks for a request.
+    /// Runs the cross-origin and permission checks. Returns the rejection, or `None` if they pass.
     fn check_access(
         &self,
         caller: &Caller<'_>,
         header_flags: HeaderFlags,
         parts: &Parts,
         route: Option<&(&Endpoint, PathSegments<'_>)>,
-    ) -> AccessDecision {
+    ) -> Option<Box<Response<Body>>> {
         let reject = |problem: Problem| Some(Box::new(self.problem_response(parts, problem)));
         let now_ms = || self.clock.now().monotonic_ms;
-        let cors_origin =
-            match self.access_control.browser_policy.check(header_flags, parts, now_ms) {
-                Ok(cors_origin) => cors_origin,
-                Err(problem) => {
-                    return AccessDecision { cors_origin: None, early_response: reject(problem) };
-                }
-            };
-        if cors_origin.is_some() && cors::is_preflight(parts) {
-            let early_response = Some(Box::new(cors::preflight_response()));
-            return AccessDecision { cors_origin, early_response };
+        if let Err(problem) = self.access_control.browser_policy.check(header_flags, parts, now_ms)
+        {
+            return reject(problem);
         }
         if let Some(response) = self.startup_rejection(parts, route.map(|(endpoint, _)| *endpoint))
         {
-            return AccessDecision { cors_origin, early_response: Some(response) };
+            return Some(response);
         }
         let authorization_result = match route {
             Some((endpoint, path_params)) => {
@@ -528,7 +513,7 @@ impl Api {
             }
             None => caller.require_authenticated(),
         };
-        AccessDecision { cors_origin, early_response: authorization_result.err().and_then(reject) }
+        authorization_result.err().and_then(reject)
     }
 
     /// Handles a request on a connection that exceeds the connection limit. Peers and health checks
@@ -565,18 +550,38 @@ impl Api {
         request: Request<Incoming>,
         kind: EndpointKind,
     ) -> Response<ResponseBody> {
+        self.reject_unread(request, |parts| {
+            self.limiter.count_rejected();
+            self.metrics.request_rejected(kind, OVERLOADED_CODE);
+            self.log_overload();
+            let is_write = !matches!(parts.method, Method::GET | Method::HEAD);
+            match self.dynamodb_for(parts.uri.path()) {
+                Some(dynamodb) => dynamodb.reject(overloaded_problem()),
+                None => self.overloaded_responses[usize::from(is_write)].clone(),
+            }
+        })
+    }
+
+    /// Responds with a rejection that an allowed page can read, and discards the request's body. Such a
+    /// page's preflight succeeds, because a browser would hide its failure as a network error.
+    fn reject_unread(
+        &self,
+        request: Request<Incoming>,
+        rejection: impl FnOnce(&Parts) -> Response<Body>,
+    ) -> Response<ResponseBody> {
         let header_flags = HeaderFlags::from_headers(request.headers());
         let id = self.request_ids.for_request(header_flags, request.headers());
-        let is_write = !matches!(*request.method(), Method::GET | Method::HEAD);
-        let mut response = match self.dynamodb_for(request.uri().path()) {
-            Some(dynamodb) => dynamodb.reject(overloaded_problem()),
-            None => self.overloaded_responses[usize::from(is_write)].clone(),
+        let (parts, body) = request.into_parts();
+        RequestBody::new(header_flags, body).discard();
+        let browser_policy = &self.access_control.browser_policy;
+        let cors_origin = browser_policy.allowed_origin(header_flags, &parts.headers);
+        let mut response = if cors_origin.is_some() && cors::is_preflight(&parts) {
+            cors::preflight_response()
+        } else {
+            rejection(&parts)
         };
-        RequestBody::new(header_flags, request.into_body()).discard();
-        self.limiter.count_rejected();
-        self.metrics.request_rejected(kind, OVERLOADED_CODE);
-        self.log_overload();
         response.headers_mut().insert(headers::REQUEST_ID, id);
+        browser_policy.add_headers(cors_origin, response.headers_mut());
         response.map(ResponseBody::from)
     }
 

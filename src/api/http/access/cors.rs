@@ -32,11 +32,12 @@ const ALLOWED_HEADERS: HeaderValue = HeaderValue::from_static(
     "authorization, content-type, kinfold-context, idempotency-key, prefer, if-none-match, \
      if-match, kinfold-attempt, kinfold-sent, x-request-id, x-amz-target, x-amz-date, \
      x-amz-content-sha256, x-amz-user-agent, amz-sdk-invocation-id, amz-sdk-request, \
-     x-amz-security-token, content-encoding",
+     x-amz-security-token, content-encoding, cache-control, traceparent, tracestate",
 );
 const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static(
     "kinfold-context, kinfold-expires, etag, kinfold-version, kinfold-siblings, kinfold-reconciler, \
-     kinfold-conflicts, kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id, x-amzn-requestid, x-amz-crc32",
+     kinfold-conflicts, kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id, x-amzn-requestid, \
+     x-amz-crc32, preference-applied, accept-patch",
 );
 const ALLOWED_METHODS: HeaderValue =
     HeaderValue::from_static("GET, HEAD, PUT, PATCH, POST, DELETE");
@@ -147,31 +148,55 @@ impl BrowserPolicy {
         BrowserPolicy { is_emulator: true, allows_any_origin, ..self }
     }
 
-    /// Rejects requests with a disallowed origin or host. For an allowed cross-origin request,
-    /// returns the origin to pass to [`add_cors_headers`].
+    /// Returns the origin of a request whose page may read the response, even if it is an error.
+    pub fn allowed_origin(
+        &self,
+        header_flags: HeaderFlags,
+        headers: &HeaderMap,
+    ) -> Option<HeaderValue> {
+        if !header_flags.has(HeaderFlags::BROWSER) {
+            return None;
+        }
+        let origin = headers.get(ORIGIN)?;
+        let is_listed =
+            parse_origin(origin).is_some_and(|site| self.allowed_origins.contains(&site));
+        (self.allows_any_origin || is_listed).then(|| origin.clone())
+    }
+
+    /// Adds the CORS headers to a response, given its request's [allowed origin](Self::allowed_origin).
+    pub fn add_headers(&self, origin: Option<HeaderValue>, headers: &mut HeaderMap) {
+        if self.allows_any_origin || !self.allowed_origins.is_empty() {
+            // Caches must store a separate response per origin.
+            headers.append(VARY, HeaderValue::from_static("Origin"));
+        }
+        if let Some(origin) = origin {
+            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
+        }
+    }
+
+    /// Rejects requests with a disallowed origin or host.
     pub fn check(
         &self,
         header_flags: HeaderFlags,
         parts: &Parts,
         now_ms: impl Fn() -> u64,
-    ) -> Result<Option<HeaderValue>, Problem> {
+    ) -> Result<(), Problem> {
         // Browsers send `Origin` with every POST, so a POST without it is not DNS rebinding.
         let allows_any_host =
             self.is_emulator && parts.method == Method::POST && !parts.headers.contains_key(ORIGIN);
         if let Some(hosts) = self.hosts.as_ref().filter(|_| !allows_any_host) {
             self.check_host(hosts, &parts.headers, now_ms)?;
         }
-        if !header_flags.has(HeaderFlags::BROWSER) {
-            return Ok(None);
-        }
         let headers = &parts.headers;
-        let origin = headers.get(ORIGIN);
-        let site = origin.and_then(|origin| origin.to_str().ok()?.parse::<WebOrigin>().ok());
-        if self.allows_any_origin
-            || site.as_ref().is_some_and(|site| self.allowed_origins.contains(site))
+        if !header_flags.has(HeaderFlags::BROWSER)
+            || self.allows_any_origin
+            || self.allowed_origin(header_flags, headers).is_some()
         {
-            return Ok(origin.cloned());
+            return Ok(());
         }
+        let origin = headers.get(ORIGIN);
+        let site = origin.and_then(parse_origin);
         let is_same_origin = match headers.get(SEC_FETCH_SITE) {
             Some(from) => {
                 let is_navigation = matches!(parts.method, Method::GET | Method::HEAD)
@@ -183,7 +208,7 @@ impl BrowserPolicy {
             }
         };
         if is_same_origin {
-            return Ok(None);
+            return Ok(());
         }
         let from = origin.map_or("another site", |origin| origin.to_str().unwrap_or("?"));
         let remedy = if self.is_emulator {
@@ -233,11 +258,10 @@ impl BrowserPolicy {
             ),
         ))
     }
+}
 
-    /// Returns true if responses may depend on the `Origin` header.
-    pub fn varies_by_origin(&self) -> bool {
-        self.allows_any_origin || !self.allowed_origins.is_empty()
-    }
+fn parse_origin(origin: &HeaderValue) -> Option<WebOrigin> {
+    origin.to_str().ok()?.parse().ok()
 }
 
 /// Returns true if the origin's host and port match the request's `Host` header.
@@ -263,17 +287,6 @@ pub fn preflight_response() -> Response<Body> {
     headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS);
     headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE);
     response
-}
-
-/// Adds the CORS headers that let the given origin read the response.
-pub fn add_cors_headers(site: HeaderValue, headers: &mut HeaderMap) {
-    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, site);
-    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS);
-}
-
-/// Adds `Vary: Origin`, so that caches store a separate response per origin.
-pub fn add_vary_origin(headers: &mut HeaderMap) {
-    headers.append(VARY, HeaderValue::from_static("Origin"));
 }
 
 #[cfg(test)]

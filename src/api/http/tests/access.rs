@@ -389,6 +389,37 @@ async fn warn_mode_serves_and_counts_unauthorized_requests() {
 }
 
 #[tokio::test]
+async fn allowed_page_can_read_the_rejections_of_an_overloaded_or_paused_node() {
+    let origins = vec!["https://shop.example".parse().expect("a site")];
+    let server = serve_with_access_control(AccessControl {
+        browser_policy: BrowserPolicy::new(origins, None),
+        ..AccessControl::default()
+    })
+    .await;
+    let (item, origin) = ("/v1/tables/raw/items/a", ("origin", "https://shop.example"));
+    let _held = server.limiter.track_bytes(vec![0; super::MAX_IN_FLIGHT_BYTES as usize].into());
+    let preflight = [origin, ("access-control-request-method", "PUT")];
+    let preflight = server.send(Method::OPTIONS, item, &preflight, "").await;
+    preflight.assert_status(204);
+    for name in ["traceparent", "cache-control"] {
+        assert!(preflight.header("access-control-allow-headers").contains(name));
+    }
+    for (header, code) in
+        [(("accept", "*/*"), "overloaded"), (super::QUEUED_DURING_PAUSE, "not_ready")]
+    {
+        let rejection = server.put(item, &[origin, header], "x").await;
+        rejection.assert_problem(503, code);
+        assert_eq!(rejection.header("access-control-allow-origin"), origin.1);
+        assert_eq!(rejection.header("vary"), "Origin");
+        for name in ["retry-after", "preference-applied", "accept-patch"] {
+            assert!(rejection.header("access-control-expose-headers").contains(name));
+        }
+        let stranger = server.put(item, &[("origin", "https://evil.example"), header], "x").await;
+        assert!(!stranger.has_header("access-control-allow-origin"));
+    }
+}
+
+#[tokio::test]
 async fn cross_origin_requests_require_allowed_origin() {
     let origins = vec!["https://shop.example".parse().expect("a site")];
     let hosts = AllowedHosts { names: vec!["test".into()], warn_only: false };

@@ -38,6 +38,9 @@ use crate::large_items::MemoryReservation;
 use crate::limiter::{ConcurrencyLimiter, MAX_IN_FLIGHT_BYTES};
 use crate::{Api, PeerHandler, dispatch};
 
+/// The header of a request that the test server treats as queued while its process was paused.
+const QUEUED_DURING_PAUSE: (&str, &str) = ("x-test-queued", "true");
+
 /// An API server on a local port, and the test cluster behind it.
 struct TestServer {
     address: std::net::SocketAddr,
@@ -130,9 +133,14 @@ async fn serve_cluster(cluster: TestCluster, access_control: AccessControl) -> T
         while let Ok((stream, _)) = listener.accept().await {
             let api = api.clone();
             let connection = api.connection_builder();
-            let service = service_fn(move |request| {
+            let service = service_fn(move |request: Request<Incoming>| {
                 let api = api.clone();
-                async move { Ok::<_, std::convert::Infallible>(api.handle(request, None).await) }
+                async move {
+                    if request.headers().contains_key(QUEUED_DURING_PAUSE.0) {
+                        return Ok(api.reject_stale_request(request));
+                    }
+                    Ok::<_, std::convert::Infallible>(api.handle(request, None).await)
+                }
             });
             tokio::spawn(async move {
                 // Ignore connection errors, because some tests disconnect mid-request.
