@@ -249,9 +249,10 @@ fn setting_schema(setting: &SettingInfo) -> Value {
         SettingType::Schema | SettingType::Options => json!({"type": ["object", "null"]}),
         SettingType::Limits => component_ref("schemas", "Limits"),
     };
-    schema["description"] = json!(setting.help);
-    if !default.is_null() {
-        schema["default"] = default;
-    }
+    // Generators put the value of the keyword `default` into every request, so a PATCH would reset it.
+    schema["description"] = json!(match default {
+        Value::Null => setting.help.to_owned(),
+        default => format!("{}. Default: `{default}`", setting.help),
+    });
     schema
 }

@@ -52,7 +52,7 @@ impl Endpoint {
         "headers": ["Kinfold-Context", "ETag"]
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
-      "404": "`not_found` (with Kinfold-Context when the item was deleted), `no_such_table`",
+      "404": "`not_found` (with Kinfold-Context), `no_such_table`",
       "406": "`not_acceptable`",
       "412": "Unmet", "429": "Throttled", "503": "Unavailable"
     }
@@ -73,7 +73,7 @@ impl Endpoint {
         "The raw value, stored with the request's Content-Type."
       ],
       "content": {
-        "application/json": "JsonValue", "application/octet-stream": "binary", "*/*": "binary"
+        "application/json": "JsonValue", "application/octet-stream": "binary", "*/*": {}
       }
     },
     "responses": {
@@ -120,6 +120,11 @@ impl Endpoint {
     "requestBody": {
       "required": true,
       "content": {
+        "application/json": {
+          "description": "An object is a merge patch, and an array a JSON Patch.",
+          "$comment": "OpenAPI Generator uses the first media type, and cannot resolve JsonValue.",
+          "allOf": [{}]
+        },
         "application/merge-patch+json": "JsonValue", "application/json-patch+json": "JsonValue"
       }
     },
@@ -321,7 +326,7 @@ impl Endpoint {
         "An operation of the table's data type: a JSON object for built-in types."
       ],
       "content": {
-        "application/json": "JsonValue", "application/octet-stream": "binary", "*/*": "binary"
+        "application/json": "JsonValue", "application/octet-stream": "binary", "*/*": {}
       }
     },
     "responses": {

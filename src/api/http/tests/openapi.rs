@@ -95,8 +95,12 @@ async fn value_schemas_allow_any_content_type() {
         if content_type == "application/json" {
             assert_eq!(request_schema["$ref"], "#/components/schemas/JsonValue");
         } else {
-            // Other types are declared as binary, so that generated clients do not re-encode them.
-            assert_eq!(*request_schema, bytes);
+            // OpenAPI Generator takes the body's type from `*/*`, so that must allow bytes and JSON.
+            assert_eq!(*request_schema, json!({}));
+            assert_eq!(
+                *body_schema(&item["put"]["requestBody"], "application/octet-stream"),
+                bytes
+            );
         }
 
         let reply = server.get(path).await;
@@ -135,6 +139,28 @@ fn item_reads_declare_defaults_only_for_universal_parameters() {
         .filter_map(|parameter| parameter["name"].as_str())
         .collect();
     assert_eq!(names, ["timeout_ms", "siblings"]);
+}
+
+/// Generated clients also send the defaults of a body's fields, which a PATCH would then change.
+#[test]
+fn bodies_of_patches_declare_no_defaults() {
+    fn has_default(document: &Value, schema: &Value) -> bool {
+        if let Some(pointer) = schema["$ref"].as_str().and_then(|name| name.strip_prefix('#')) {
+            return has_default(document, document.pointer(pointer).expect("a schema"));
+        }
+        let mut fields = schema["properties"].as_object().into_iter().flat_map(|it| it.values());
+        !schema["default"].is_null() || fields.any(|field| has_default(document, field))
+    }
+    let document = document();
+    let paths = document["paths"].as_object().expect("paths");
+    let bodies = paths.iter().filter_map(|(path, methods)| {
+        Some((path, methods["patch"]["requestBody"]["content"].get("application/json")?))
+    });
+    let bodies = Vec::from_iter(bodies);
+    assert!(bodies.iter().any(|(path, _)| *path == "/v1/tables/{table}"));
+    for (path, body) in bodies {
+        assert!(!has_default(&document, &body["schema"]), "{path}");
+    }
 }
 
 #[test]

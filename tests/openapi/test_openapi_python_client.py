@@ -1,12 +1,10 @@
 """Tests the client that openapi-python-client generates from a node's OpenAPI document."""
 
 import io
-import json
-import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -16,23 +14,8 @@ PROFILE = {"name": "Zoë", "age": 41, "tags": ["a", None, 1.5], "address": {"ver
 
 
 @pytest.fixture(scope="module")
-def endpoint() -> Iterator[str]:
-    """Runs a node with the example tables and yields its URL."""
-    command = [os.environ["KINFOLD_BIN"], "dev", "--nodes", "1", "--port-base", "0", "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as node:
-        try:
-            assert node.stdout
-            yield json.loads(node.stdout.readline())["nodes"][0]["endpoint"]
-        finally:
-            node.terminate()
-
-
-@pytest.fixture(scope="module")
-def client(endpoint: str, tmp_path_factory: pytest.TempPathFactory) -> Any:
+def client(endpoint: str, directory: Path) -> Any:
     """Generates the package `generated` and returns its client for the node."""
-    directory = tmp_path_factory.mktemp("client")
-    document = httpx.get(f"{endpoint}/openapi.json", timeout=None).raise_for_status().content
-    (directory / "openapi.json").write_bytes(document)
     command = (
         "openapi-python-client generate --path openapi.json --meta none --output-path generated"
     )
@@ -85,3 +68,19 @@ def test_partition_is_listed(client: Any) -> None:
     call(client, "put_sorted_item", "events", "listed", "first", body=json_body(PROFILE))
     page = call(client, "get_item", "events", "listed").parsed
     assert [item["value"] for item in page["items"]] == [PROFILE]
+
+
+def test_patch_of_a_table_changes_only_the_given_setting(client: Any, endpoint: str) -> None:
+    tables = {
+        name: import_module(f"generated.api.tables.{name}_table") for name in ("put", "patch")
+    }
+    table = import_module("generated.models").Table
+    settings = table(n=1, reconciler="json", max_value_bytes=4 << 20, deletion_protection=True)
+    assert tables["put"].sync_detailed("first", client=client, body=settings).status_code == 201
+    before = httpx.get(f"{endpoint}/v1/tables/first").json()
+    tables["patch"].sync_detailed("first", client=client, body=table(expire_after="30d"))
+    assert httpx.get(f"{endpoint}/v1/tables/first").json() == before | {"expire_after": "30d"}
+
+    assert call(client, "put_item", "first", "ada", body=json_body({"a": 1})).status_code == 204
+    call(client, "patch_item", "first", "ada", body=json_body({"b": 2}))
+    assert call(client, "get_item", "first", "ada").parsed == {"a": 1, "b": 2}
