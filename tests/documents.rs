@@ -121,12 +121,7 @@ fn bad_writes_change_nothing_in_either_table_type() {
             (patch(&path, JSON_PATCH, json!({"a": 2})), 400, "bad_operation", "an array"),
             (patch(&path, JSON_PATCH, partly_valid), 409, "operation_refused", "operation 1"),
             (patch(&path, MERGE_PATCH, json!({"status": "lost"})), 422, "value_refused", "/status"),
-            (
-                patch(&path, "application/json", json!({})),
-                415,
-                "unsupported_media_type",
-                MERGE_PATCH,
-            ),
+            (patch(&path, "text/plain", json!({})), 415, "unsupported_media_type", MERGE_PATCH),
         ] {
             let detail = client.send(request).assert_error(status, code);
             assert!(detail.contains(place), "{table}: {detail}");
@@ -338,5 +333,74 @@ fn backups_and_copies_keep_documents_and_options() {
             json!({"n": 9}),
             "{table}"
         );
+    }
+}
+
+#[test]
+fn patch_in_plain_json_has_the_format_of_its_shape() {
+    let cluster = shared_cluster();
+    for table in ["players", "users"] {
+        let path = item_url(table, "shaped");
+        let send = |patch_body| {
+            let request = patch(&path, "application/json; charset=utf-8", patch_body);
+            cluster.client(0).send(request)
+        };
+        send(json!({"list": [1], "old": 1})).assert_status(200);
+        send(json!([{"op": "add", "path": "/list/-", "value": 2}])).assert_status(200);
+        assert_eq!(body(&send(json!({"old": null}))), json!({"list": [1, 2]}));
+        send(json!(5)).assert_error(400, "bad_operation");
+    }
+}
+
+#[test]
+fn every_404_of_an_item_has_a_context_for_a_concurrent_creation() {
+    let cluster = shared_cluster();
+    let client = cluster.client(0);
+    let header_of = |request: Request| client.send(request).assert_status(404).context_token();
+    let batch_context = |key: &str| {
+        let batch = json!({"requests": [{"get": {"table": "orders", "partition_key": key}}]});
+        let reply = client.post("/v1/batch", batch.to_string()).assert_status(200);
+        body(&reply)["answers"][0]["context"].as_str().expect("a context").to_owned()
+    };
+    let path = |key: &str| item_url("orders", key);
+    for (key, context) in [
+        ("get", header_of(Request::get(path("get")))),
+        ("siblings", header_of(Request::get(path("siblings") + "?siblings=true"))),
+        ("conflicts", header_of(Request::get(path("conflicts") + "?view=conflicts"))),
+        ("delete", header_of(Request::delete(path("delete")))),
+        ("batch", batch_context("batch")),
+    ] {
+        for (node, name) in [(1, "ada"), (2, "bob")] {
+            let document = json!({"likes": [name]}).to_string();
+            cluster
+                .client(node)
+                .put_with_context(&path(key), document, &context)
+                .assert_status(204);
+        }
+        let likes = body(&read(&cluster, &path(key)))["likes"].take();
+        assert_eq!(likes.as_array().map(Vec::len), Some(2), "{key}: {likes}");
+    }
+
+    // The context of a rejected write must not let a retry create the item again.
+    let (old, path) = (read(&cluster, &path("get")), path("get"));
+    client.send(Request::delete(&path)).assert_status(204);
+    let rejection = client.send(after(&old, put(&path, json!({})))).assert_status(404);
+    client.send(after(&rejection, put(&path, json!({})))).assert_error(404, "not_found");
+}
+
+#[test]
+fn command_line_shows_the_number_of_conflicts() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "torn"));
+    let absent = cluster.client(0).get(&path).assert_status(404);
+    let get = |flags: &[&str]| {
+        cluster.nodes[0].cli(&[&["get", "players", "torn"], flags].concat()).assert_exit_code(0)
+    };
+    for (city, count) in [("Rome", 0), ("Oslo", 1)] {
+        cluster
+            .client(0)
+            .send(after(&absent, put(&path, json!({"city": city}))))
+            .assert_status(204);
+        assert_eq!(get(&["--json"]).json()["conflicts"], count);
+        assert_eq!(get(&[]).stderr.contains("1 conflict,"), count == 1);
     }
 }

@@ -5,8 +5,10 @@ use std::time::UNIX_EPOCH;
 use kinfold_client::Reply;
 use serde_json::json;
 
+use crate::common::http::with_header;
 use crate::common::{
-    Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_for_response, wait_until,
+    Cluster, ClusterConfig, Request, ResponseExt, eventually, item_url, wait_for_response,
+    wait_until,
 };
 
 const TABLE_CONFIG: &str = "exchange_interval = \"1s\"
@@ -19,6 +21,14 @@ expire_after = \"1h\"
 
 [tables.counters]
 reconciler = \"pn-counter\"
+
+[tables.documents]
+reconciler = \"json\"
+expire_after = \"1h\"
+
+[tables.leases]
+consistency = \"strict\"
+expire_after = \"1h\"
 ";
 
 /// Parses the `Kinfold-Expires` header as Unix seconds. Returns `None` if the item has no expiry
@@ -85,4 +95,72 @@ fn item_expires_on_all_nodes_and_can_be_recreated() {
     wait_until("the counter has expired", || is_expired(&counter));
     let count = cluster.client(2).apply_operation(&counter, json!({"add": 1}));
     assert_eq!(count, json!(1));
+}
+
+#[test]
+fn write_with_keep_changes_no_expiry_time_and_brings_back_no_expired_value() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let get = |path: &str| cluster.client(0).get(path);
+    let keep = |path: &str, read: &Reply| {
+        cluster.client(1).put_with_context(
+            &format!("{path}?expires=keep"),
+            "2",
+            &read.context_token(),
+        )
+    };
+    let tables = [("raw", false), ("sessions", true), ("documents", true), ("leases", true)];
+    let mut expiring = Vec::new();
+    for (table, has_default_ttl) in tables {
+        let path = item_url(table, "new");
+        keep(&path, &get(&path).assert_status(404)).assert_status(204);
+        assert_eq!(expires_at_s(&get(&path)).is_some(), has_default_ttl, "{table}");
+
+        for expires in ["never", "2d"] {
+            let path = item_url(table, expires);
+            cluster.client(2).put(&format!("{path}?expires={expires}"), "1").assert_status(204);
+            let before = get(&path).assert_status(200);
+            keep(&path, &before).assert_status(204);
+            let put = json!({
+                "table": table, "partition_key": expires, "value": 3, "expires": "keep",
+                "context": get(&path).context_token(),
+            });
+            let batch = json!({"requests": [{"put": put}]}).to_string();
+            cluster.client(2).post("/v1/batch", batch).assert_status(200);
+            let after = get(&path).assert_status(200);
+            assert_eq!(after.text(), "3");
+            assert_eq!(after.header("kinfold-expires"), before.header("kinfold-expires"), "{path}");
+        }
+
+        // The response has the context of the value, however soon that expires.
+        let path = item_url(table, "short");
+        let written = cluster.client(0).put(&format!("{path}?expires=1s"), "1").assert_status(204);
+        expiring.push((path, written, has_default_ttl));
+    }
+    for (path, written, has_default_ttl) in expiring {
+        wait_for_response(404, || cluster.client(1).get(&path));
+        let (status, code) = if path.contains("leases") {
+            (412, "precondition_failed")
+        } else {
+            (409, "version_too_old")
+        };
+        keep(&path, &written).assert_error(status, code);
+        keep(&path, &wait_for_response(404, || get(&path))).assert_status(204);
+        assert_eq!(
+            expires_at_s(&get(&path).assert_status(200)).is_some(),
+            has_default_ttl,
+            "{path}"
+        );
+    }
+    let unconditional = format!("{}?expires=keep", item_url("leases", "new"));
+    cluster.client(0).put(&unconditional, "1").assert_error(400, "bad_request");
+
+    // A retry succeeds, although the value that it replaced has since been deleted.
+    let path = item_url("raw", "2d");
+    let put = Request::put(format!("{path}?expires=keep"), "4");
+    let put = with_header(put, "kinfold-context", &get(&path).context_token());
+    let put = with_header(put, "idempotency-key", "once");
+    cluster.client(0).send(put.clone()).assert_status(204);
+    cluster.client(0).send(Request::delete(format!("{path}?w=all"))).assert_status(204);
+    cluster.client(1).send(put).assert_status(204);
+    get(&path).assert_status(404);
 }

@@ -17,7 +17,8 @@ use super::output::{Output, array_field, cell, decode_base64, preview, warn};
 
 const EXAMPLES: &str = "\
 Writes the raw value to standard output. --json prints value (base64), json (if the value is
-JSON), content_type, context, etag, siblings, reconciler and, for strict tables, version.
+JSON), content_type, context, etag, siblings, conflicts, reconciler and, for strict tables,
+version. A JSON document's conflicts cause a warning.
 
 --explain shows which replicas responded, which siblings they returned, and how the module
 merged them. It succeeds even if a plain read would fail.

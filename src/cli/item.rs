@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use hyper::StatusCode;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use kinfold_base::text;
-use kinfold_client::headers::{IDEMPOTENCY_KEY, VERSION, WARNING};
+use kinfold_client::headers::{CONFLICTS, IDEMPOTENCY_KEY, VERSION, WARNING};
 use kinfold_client::path::item_path;
 use kinfold_client::{Client, Reply, Request};
 use serde::{Deserialize, Serialize};
@@ -328,6 +328,8 @@ struct ValueJson<'a> {
     /// The item version. Only present for strict tables.
     version: Option<u64>,
     siblings: Option<u64>,
+    /// The number of a JSON document's conflicts.
+    conflicts: u64,
     reconciler: Option<&'a str>,
     expires: Option<&'a str>,
 }
@@ -347,10 +349,15 @@ fn format_value_json(reply: &Reply) -> String {
         etag: reply.header("etag"),
         version: version(reply),
         siblings: reply.header("kinfold-siblings").and_then(|count| count.parse().ok()),
+        conflicts: conflict_count(reply),
         reconciler: reply.header("kinfold-reconciler"),
         expires: reply.header("kinfold-expires"),
     };
     serde_json::to_string(&document).expect("the output is serializable")
+}
+
+fn conflict_count(reply: &Reply) -> u64 {
+    reply.header(CONFLICTS.as_str()).and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the item version from a response, or `None` for an eventual table.
@@ -392,5 +399,16 @@ pub fn with_expiry(request: Request, expires: Option<&str>) -> Request {
 
 /// Prints a response's value, as raw bytes or as JSON with metadata.
 pub fn print_value(output: &Output, reply: &Reply) -> Result<(), CliError> {
-    if output.json { output.line(&format_value_json(reply)) } else { output.bytes(&reply.body) }
+    if output.json {
+        return output.line(&format_value_json(reply));
+    }
+    output.bytes(&reply.body)?;
+    if let count @ 1.. = conflict_count(reply) {
+        let noun = if count == 1 { "conflict" } else { "conflicts" };
+        warn(&format!(
+            "the document has {count} {noun}, listed by a GET of the item with ?view=conflicts; \
+             writing a field resolves its conflict"
+        ));
+    }
+    Ok(())
 }

@@ -40,8 +40,8 @@ pub struct OpArgs {
     /// from standard input
     #[arg(value_name = "JSON", num_args = 1..=2, required = true)]
     rest: Vec<OsString>,
-    /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, or never [default: the
-    /// table's TTL, or the item's current expiry]
+    /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, never, or keep
+    /// [default: the table's TTL, or the item's current expiry]
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
     #[command(flatten)]

@@ -45,8 +45,8 @@ pub struct PutArgs {
     /// Media type of the value [default: detected as JSON, text or binary]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, or never [default: the
-    /// table's TTL]
+    /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, never, or keep
+    /// [default: the table's TTL]
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
     #[command(flatten)]

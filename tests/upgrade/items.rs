@@ -1,7 +1,7 @@
-//! Checks what an upgrade from 0.6 means for long context tokens and for the TTLs of data types.
+//! Checks what an upgrade means for context tokens, TTLs and the media types of documents.
 
 use super::release::Release;
-use crate::common::http::with_header;
+use crate::common::http::{runtime, with_header};
 use crate::common::{Cluster, ClusterConfig, Request, ResponseExt, item_url};
 
 const TABLES: &str = "[tables.drafts]\n[tables.hits]\nreconciler = 'pn-counter'";
@@ -51,4 +51,36 @@ fn long_token_recovers_and_only_a_fully_upgraded_cluster_records_ttl_changes() {
     Release::under_test().install_on(node);
     node.start_and_wait();
     assert_eq!(cluster.client(0).get_text(&format!("{counter}?r=1")), "2");
+}
+
+#[test]
+fn updates_keep_the_ttl_through_nodes_of_0_7_and_beside_them() {
+    let Some(old) = Release::earlier("0.7") else { return };
+    let tables = "[tables.plain]\n[tables.documents]\nreconciler = 'json'\nexpire_after = '1h'";
+    let cluster = old.start_cluster(ClusterConfig::from_toml(tables));
+    switch(&cluster, 0, &Release::under_test());
+    assert!(cluster.wait_healthy());
+    // The keys have different coordinators.
+    let keys = Vec::from_iter((0..6).map(|key| key.to_string()));
+    for table in ["plain", "documents"] {
+        for (key, node) in keys.iter().flat_map(|key| [(key, 0), (key, 1)]) {
+            let key = format!("{key}-{node}");
+            let (path, client) = (item_url(table, &key), cluster.client(node));
+            let absent = cluster.client(0).get(&path).assert_status(404);
+            let create = Request::put(format!("{path}?expires=2d"), "[0.5]");
+            let create = with_header(create, "content-type", "application/json; numbers=decimal");
+            client
+                .send(create.context(&absent.context_token()).expect("a token"))
+                .assert_status(204);
+            let before = client.get(&path).assert_status(200);
+            runtime().block_on(async {
+                let library = kinfold_client::Client::new(&cluster.nodes[node].endpoint());
+                let table = library.expect("an endpoint").table(table);
+                table.update(&key, |_| vec![1]).await.expect("the update succeeds");
+            });
+            let after = cluster.client(2).get(&path).assert_status(200);
+            assert_eq!(after.text(), "[1]");
+            assert_eq!(after.header("kinfold-expires"), before.header("kinfold-expires"), "{path}");
+        }
+    }
 }

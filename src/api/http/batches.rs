@@ -11,8 +11,10 @@ pub(super) mod response;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use hyper::{Method, Response};
 use kinfold_base::clock::Stopwatch;
+use kinfold_causality::expiry::KEEP_EXPIRY_US;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::catalog::Table;
@@ -29,6 +31,7 @@ use crate::access::{Caller, RequiredPermission};
 use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
+use crate::items::keep_expiry;
 use crate::items::removal_warning::{self, Removal};
 use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
@@ -143,7 +146,7 @@ impl Endpoint {
         },
         "expires": {
           "type": "string",
-          "description": "The TTL: a duration with its unit, a time or never.",
+          "description": "The TTL: a duration with its unit, a time, never or keep.",
           "examples": ["30d"]
         }
       }
@@ -169,7 +172,7 @@ impl Endpoint {
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"},
         "expires": {
           "type": "string",
-          "description": "The TTL: a duration with its unit, a time or never.",
+          "description": "The TTL: a duration with its unit, a time, never or keep.",
           "examples": ["30d"]
         }
       },
@@ -309,40 +312,52 @@ async fn execute_chunk(
     to_execute: &[&ValidatedEntry],
     timeout_ms: u64,
 ) -> Vec<EntryResult> {
-    let (mut eventual, mut strict) = (Vec::new(), Vec::new());
-    for entry in to_execute {
+    let (mut eventual, mut after_read, mut strict) = (Vec::new(), Vec::new(), Vec::new());
+    let mut needs_read = vec![false; to_execute.len()];
+    for (entry, needs_read) in to_execute.iter().zip(&mut needs_read) {
         match &entry.node_request {
             NodeRequest::Eventual(item) => {
-                eventual.push(ItemRequest { timeout_ms, ..item.clone() })
+                let item = ItemRequest { timeout_ms, ..item.clone() };
+                *needs_read = keep_expiry::needs_read(node, &item);
+                if *needs_read {
+                    after_read.push(keep_expiry::read_and_write(node, &entry.table, item));
+                } else {
+                    eventual.push(item);
+                }
             }
             NodeRequest::Strict(item, _) => {
                 strict.push(StrictItemRequest { timeout_ms, ..item.clone() })
             }
         }
     }
-    let (eventual, strict) = tokio::join!(
+    let (eventual, after_read, strict) = tokio::join!(
         node.requests.execute_items(eventual),
+        join_all(after_read),
         node.requests.execute_strict_batch(strict)
     );
-    let (mut eventual, mut strict) = (eventual.into_iter(), strict.into_iter());
-    let result = to_execute.iter().map(|entry| match &entry.node_request {
-        NodeRequest::Eventual(_) => eventual.next().map(|result| {
-            let is_own_write = entry.kind != EntryKind::Operation
-                && matches!(result, NodeResponse::Written { .. });
-            if entry.may_read_value || is_own_write {
-                EntryResult::Eventual(result)
-            } else {
-                EntryResult::Eventual(items::without_view(result))
-            }
-        }),
-        NodeRequest::Strict(_, precondition) => strict.next().map(|result| {
-            if entry.may_read_value {
-                EntryResult::Strict(result, precondition.clone())
-            } else {
-                EntryResult::Strict(strict_without_view(result), precondition.clone())
-            }
-        }),
-    });
+    let (mut eventual, mut after_read) = (eventual.into_iter(), after_read.into_iter());
+    let mut next_eventual =
+        |needs_read| if needs_read { after_read.next() } else { eventual.next() };
+    let mut strict = strict.into_iter();
+    let result =
+        to_execute.iter().zip(needs_read).map(|(entry, needs_read)| match &entry.node_request {
+            NodeRequest::Eventual(_) => next_eventual(needs_read).map(|result| {
+                let is_own_write = entry.kind != EntryKind::Operation
+                    && matches!(result, NodeResponse::Written { .. });
+                if entry.may_read_value || is_own_write {
+                    EntryResult::Eventual(result)
+                } else {
+                    EntryResult::Eventual(items::without_view(result))
+                }
+            }),
+            NodeRequest::Strict(_, precondition) => strict.next().map(|result| {
+                if entry.may_read_value {
+                    EntryResult::Strict(result, precondition.clone())
+                } else {
+                    EntryResult::Strict(strict_without_view(result), precondition.clone())
+                }
+            }),
+        });
     result.map(|result| result.expect("each request has a result")).collect()
 }
 
@@ -378,8 +393,10 @@ async fn removal_warnings(
 /// Returns the size in bytes of the entry's item if the node tracks the item as large and the
 /// request must read it. Otherwise returns 0.
 pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
+    let keeps_expiry = matches!(&entry.node_request,
+        NodeRequest::Eventual(item) if item.expires_at_us == Some(KEEP_EXPIRY_US));
     match entry.kind {
-        EntryKind::Put if entry.table.module.is_none() => 0,
+        EntryKind::Put if entry.table.module.is_none() && !keeps_expiry => 0,
         EntryKind::Check => 0,
         _ => node.storage.large_item_bytes(&entry.key),
     }

@@ -1,5 +1,5 @@
 //! Parses expiry times of items and access keys: a duration such as `30d`, an RFC 3339 timestamp,
-//! or `never`.
+//! or `never`. A write of an item can also `keep` its expiry.
 //!
 //! Rejects times in the past, numbers without a unit, and times so far ahead that the client has
 //! probably confused milliseconds with seconds.
@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::time::UNIX_EPOCH;
 
 use hyper::HeaderMap;
-use kinfold_causality::expiry::{self, MAX_TTL_MS, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::{self, KEEP_EXPIRY_US, MAX_TTL_MS, NEVER_EXPIRES_US};
 use kinfold_node::Node;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -79,8 +79,12 @@ pub fn from_request<'a>(
     query.get(EXPIRES_PARAM).map(|text| parse_if_supported(node, text)).transpose()
 }
 
-/// Parses an expiry. Fails unless every node in the cluster supports TTL.
+/// Parses an item's expiry, which may be [`KEEP_EXPIRY_US`]. Any other fails unless every node in the
+/// cluster supports TTL.
 pub fn parse_if_supported<'a>(node: &Node, text: &'a str) -> Result<(&'a str, u64), Problem> {
+    if text.trim().eq_ignore_ascii_case("keep") {
+        return Ok((text, KEEP_EXPIRY_US));
+    }
     node.cluster.require_scan_support("items that expire")?;
     Ok((text, parse(text, node.cluster.cluster_time_us())?))
 }

@@ -179,6 +179,11 @@ pub fn sibling_count(siblings: usize) -> HeaderValue {
     }
 }
 
+/// Returns the request's `Content-Type`, or an empty string if it is absent or not ASCII.
+pub fn content_type_or_empty(headers: &HeaderMap) -> &str {
+    headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
 /// Returns the request's `Content-Type`, or `None` if it is absent or empty.
 pub fn request_content_type(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(value) = get_single(headers, &CONTENT_TYPE)? else {

@@ -9,27 +9,31 @@ pub(super) mod clear;
 pub(super) mod documents;
 pub(super) mod edits;
 mod endpoint;
+pub(super) mod keep_expiry;
 pub(super) mod removal_warning;
 mod unsupported_headers;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use futures_util::future::Either;
 use http_body_util::Full;
 use hyper::header::{HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, VARY};
 use hyper::{HeaderMap, Method, Response, StatusCode};
 
 pub(super) use self::unsupported_headers::reject_partial_content;
 use kinfold_causality::context::Context;
+use kinfold_causality::expiry::KEEP_EXPIRY_US;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::incarnation::absent_context;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::message::{
-    ItemOperation, ItemRequest, Response as NodeResponse, ValueResponse,
+    ItemOperation, ItemRequest, Rejection, Response as NodeResponse, ValueResponse,
 };
 
 use self::removal_warning::Removal;
@@ -186,31 +190,41 @@ impl ItemTarget<'_> {
         quorum: QuorumOptions,
         item_op: ItemOperation,
     ) -> impl Future<Output = NodeResponse> {
-        self.submit_write(node, quorum, item_op, None, None)
+        node.requests.execute_item(self.request(node, quorum, item_op))
     }
 
     /// Submits a write to the node, with its optional idempotency record and expiry time.
-    fn submit_write(
-        &self,
-        node: &Node,
+    fn submit_write<'a>(
+        &'a self,
+        node: &'a Node,
         quorum: QuorumOptions,
         item_op: ItemOperation,
         idempotency: Option<IdempotencyRecord>,
         expires_at_us: Option<u64>,
-    ) -> impl Future<Output = NodeResponse> + use<> {
-        let partition = node.cluster.partition(&self.table.name, &self.partition_key);
-        node.requests.execute_item(ItemRequest {
+    ) -> impl Future<Output = NodeResponse> + use<'a> {
+        let write =
+            ItemRequest { idempotency, expires_at_us, ..self.request(node, quorum, item_op) };
+        if keep_expiry::needs_read(node, &write) {
+            // Box this path, so that it does not enlarge the future of every request.
+            Either::Left(Box::pin(keep_expiry::read_and_write(node, &self.table, write)))
+        } else {
+            Either::Right(node.requests.execute_item(write))
+        }
+    }
+
+    fn request(&self, node: &Node, quorum: QuorumOptions, item_op: ItemOperation) -> ItemRequest {
+        ItemRequest {
             table: self.table.id,
-            partition,
+            partition: node.cluster.partition(&self.table.name, &self.partition_key),
             key: self.key.clone(),
             operation: item_op,
             r: quorum.r,
             w: quorum.w,
             strict_quorum: quorum.strict,
             timeout_ms: quorum.timeout_ms,
-            idempotency,
-            expires_at_us,
-        })
+            idempotency: None,
+            expires_at_us: None,
+        }
     }
 
     /// Waits to reserve memory if the item is known to be large.
@@ -359,10 +373,12 @@ async fn put(
         &fingerprint_parts,
         expires_text,
     )?;
-    if return_representation || target.table.module.is_some() {
+    let keeps_expiry = expires_at_us == Some(KEEP_EXPIRY_US);
+    if return_representation || keeps_expiry || target.table.module.is_some() {
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
     let item_op = edits::build_put(
+        node,
         &target.table,
         (value, content_type),
         client_context,
@@ -467,6 +483,8 @@ async fn apply_operation(
     let omit_view = is_minimal || !target.may_read(request);
     let has_context = client_context.is_some();
     let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
+    let content_type = headers::content_type_or_empty(&parts.headers);
+    let operation = documents::with_number_type(node, &target.table, content_type, operation);
     let item_op = edits::build_operation(operation, client_context, omit_view);
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
     let warning = match &cleared_read {
@@ -519,25 +537,25 @@ fn to_http_response(
     result: NodeResponse,
     access: AccessKind,
 ) -> ApiResult {
+    let with_context = |problem: Problem, context: Option<Context>| {
+        let context = context.unwrap_or_else(absent_context);
+        problem.with_header(headers::CONTEXT, context_token::header_for_read(&target.key, &context))
+    };
     match result {
         NodeResponse::Value(value) => {
             value_response(target, header_flags, request_headers, value, access)
         }
-        NodeResponse::Siblings { set, .. } if set.is_empty() => Err(not_found()),
+        NodeResponse::Siblings { set, .. } if set.is_empty() => {
+            Err(with_context(not_found(), None))
+        }
         NodeResponse::Siblings { set, reason, raw } => {
             let media_type = accept::best_match(request_headers, &[JSON, MULTIPART])
                 .or((access == AccessKind::Write).then_some(JSON));
             siblings_response(target, request_headers, &set, reason.as_deref(), raw, media_type)
         }
-        NodeResponse::Absent { context } => {
-            let problem = not_found();
-            Err(match context {
-                Some(context) => {
-                    let token = context_token::header_for_read(&target.key, &context);
-                    problem.with_header(headers::CONTEXT, token)
-                }
-                None => problem,
-            })
+        NodeResponse::Absent { context } => Err(with_context(not_found(), context)),
+        NodeResponse::Rejected(rejection @ Rejection::ItemDeleted) => {
+            Err(with_context(rejection.into(), None))
         }
         NodeResponse::Written { context } => {
             let mut response = no_content();

@@ -19,6 +19,21 @@ pub const INCARNATION_FORMAT_VERSION: u32 = 8;
 /// The actor whose timestamp is the recorded incarnation.
 pub const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
 
+/// Returns the context of a read that found no trace of the item.
+///
+/// It covers no write, like the empty context. But a write to a document with the empty context refers
+/// to the current version, and one with this context to the time before the item's first write.
+pub fn absent_context() -> Context {
+    let mut context = Context::new();
+    context.add(Dot { actor: INCARNATION_ACTOR, counter: 1 }, 0);
+    context
+}
+
+/// Returns whether `context` is the [`absent_context`].
+pub fn is_absent_context(context: &Context) -> bool {
+    context.len() == 1 && context.newest_us() == 0 && context.max_counter(INCARNATION_ACTOR) == 1
+}
+
 /// The timestamp of the last write to the item's predecessor, or 0 if none is known.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct ItemIncarnation(pub u64);

@@ -224,9 +224,11 @@ pub fn plan_write(
         created_at_us = expiries.map(|expiry| expiry.created_at_us).fold(write.now_us, u64::max);
     }
     let idempotency = write.idempotency.filter(|_| !is_planted(PlantedBug::IdempotencyKeysIgnored));
+    // The metadata of a tombstone shows a later write with `expires=keep` that the item had a TTL.
+    let deletes_expiring_item = write.value.is_none() && row.set.expires_at_us().is_some();
     let version = Version {
         origin_dot: idempotency.map(IdempotencyRecord::dot),
-        expires: (write.expires_at_us.is_some() || created_at_us > 0)
+        expires: (write.expires_at_us.is_some() || created_at_us > 0 || deletes_expiring_item)
             .then(|| Expiry::new(write.expires_at_us, created_at_us)),
         #[cfg(feature = "next-release")]
         next_release: write.next_release.clone(),

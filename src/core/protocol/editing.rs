@@ -12,6 +12,7 @@
 //! preserves concurrent changes. Once that context is too long for a header, the client must read.
 
 mod clear;
+pub mod decimals;
 pub mod deletion;
 pub mod documents;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::NEVER_EXPIRES_US;
+use kinfold_causality::expiry::{KEEP_EXPIRY_FORMAT_VERSION, KEEP_EXPIRY_US, NEVER_EXPIRES_US};
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::ItemIncarnation;
@@ -66,17 +66,42 @@ pub struct ItemRequest {
     )]
     pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the written value in microseconds since the Unix epoch, or
-    /// [`NEVER_EXPIRES_US`]. `None` uses the table's TTL.
+    /// [`NEVER_EXPIRES_US`]. `None` uses the table's TTL. An operation can have [`KEEP_EXPIRY_US`].
     #[serde(
         skip_serializing_if = "format::needs::<4, _>",
+        serialize_with = "serialize_expiry",
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub expires_at_us: Option<u64>,
 }
 
+/// Encodes a request's expiry. Fails for a release that would take [`KEEP_EXPIRY_US`] for a time.
+fn serialize_expiry<S: serde::Serializer>(
+    at_us: &Option<u64>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match at_us {
+        Some(KEEP_EXPIRY_US) => {
+            format::only_since::<KEEP_EXPIRY_FORMAT_VERSION, _, _>(at_us, serializer)
+        }
+        _ => at_us.serialize(serializer),
+    }
+}
+
 impl ItemRequest {
-    /// Returns whether this is a raw read with expiry disabled, which only replication between
-    /// clusters sends. The response is always the stored sibling set, even if empty or expired.
+    /// Returns a read of the same item that [`reads_stored_state`](Self::reads_stored_state).
+    pub fn to_stored_state_read(&self) -> Self {
+        ItemRequest {
+            key: self.key.clone(),
+            operation: ItemOperation::Get { raw: true },
+            idempotency: None,
+            expires_at_us: Some(NEVER_EXPIRES_US),
+            ..*self
+        }
+    }
+
+    /// Returns whether this is a raw read with expiry disabled, which clients cannot
+    /// send. The response is always the stored sibling set, even if empty or expired.
     /// With R = 1, a primary reads only its own replica.
     pub(crate) fn reads_stored_state(&self) -> bool {
         self.expires_at_us == Some(NEVER_EXPIRES_US)
@@ -141,8 +166,17 @@ impl ItemOperation {
         }
     }
 
+    /// Returns the context of a put or an edit.
+    pub fn client_context(&self) -> Option<&Context> {
+        match self {
+            ItemOperation::Put { client_context, .. }
+            | ItemOperation::Edit(DocumentEdit { client_context, .. }) => Some(client_context),
+            _ => None,
+        }
+    }
+
     /// Returns whether a data type's module applies this to the item's state.
-    pub(crate) fn is_operation(&self) -> bool {
+    pub fn is_operation(&self) -> bool {
         matches!(self, ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_))
     }
 
@@ -332,12 +366,12 @@ pub enum Rejection {
          siblings; try again in a moment, or give the request more time with timeout_ms"
     )]
     MergeTimedOut,
-    /// This and the next two occur only in tables of documents, which need format version 9.
+    /// This and the next two are sent only between nodes with format version 9 or later.
     #[error("the patch does not apply, and nothing was written: {0}")]
     PatchConflict(String),
     #[error(
         "the item no longer has the version that the Kinfold-Context names, and nothing was \
-         written; read it again and repeat the change, or send the change as a merge patch"
+         written; read it again and repeat the change, or send a document's change as a merge patch"
     )]
     VersionTooOld,
     #[error(

@@ -530,7 +530,10 @@ impl EntryFields<'_> {
                 let (value, content_type) = self.put_value(table)?;
                 let idempotency = idempotency(&[b"PUT", content_type.as_bytes(), &value]);
                 let put = (value, content_type.into());
-                (edits::build_put(table, put, context.unwrap_or_default(), false), idempotency)
+                (
+                    edits::build_put(node, table, put, context.unwrap_or_default(), false),
+                    idempotency,
+                )
             }
             EntryKind::Operation => {
                 let operation = self.operation(table)?;

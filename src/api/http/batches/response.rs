@@ -2,6 +2,7 @@
 
 use hyper::Method;
 use kinfold_causality::context::Context;
+use kinfold_causality::incarnation::absent_context;
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_strict::request::{RequestKind, Response as StrictResponse, Version, WriteOutcome};
 use serde::Serialize;
@@ -171,27 +172,30 @@ impl<'a> EntryResponse<'a> {
     /// Builds the response for an absent item: a get or delete found nothing, or a module merged a
     /// write into a deletion.
     fn absent(entry: &ValidatedEntry, context: Option<&Context>) -> Self {
-        let context = context.map(|context| context_token::encode_for_read(&entry.key, context));
+        let context =
+            context_token::encode_for_read(&entry.key, context.unwrap_or(&absent_context()));
         if matches!(entry.kind, EntryKind::Put | EntryKind::Operation) {
             let mut item = ItemJson::default();
-            (item.status, item.context) = (Some(204), context);
+            (item.status, item.context) = (Some(204), Some(context));
             return EntryResponse {
                 has_failed: false,
                 may_have_written: true,
                 body: EntryBody::Item(Box::new(item)),
             };
         }
-        let mut response = Self::problem(entry, items::not_found());
+        let mut response =
+            Self::problem(entry, items::not_found().with_field("context", context.into()));
         (response.has_failed, response.may_have_written) = (false, entry.kind == EntryKind::Delete);
-        if let (EntryBody::Problem(body), Some(context)) = (&mut response.body, context) {
-            body.insert("context".into(), context.into());
-        }
         response
     }
 
     fn from_rejection(entry: &ValidatedEntry, rejection: &Rejection, timed_out: bool) -> Self {
         let is_quorum_unmet = matches!(rejection, Rejection::QuorumUnmet { .. });
-        let problem = Problem::from(rejection.clone());
+        let mut problem = Problem::from(rejection.clone());
+        if *rejection == Rejection::ItemDeleted {
+            let context = context_token::encode_for_read(&entry.key, &absent_context());
+            problem = problem.with_field("context", context.into());
+        }
         Self::problem(
             entry,
             if is_quorum_unmet && timed_out {

@@ -200,7 +200,7 @@ async function showEventualItem(view, definition, keys, container) {
       const { context = null } = explanation;
       const displayed =
         typeof current.value === 'string' ? {} : { context, siblingCount: siblings.length };
-      openEditDialog(name, keys, { ...current, ...displayed });
+      openEditDialog(name, keys, { ...current, ...displayed, expires: 'keep' });
     });
   };
   const resolveWith = (/** @type {StoredSibling} */ sibling) => () => {
@@ -342,11 +342,11 @@ async function showFromBatch({ signal }, { name, consistency }, keys, container)
   const item = answers[0];
   const exists = item.status === 200;
   const condition = consistency === 'strict' ? { tag: item.etag ?? null } : {};
-  const { content_type: type, context = null, siblings: siblingCount = 0, expires = '' } = item;
+  const { content_type: type, context = null, siblings: siblingCount = 0 } = item;
   const edit = () => {
     const text =
       typeof item.value === 'string' && !isJson(type) ? item.value : compact(item.value ?? null);
-    const initial = exists ? { value: bytes ? null : text, type: type ?? '', expires } : {};
+    const initial = exists ? { value: bytes ? null : text, type: type ?? '', expires: 'keep' } : {};
     openEditDialog(name, keys, { ...initial, context, siblingCount, ...condition });
   };
   const bytes = item.value_base64 === undefined ? null : decodeBase64(item.value_base64);

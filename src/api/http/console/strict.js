@@ -74,7 +74,7 @@ export async function showStrictItem(view, definition, keys, container) {
     : h(
         'button',
         {
-          onclick: () => openEditDialog(name, keys, { ...current, context: null, siblingCount: 1 }),
+          onclick: () => openEditDialog(name, keys, { ...current, expires: 'keep', context: null, siblingCount: 1 }),
         },
         exists ? 'Edit…' : 'Create…',
       );

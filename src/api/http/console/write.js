@@ -162,7 +162,7 @@ function valueFields({ value = '', type = 'application/json', expires = '' }) {
     placeholder: '30d',
   });
   const hint =
-    'For example 30d, 2027-01-31T12:00:00Z or never. Leave empty for the table’s default.';
+    'For example 30d, 2027-01-31T12:00:00Z, never or keep. Leave empty for the table’s default.';
   const elements = [
     field('Value', text, value === null && 'The current value is binary. Saving will replace it.'),
     field('Content type', typeInput),

@@ -7,11 +7,13 @@ use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_net::headers::{JSON_PATCH, MERGE_PATCH};
 use kinfold_node::Node;
+use kinfold_protocol::editing::decimals;
 use kinfold_protocol::editing::documents::BodyFormat;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_protocol::{read_request, render_with_module};
 
+use crate::headers::JSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{ApiRequest, headers, json_body, write_checks};
@@ -20,7 +22,8 @@ const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 const ADVICE: &str =
     "this needs a table of JSON documents; `kinfold table set NAME --reconciler json` creates one";
 
-/// Checks that the table accepts this POST or PATCH. Returns the format of a PATCH.
+/// Checks that the table accepts this POST or PATCH. Returns the format of the body, or `None` if
+/// the module chooses it by the body's shape.
 pub fn check_operation(
     table: &Table,
     request: &ApiRequest<'_>,
@@ -35,12 +38,14 @@ pub fn check_operation(
     match content_type.split(';').next().unwrap_or_default().trim() {
         given if given.eq_ignore_ascii_case(MERGE_PATCH) => Ok(Some(BodyFormat::MergePatch)),
         given if given.eq_ignore_ascii_case(JSON_PATCH) => Ok(Some(BodyFormat::JsonPatch)),
+        given if given.eq_ignore_ascii_case(JSON) => Ok(None),
         _ => {
             let detail = format!(
-                "the Content-Type of a PATCH is {MERGE_PATCH} for an object of new values, or \
-                 {JSON_PATCH} for an array of operations"
+                "the Content-Type of a PATCH is {MERGE_PATCH} for an object of new values, \
+                 {JSON_PATCH} for an array of operations, or {JSON} for either"
             );
-            let accepted = headers::sanitized_value(&format!("{MERGE_PATCH}, {JSON_PATCH}"));
+            let accepted =
+                headers::sanitized_value(&format!("{MERGE_PATCH}, {JSON_PATCH}, {JSON}"));
             Err(Problem::new(ErrorCode::UnsupportedMediaType, detail)
                 .with_header(ACCEPT_PATCH, accepted))
         }
@@ -51,6 +56,15 @@ pub fn check_operation(
 pub fn to_operation(format: Option<BodyFormat>, body: Bytes) -> Bytes {
     let body = json_body::strip_operation_bom(&body).map_or(body, Bytes::from);
     format.map_or_else(|| body.clone(), |format| format.tag(&body))
+}
+
+/// Adds the parameter `numbers=decimal` of a write's `content_type` to its operation on a document.
+/// Ignores the parameter while a member runs an earlier release.
+pub fn with_number_type(node: &Node, table: &Table, content_type: &str, operation: Bytes) -> Bytes {
+    let has_decimals = table.has_documents()
+        && decimals::is_declared_in(content_type)
+        && node.cluster.all_members_support(decimals::MIN_VERSION);
+    if has_decimals { decimals::add_prefix(&operation) } else { operation }
 }
 
 /// Returns whether a read has `view=conflicts`.

@@ -11,6 +11,7 @@ use hyper::header::HeaderValue;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
 use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 
@@ -22,14 +23,16 @@ use crate::{ApiRequest, ApiResult, context_token, headers};
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
 /// put.
 pub fn build_put(
+    node: &Node,
     table: &Table,
     (value, content_type): (Bytes, Arc<str>),
     client_context: Context,
     return_representation: bool,
 ) -> ItemOperation {
     if table.is_editable() {
+        let body = if table.has_documents() { documents::to_operation(None, value) } else { value };
         ItemOperation::Edit(DocumentEdit {
-            body: if table.has_documents() { documents::to_operation(None, value) } else { value },
+            body: documents::with_number_type(node, table, &content_type, body),
             is_full_document: true,
             client_context,
             minimal_response: !return_representation,

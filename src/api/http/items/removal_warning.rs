@@ -3,7 +3,8 @@
 //! A data type's whole state is one sibling, so an operation that a delete did not observe keeps the
 //! item. Only a cart, set or map then loses what was read; see [`kinfold_protocol::editing::deletion`].
 //! A read after the removal detects this, because it waits for the operations that have begun.
-//! Clients recognize the warnings by the prefix `not_deleted`.
+//! Clients recognize the warnings by the prefix `not_deleted`, and one without evidence of kept
+//! contents by `not_deleted: unconfirmed`.
 
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
@@ -30,8 +31,8 @@ const DELETE_AGAIN: &str = "not_deleted: a concurrent operation kept the item, i
 const NOT_CLEARED: &str = "not_deleted: if a product was added eight times since your read, the \
     cart still has the quantity of it that you read; compare the cart with your read, and set that \
     product's quantity";
-const NOT_CONFIRMED: &str = "not_deleted: a replica did not respond, so a concurrent operation on \
-    it may keep contents that you had read; read the item again";
+const NOT_CONFIRMED: &str = "not_deleted: unconfirmed: a replica did not respond, so a concurrent \
+    operation on it may keep contents that you had read; read the item again";
 
 /// A request that removes what its client has read.
 #[derive(Clone, Copy)]
@@ -111,6 +112,11 @@ fn warning(
         }
         (Removal::Clear(read), Response::Siblings { set, .. }) => {
             clear::may_have_summed(read, written, set.context()).then_some(NOT_CLEARED)
+        }
+        (Removal::Clear(read), Response::Rejected(_))
+            if clear::may_have_summed(read, written, written) =>
+        {
+            Some(NOT_CLEARED)
         }
         (Removal::Delete, Response::Rejected(_)) if removes_observed_contents(table) => None,
         (_, Response::Rejected(_)) => Some(NOT_CONFIRMED),

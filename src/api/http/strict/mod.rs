@@ -261,7 +261,7 @@ async fn put(
     let echoed_value =
         (returns_item && !is_document).then(|| (value.clone(), content_type.clone()));
     let mut warning = index_warnings::for_put(&target.table, &value, &content_type);
-    let write = options.put(&target.table, &target.key, value, content_type)?;
+    let write = options.put(node, &target.table, &target.key, value, content_type)?;
     let mut result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
     if is_document {
         warning = index_warnings::for_operation(&target.table, &result);
@@ -287,7 +287,9 @@ async fn apply_operation(
     let operation = documents::to_operation(format, operation);
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
-    let write = options.apply_operation(&target.table, &target.key, operation)?;
+    let content_type = headers::content_type_or_empty(&request.parts.headers);
+    let write =
+        options.apply_operation(node, &target.table, &target.key, operation, content_type)?;
     let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
     let warning = index_warnings::for_operation(&target.table, &result);
     response::for_operation(target, request, &write.precondition, result)

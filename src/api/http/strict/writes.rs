@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_causality::expiry::{NEVER_EXPIRES_US, parse_duration_ms};
+use kinfold_causality::expiry::{KEEP_EXPIRY_US, NEVER_EXPIRES_US, parse_duration_ms};
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::editing::documents::BodyFormat;
-use kinfold_strict::request::{ExpiryPolicy, RequestAttempt, RequestKind};
+use kinfold_strict::request::{Condition, ExpiryPolicy, RequestAttempt, RequestKind};
 
 use super::attempt::RetryInfo;
 use super::condition::{Precondition, RawPreconditions};
@@ -61,15 +61,17 @@ impl<'a> WriteOptions<'a> {
     /// Builds a put of `value`. A document passes through its table's module.
     pub fn put(
         self,
+        node: &Node,
         table: &Table,
         item_key: &ItemKey,
         value: Bytes,
         content_type: Arc<str>,
     ) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item_key, &[b"PUT", content_type.as_bytes(), &value])?;
-        let (expiry, condition) = (self.expiry(table), self.precondition.condition.clone());
+        let (expiry, condition) = (self.expiry(table)?, self.precondition.condition.clone());
         let kind = if table.has_documents() {
             let operation = documents::to_operation(Some(BodyFormat::Whole), value);
+            let operation = documents::with_number_type(node, table, &content_type, operation);
             RequestKind::ApplyOperation { operation, expiry, condition }
         } else {
             RequestKind::Put { value, content_type, expiry, condition }
@@ -80,17 +82,19 @@ impl<'a> WriteOptions<'a> {
     /// Builds a data type operation.
     pub fn apply_operation(
         self,
+        node: &Node,
         table: &Table,
         item_key: &ItemKey,
         operation: Bytes,
+        content_type: &str,
     ) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item_key, &[b"POST", &operation])?;
-        let expiry = match self.expiry(table) {
+        let expiry = match self.expiry(table)? {
             ExpiryPolicy::Never if self.expires.is_none() => ExpiryPolicy::Unchanged,
             expiry => expiry,
         };
         let kind = RequestKind::ApplyOperation {
-            operation,
+            operation: documents::with_number_type(node, table, content_type, operation),
             expiry,
             condition: self.precondition.condition.clone(),
         };
@@ -132,16 +136,28 @@ impl<'a> WriteOptions<'a> {
     }
 
     /// Returns the written item's expiry, defaulting to the table's TTL.
-    fn expiry(&self, table: &Table) -> ExpiryPolicy {
+    fn expiry(&self, table: &Table) -> Result<ExpiryPolicy, Problem> {
         let relative_expiry = |ttl_ms: u64| ExpiryPolicy::After(ttl_ms.saturating_mul(1_000));
-        match self.expires {
-            None => table.definition.expire_after.map_or(ExpiryPolicy::Never, relative_expiry),
+        let default_expiry = table.definition.expire_after.map(relative_expiry);
+        Ok(match self.expires {
+            None => default_expiry.unwrap_or(ExpiryPolicy::Never),
+            // The condition tells whether the write creates the item.
+            Some((_, KEEP_EXPIRY_US)) => match (&self.precondition.condition, default_expiry) {
+                (Condition::Absent, Some(default_expiry)) => default_expiry,
+                (Condition::None, Some(_)) => {
+                    return Err(Problem::bad_request(
+                        "in a strict table with expire_after, expires=keep needs a condition: send \
+                         the context of your read, If-Match or If-None-Match",
+                    ));
+                }
+                _ => ExpiryPolicy::Unchanged,
+            },
             Some((_, NEVER_EXPIRES_US)) => ExpiryPolicy::Never,
             // Pass a duration such as `30d` on as a relative TTL, so that the Raft leader counts it
             // from the time of the write.
             Some((text, expires_at_us)) => {
                 parse_duration_ms(text).map_or(ExpiryPolicy::At(expires_at_us), relative_expiry)
             }
-        }
+        })
     }
 }

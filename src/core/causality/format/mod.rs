@@ -12,7 +12,7 @@
 //! | 7 | 0.5 | key ranges in comparisons of Merkle leaves; gossip carries failing repairs and the cluster's origin |
 //! | 8 | 0.6 | requests for a node's config drift and storage report; responses for a missing leaf index or row copy; reads for a group commit; operations without a view; gossip reports a full disk |
 //! | 9 | 0.7 | which write set an item's expiry; replicas truncate long dot clouds |
-//! | 10 | 0.8 | no change of an encoding |
+//! | 10 | 0.8 | operations that keep an item's expiry; writes to documents with decimal numbers |
 //!
 //! Guarantees:
 //!

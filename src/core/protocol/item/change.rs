@@ -2,6 +2,7 @@
 
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
+use kinfold_causality::expiry::KEEP_EXPIRY_US;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::Table;
 
@@ -19,10 +20,20 @@ pub(super) struct Change {
 }
 
 impl Change {
+    /// Returns whether the request has `expires=keep`.
+    pub fn keeps_expiry(&self) -> bool {
+        self.expires_at_us == Some(KEEP_EXPIRY_US)
+    }
+
+    /// Returns the expiry time that the request sets, if any.
+    pub fn requested_expiry_us(&self) -> Option<u64> {
+        self.expires_at_us.filter(|_| !self.keeps_expiry())
+    }
+
     /// Returns the expiry time from the request or else the table's TTL, in microseconds since the
     /// Unix epoch. Returns `None` if neither sets one.
     pub fn expiry_us(&self, io: &Io<'_>, table: &Table) -> Option<u64> {
-        self.expires_at_us.or_else(|| {
+        self.requested_expiry_us().or_else(|| {
             let ttl_ms = table.definition.expire_after?;
             Some(io.ttl_start_us().saturating_add(ttl_ms.saturating_mul(1_000)))
         })

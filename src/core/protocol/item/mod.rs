@@ -22,6 +22,7 @@ mod ended_actors;
 mod envelope;
 mod explain;
 mod group_commit;
+pub(crate) mod kept_expiry;
 mod locks;
 mod operations;
 mod read;
@@ -35,7 +36,9 @@ mod write;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::incarnation::is_absent_context;
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::Table;
@@ -54,9 +57,10 @@ pub(crate) use self::replication::WriteOutcome;
 use self::requests::Requests;
 use self::write::forward::ReceivedForwards;
 use self::write::{Next, Write};
+use crate::editing::DocumentEdit;
 use crate::effect::{ModuleCost, ModuleResponse, StoreResult};
 use crate::io::Io;
-use crate::message::{ItemRequest, MessageId, ReadResponse, Rejection, Response};
+use crate::message::{ItemOperation, ItemRequest, MessageId, ReadResponse, Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{MutationOutcome, Row};
 
@@ -278,11 +282,25 @@ impl ItemCoordinator {
         }
     }
 
-    fn on_request(&mut self, io: &mut Io<'_>, origin: Origin, item: ItemRequest) {
+    fn on_request(&mut self, io: &mut Io<'_>, origin: Origin, mut item: ItemRequest) {
         let table = match self.admit_request(io, origin, &item) {
             Ok(table) => table,
             Err(rejection) => return origin.respond(io, Response::Rejected(rejection)),
         };
+        match &mut item.operation {
+            // Its client has read nothing to delete, but a tombstone could win over a later creation.
+            ItemOperation::Delete { client_context: Some(read) } if is_absent_context(read) => {
+                return origin.respond(io, Response::Written { context: read.clone() });
+            }
+            // Only a document distinguishes that context from the empty one, which rows can store.
+            ItemOperation::Put { client_context: read, .. }
+            | ItemOperation::Edit(DocumentEdit { client_context: read, .. })
+                if is_absent_context(read) && !table.has_documents() =>
+            {
+                *read = Context::new();
+            }
+            _ => {}
+        }
         let kind = if item.operation.is_read() { Kind::Read } else { Kind::Write };
         let envelope = Envelope::for_request(io, kind, table, &item);
         let id = envelope.id;

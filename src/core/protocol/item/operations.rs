@@ -9,14 +9,17 @@ use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, Expiry, ExpiryChange};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::incarnation::{INCARNATION_FORMAT_VERSION, ItemIncarnation};
+use kinfold_causality::incarnation::{
+    INCARNATION_FORMAT_VERSION, ItemIncarnation, is_absent_context,
+};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::change::Change;
 use super::envelope::Target;
+use super::kept_expiry::KeptExpiry;
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
 use super::validation;
-use crate::editing::{self, DocumentEdit, documents};
+use crate::editing::{self, DocumentEdit, decimals, documents};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
@@ -32,6 +35,9 @@ pub(super) struct RunningOperation {
     dot_and_timestamp: (Dot, u64),
     /// The item's expiry after the operation.
     expires: Option<Expiry>,
+    /// Whether the operation must keep an expiry that the item no longer has.
+    is_expiry_unknown: bool,
+    state_content_type: &'static str,
     is_deduplicated_by_module: bool,
 }
 
@@ -99,7 +105,9 @@ impl<'a> Operation<'a> {
         let max_actors = table.definition.max_actors as usize;
         let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
         let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
-        let expires = self.operation_expiry(io, &row.set);
+        let kept_expiry = self.kept_expiry(io, &row.set);
+        let keeps_expiry = matches!(kept_expiry, Some(KeptExpiry::At(_)));
+        let expires = self.operation_expiry(io, &row.set, keeps_expiry);
         let (context, created_at_us) =
             (row.set.context(), expires.map_or(0, |expiry| expiry.created_at_us));
         let resolve = |edit: &DocumentEdit| {
@@ -127,7 +135,7 @@ impl<'a> Operation<'a> {
         self.enter_incarnation(io, &mut row.set)?;
         let (row, dot, written_at_us) =
             prepare_operation(row, expires, mint_params, io.cluster_time_us());
-        let change = self.expiry_change(io, &row.set, written_at_us);
+        let change = self.expiry_change(io, &row.set, written_at_us, keeps_expiry);
         let expires = expires.map(|expiry| Expiry { change, ..expiry });
         let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
         let operation_id = (self.change.idempotency)
@@ -144,8 +152,20 @@ impl<'a> Operation<'a> {
             render: self.needs_view(),
             ..module_request(table, key, module, &row.set)
         };
-        let dot_and_timestamp = (dot, written_at_us);
-        Ok((call, RunningOperation { row, dot_and_timestamp, expires, is_deduplicated_by_module }))
+        let has_decimals = table.has_documents() && decimals::applies_to(&call);
+        let running = RunningOperation {
+            row,
+            dot_and_timestamp: (dot, written_at_us),
+            expires,
+            is_expiry_unknown: kept_expiry == Some(KeptExpiry::Unknown),
+            state_content_type: if has_decimals {
+                decimals::STATE_CONTENT_TYPE
+            } else {
+                STATE_CONTENT_TYPE
+            },
+            is_deduplicated_by_module,
+        };
+        Ok((call, running))
     }
 
     /// Builds the row and the response from the module's reply. Also returns the first step of their
@@ -160,12 +180,17 @@ impl<'a> Operation<'a> {
             ModuleResponse::Done { value: Some(state), view }
                 if view.is_some() || !self.needs_view() =>
             {
-                ((state, Arc::from(STATE_CONTENT_TYPE)), view)
+                ((state, Arc::from(running.state_content_type)), view)
             }
             reply => return Err(to_rejection(reply)),
         };
+        // The module's rejection comes first, because a client retries this one. Where deletes win, that
+        // retry would create the item again.
+        if running.is_expiry_unknown {
+            return Err(Rejection::VersionTooOld);
+        }
         let Target { table, key, .. } = self.target;
-        let RunningOperation { row, dot_and_timestamp, expires, is_deduplicated_by_module } =
+        let RunningOperation { row, dot_and_timestamp, expires, is_deduplicated_by_module, .. } =
             running;
         let first_check = view.as_ref().filter(|_| has_rules(table)).map(|view| {
             let previous_view = (table.module.as_ref())
@@ -181,7 +206,8 @@ impl<'a> Operation<'a> {
             )
         });
         // A client that creates an item has missed none of its contents.
-        let creates_item = |copy: &Context| copy.is_empty() && row.set.is_absent();
+        let creates_item =
+            |copy: &Context| (copy.is_empty() || is_absent_context(copy)) && row.set.is_absent();
         let client_copy = self
             .client_copy()
             .map(|copy| if creates_item(&copy) { row.set.context().clone() } else { copy });
@@ -248,6 +274,14 @@ impl<'a> Operation<'a> {
         })
     }
 
+    /// Returns what the operation keeps of the item's expiry, or `None` without `expires=keep`.
+    fn kept_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<KeptExpiry> {
+        self.change.keeps_expiry().then(|| {
+            let read = self.change.operation.client_context().cloned().unwrap_or_default();
+            KeptExpiry::of(&self.target.table, set, &read, io.cluster_time_us())
+        })
+    }
+
     /// Returns the record of the change that determines the expiry after an operation at
     /// `written_at_us`. It is needed only where some operations keep the expiry.
     fn expiry_change(
@@ -255,9 +289,10 @@ impl<'a> Operation<'a> {
         io: &Io<'_>,
         set: &SiblingSet,
         written_at_us: u64,
+        keeps_expiry: bool,
     ) -> Option<ExpiryChange> {
         let has_default_ttl = self.target.table.definition.expire_after.is_some();
-        if self.change.expires_at_us.is_none() && !has_default_ttl {
+        if keeps_expiry || self.change.requested_expiry_us().is_none() && !has_default_ttl {
             return merged_expiry(&self.target.table, set)?.change;
         }
         let needs_record = set.has_expiry_changes()
@@ -266,16 +301,22 @@ impl<'a> Operation<'a> {
         needs_record.then(|| ExpiryChange::replacing(set, written_at_us))
     }
 
-    /// Returns the item's expiry after a CRDT operation. Uses the request's TTL if set, then the
-    /// table's default TTL, and otherwise keeps the current expiry. Returns `None` if no expiry
-    /// metadata is needed.
-    fn operation_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<Expiry> {
+    /// Returns the item's expiry after a CRDT operation. Unless it `keeps_expiry`, uses the request's
+    /// TTL if set, then the table's default TTL, and otherwise the current expiry. Returns `None` if no
+    /// expiry metadata is needed.
+    fn operation_expiry(
+        &self,
+        io: &Io<'_>,
+        set: &SiblingSet,
+        keeps_expiry: bool,
+    ) -> Option<Expiry> {
         let now_us = io.cluster_time_us();
         let creates_item = set.is_absent() || set.is_expired(now_us);
         let current_expiry = merged_expiry(&self.target.table, set).filter(|_| !creates_item);
         let at_us = self
             .change
             .expiry_us(io, &self.target.table)
+            .filter(|_| !keeps_expiry)
             .or(current_expiry.map(|expiry| expiry.at_us));
         let had_ttl =
             set.is_expired(now_us) || set.expires_at_us().is_some() || set.created_at_us() > 0;

@@ -14,6 +14,7 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
+use crate::editing::decimals;
 use crate::editing::deletion::expand_tombstones;
 use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
 use crate::message::{Rejection, Response, ValueResponse};
@@ -92,7 +93,9 @@ fn unknown_reconciler_reason(table: &Table) -> Option<String> {
 
 /// Returns whether the item has a conflict, or a value that could be a data type's internal state.
 fn may_need_module(set: &SiblingSet) -> bool {
-    let may_be_state = |version: &Version| &*version.content_type == STATE_CONTENT_TYPE;
+    let may_be_state = |version: &Version| {
+        [STATE_CONTENT_TYPE, decimals::STATE_CONTENT_TYPE].contains(&&*version.content_type)
+    };
     !set.is_absent() && (set.len() > 1 || set.siblings().any(|(_, version)| may_be_state(version)))
 }
 

@@ -9,6 +9,7 @@ use kinfold_strict::groups::{OperationCall, StateUpdate};
 use kinfold_strict::request::Rejection;
 
 use super::conversions::STRICT_ITEM_ACTOR;
+use crate::editing::decimals;
 use crate::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, OperationFault,
 };
@@ -32,9 +33,13 @@ pub fn submit_operation(
     };
     let (counter, written_at_us) = call.id_and_timestamp;
     let dot_for_counter = |counter| Dot { actor: STRICT_ITEM_ACTOR, counter };
-    let state = call.state.map(|state| ModuleSibling {
+    let state_content_type = |content_type: &str| {
+        let has_decimals = table.has_documents() && decimals::is_declared_in(content_type);
+        if has_decimals { decimals::STATE_CONTENT_TYPE } else { STATE_CONTENT_TYPE }
+    };
+    let state = call.state.map(|(state, content_type)| ModuleSibling {
         dot: dot_for_counter(counter - 1),
-        version: Version::new(Some(state), Arc::from(STATE_CONTENT_TYPE), written_at_us),
+        version: Version::new(Some(state), state_content_type(&content_type).into(), written_at_us),
     });
     let (task, body, fallback_digests) = match call.update {
         StateUpdate::Apply(body) => {

@@ -1,5 +1,6 @@
 //! Rust types for the WIT interface `document`, and their conversions.
 
+use kinfold_protocol::editing::decimals;
 use kinfold_protocol::editing::documents::{BaseVersion, BodyFormat};
 use kinfold_protocol::effect::{Operation, OperationFault};
 use kinfold_protocol::strict_tables::conversions::STRICT_ITEM_ACTOR;
@@ -50,10 +51,9 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     pub fn new(operation: &'a Operation) -> Self {
         let edit = operation.edit_base.as_ref();
-        let (format, body) = match BodyFormat::split(&operation.body) {
-            _ if edit.is_some_and(|edit| edit.is_full_document) => {
-                (Format::Whole, &operation.body[..])
-            }
+        let body = decimals::strip_prefix(&operation.body);
+        let (format, body) = match BodyFormat::split(body) {
+            _ if edit.is_some_and(|edit| edit.is_full_document) => (Format::Whole, body),
             (Some(BodyFormat::Whole), body) => (Format::Whole, body),
             (Some(BodyFormat::MergePatch), body) => (Format::MergePatch, body),
             (Some(BodyFormat::JsonPatch), body) => (Format::JsonPatch, body),

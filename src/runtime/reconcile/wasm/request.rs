@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use kinfold_protocol::editing::decimals;
 use kinfold_protocol::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, OperationFault,
 };
@@ -233,6 +234,10 @@ fn execute_request(
             return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });
         }
     }
-    let view = view.filter(|_| request.render);
+    let mut view = view.filter(|_| request.render);
+    let is_document = module.exports.data_type.as_ref().is_some_and(|it| it.document.is_some());
+    if let Some(view) = view.as_mut().filter(|_| is_document && decimals::applies_to(request)) {
+        view.content_type = decimals::VIEW_CONTENT_TYPE.into();
+    }
     Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
 }

@@ -42,7 +42,7 @@ impl EntryFields<'_> {
             }
             EntryKind::Put => {
                 let (value, content_type) = self.put_value(table)?;
-                options()?.put(table, key, value, content_type.into())?
+                options()?.put(node, table, key, value, content_type.into())?
             }
             EntryKind::Delete => options()?.delete(key)?,
             EntryKind::Check => {
@@ -57,7 +57,7 @@ impl EntryFields<'_> {
             }
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
-                options()?.apply_operation(table, key, operation)?
+                options()?.apply_operation(node, table, key, operation, "")?
             }
         };
         Ok(NodeRequest::Strict(item(kind, attempt), precondition))

@@ -21,6 +21,7 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
+use crate::editing::decimals;
 use crate::editing::deletion::{removes_observed_contents, tombstone_media_type};
 use crate::effect::ModuleResponse;
 use crate::io::{Io, Job};
@@ -173,6 +174,11 @@ impl Group {
         // The module has received tombstones as empty states, if they record what they removed.
         let value = value.filter(|_| !inputs.is_absent() || !removes_observed_contents(table));
         let content_type = match &value {
+            Some(_)
+                if table.has_documents() && decimals::is_stored_in(&module_siblings(&inputs)) =>
+            {
+                decimals::STATE_CONTENT_TYPE.into()
+            }
             Some(value) => merged_content_type(&module_siblings(&inputs), value),
             None if unmerged.is_empty() => tombstone_media_type(cx.io, table, inputs.context()),
             None => Arc::from(""),

@@ -6,6 +6,7 @@
 //! new state. Only its result is logged. Writes that a module must validate use the same queues.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::ItemKey;
@@ -31,8 +32,8 @@ pub enum StateUpdate {
 pub struct OperationCall {
     pub key: ItemKey,
     pub update: StateUpdate,
-    /// The item's current state, or `None` if the item does not exist.
-    pub state: Option<Bytes>,
+    /// The item's current state and the media type of its value, or `None` if the item does not exist.
+    pub state: Option<(Bytes, Arc<str>)>,
     /// An id that is unique among the item's operations, and the cluster time in microseconds since
     /// the Unix epoch.
     pub id_and_timestamp: (u64, u64),
@@ -104,7 +105,9 @@ impl OperationQueues {
         }
         let call = OperationCall {
             update,
-            state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
+            state: item.map(|item| {
+                (item.state.as_ref().unwrap_or(&item.value).clone(), item.content_type.clone())
+            }),
             id_and_timestamp: (core.next_version().0, ctx.cluster_time_us),
             key: key.clone(),
         };

@@ -101,7 +101,7 @@ fn apply_counter_operation(call: &OperationCall, state_bytes: Option<usize>) -> 
         StateUpdate::Apply(operation) => parse_number(operation),
         StateUpdate::Migrate { .. } => 0,
     };
-    let sum = call.state.as_ref().map_or(0, parse_number) + operand;
+    let sum = call.state.as_ref().map_or(0, |(state, _)| parse_number(state)) + operand;
     if sum < 0 {
         OperationResult::Rejected { reason: "that would be below zero".into(), is_invalid: false }
     } else {

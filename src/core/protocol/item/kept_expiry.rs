@@ -1,0 +1,66 @@
+//! Finds the expiry time for a write with `expires=keep`.
+//!
+//! Guarantees: such a write never gives an existing item another expiry time. If the TTL of the
+//! version that its client read can no longer be found, the write is rejected: it would bring that
+//! value back with a new TTL, or with none.
+
+use kinfold_causality::context::Context;
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
+use kinfold_causality::incarnation::is_absent_context;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::Table;
+
+use super::rendering::merged_expiry;
+
+/// The expiry of a write that keeps the item's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeptExpiry {
+    /// The item exists, and expires at this time, which may be [`NEVER_EXPIRES_US`].
+    At(u64),
+    /// The write creates the item, which gets the table's default TTL.
+    NewItem,
+    /// The client must read the item again.
+    Unknown,
+}
+
+impl KeptExpiry {
+    /// Returns what a write keeps of the item `set` at `now_us`. `read` is the write's context.
+    pub fn of(table: &Table, set: &SiblingSet, read: &Context, now_us: u64) -> Self {
+        let has_read_writes = !read.is_empty() && !is_absent_context(read);
+        // The read of an expired item returns a context that is one microsecond newer than the item's.
+        let (read_us, stored_us) = (read.newest_us(), set.context().newest_us());
+        let has_expired = table.has_expired(set, now_us);
+        let expires_at_us = merged_expiry(table, set).map_or(NEVER_EXPIRES_US, |it| it.at_us);
+        let may_have_expired = has_expired || expires_at_us != NEVER_EXPIRES_US;
+        if may_have_expired && read_us == stored_us.saturating_add(1) {
+            return KeptExpiry::NewItem;
+        }
+        let lacks_read_version = read_us > stored_us;
+        if lacks_read_version || has_expired && has_read_writes {
+            return KeptExpiry::Unknown;
+        }
+        if has_expired {
+            return KeptExpiry::NewItem;
+        }
+        if !is_deleted(table, set) {
+            return KeptExpiry::At(expires_at_us);
+        }
+        let is_deletion_unread = set.siblings().any(|(dot, _)| !read.covers(dot));
+        let may_have_had_ttl = table.definition.expire_after.is_some()
+            || set.siblings().any(|(_, version)| version.expires.is_some());
+        if has_read_writes && is_deletion_unread && may_have_had_ttl {
+            KeptExpiry::Unknown
+        } else {
+            KeptExpiry::NewItem
+        }
+    }
+}
+
+/// Returns whether the item has no value, or a delete is its last write and wins.
+fn is_deleted(table: &Table, set: &SiblingSet) -> bool {
+    let last_write = set
+        .siblings()
+        .max_by_key(|(dot, version)| (version.written_at_us, version.effective_dot(*dot)));
+    set.is_absent()
+        || table.last_write_wins() && last_write.is_some_and(|(_, last)| last.is_tombstone())
+}
