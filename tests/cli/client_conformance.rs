@@ -80,6 +80,7 @@ fn item_to_json(item: &Item, expected: &Value) -> Value {
             json!({"siblings": values})
         }
         Found::Value(value) => match expected {
+            _ if expected.get("conflicts").is_some() => json!({"conflicts": item.conflicts}),
             _ if expected.get("text").is_some() => {
                 json!({"text": String::from_utf8_lossy(&value.bytes)})
             }
@@ -119,6 +120,17 @@ fn parse_index_query(args: &Value) -> IndexQuery {
         "end" => query.end(value),
         _ => query,
     })
+}
+
+fn parse_raw_request(args: &Value) -> Request {
+    let request =
+        Request::new(text(&args["method"]).parse().expect("a method"), text(&args["path"]));
+    match args.get("json") {
+        Some(body) => {
+            request.body(body.to_string()).content_type("application/json").expect("a type")
+        }
+        None => request,
+    }
 }
 
 fn union_with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
@@ -232,6 +244,7 @@ impl ConformanceRunner<'_> {
                 "expires" => request.expires(text(value)),
                 "if_absent" => request.if_absent(),
                 "if_match" => request.if_match(self.saved_context(value).etag()),
+                "context" => request.context(&self.saved_context(value)),
                 _ => request,
             }
         })
@@ -265,6 +278,24 @@ impl ConformanceRunner<'_> {
             Answer::Failed(problem) => json!(problem.code),
         });
         Ok(json!({"results": results.collect::<Vec<_>>()}))
+    }
+
+    async fn edit(&self, args: &Value) -> Result<Value, ClientError> {
+        let mut requests = args["meanwhile"].as_array().into_iter().flatten();
+        let change = |mut versions: Vec<serde_json::Map<String, Value>>| {
+            for request in requests.by_ref() {
+                let send = || self.cluster.client(0).send(parse_raw_request(request));
+                assert!(tokio::task::block_in_place(send).status.is_success(), "{request}");
+            }
+            let mut document = versions.pop().unwrap_or_default();
+            document.extend(args["set"].as_object().expect("fields").clone());
+            if let Some(name) = args["reverse"].as_str() {
+                document[name].as_array_mut().expect("an array").reverse();
+            }
+            document
+        };
+        self.client.table(text(&args["table"])).update(parse_key(args), change).await?;
+        Ok(Value::Null)
     }
 
     async fn history(&self, args: &Value) -> Result<Value, ClientError> {
@@ -330,6 +361,7 @@ impl ConformanceRunner<'_> {
             }
             "put" => {
                 let (bytes, media_type) = parse_value(args);
+                let media_type = args["content_type"].as_str().unwrap_or(media_type);
                 let put = self
                     .configure(table.put(parse_key(args), bytes).content_type(media_type), args);
                 if args["return_item"] == true {
@@ -350,6 +382,12 @@ impl ConformanceRunner<'_> {
                 };
                 let change = |versions| union_with_entry(versions, &entry);
                 json!({"json": table.update(parse_key(args), change).await?})
+            }
+            "edit" => self.edit(args).await?,
+            "clear" => {
+                let carts = self.client.carts(text(&args["table"]));
+                let read = self.saved_context(&args["context"]);
+                json!({"json": carts.clear(parse_key(args), Some(&read)).await?})
             }
             "conflicts" => {
                 let conflicts = table.conflicts(parse_key(args)).await?.into_iter();
@@ -407,12 +445,14 @@ impl ConformanceRunner<'_> {
                 json!({"reconciler": tables[&text(&args["table"])]["reconciler"]})
             }
             "request" => {
-                let method = text(&args["method"]).parse().expect("a method");
-                let mut request = Request::new(method, text(&args["path"]));
-                if let Some(body) = args.get("json") {
-                    request = request.body(body.to_string()).content_type("application/json")?;
+                let reply = self.client.send(parse_raw_request(args)).await?;
+                if expected["body"].is_string() {
+                    json!({"body": String::from_utf8_lossy(&reply.body)})
+                } else if expected["content_type"].is_string() {
+                    json!({"content_type": reply.header("content-type")})
+                } else {
+                    json!({"status": reply.status.as_u16()})
                 }
-                json!({"status": self.client.send(request).await?.status.as_u16()})
             }
             "send" => self.send(args).await?,
             "history" => self.history(args).await?,

@@ -23,6 +23,9 @@ class SyncCaller:
         call = getattr(self.client.counter(params["table"]), name)
         return int(await asyncio.to_thread(call, key, params[name], **options))
 
+    async def clear(self, table: str, key: Any, **options: Any) -> dict[str, int]:
+        return await asyncio.to_thread(self.client.cart(table).clear, key, **options)
+
     async def all(self, table: str, name: str, *values: Any, **options: Any) -> list[Any]:
         """Calls a method that returns an iterator, and collects its elements."""
         iterator = getattr(self.client.table(table), name)(*values, **options)
@@ -63,6 +66,9 @@ class AsyncCaller:
     async def count(self, params: dict[str, Any], name: str, key: Any, **options: Any) -> int:
         call = getattr(self.client.counter(params["table"]), name)
         return int(await call(key, params[name], **options))
+
+    async def clear(self, table: str, key: Any, **options: Any) -> dict[str, int]:
+        return await self.client.cart(table).clear(key, **options)
 
     async def all(self, table: str, name: str, *values: Any, **options: Any) -> list[Any]:
         iterator = getattr(self.client.table(table), name)(*values, **options)

@@ -13,7 +13,18 @@ import pytest
 from callers import Caller
 from cluster import REPOSITORY, Cluster
 
-from kinfold import Check, Delete, Get, Item, Operate, PreconditionFailed, Put, Rejected, Written
+from kinfold import (
+    Check,
+    Client,
+    Delete,
+    Get,
+    Item,
+    Operate,
+    PreconditionFailed,
+    Put,
+    Rejected,
+    Written,
+)
 from kinfold.keys import part
 from kinfold.times import parse_timestamp
 
@@ -146,7 +157,11 @@ class CaseRunner:
                 return f"expected a version after {name}, got {result!r}"
         result = result.item if isinstance(result, PreconditionFailed) else result
         if isinstance(result, Item):
-            result = {"versions": result.versions, "expires": result.expires}
+            result = {
+                "versions": result.versions,
+                "expires": result.expires,
+                "conflicts": result.conflicts,
+            }
         if isinstance(result, Written):
             result = {"warning": result.warning.split(":")[0]}
         return differences(expected, result)
@@ -161,6 +176,28 @@ class CaseRunner:
             **({"expires": params["expires"]} if "expires" in params else {}),
         )
         return {"versions": [written]}
+
+    async def _edit(self, params: dict[str, Any]) -> None:
+        requests = list(params.get("meanwhile", []))
+
+        def change(document: dict[str, Any] | None) -> dict[str, Any]:
+            with Client(self._cluster.endpoints) as other:
+                for request in requests:
+                    response = other.request(
+                        request["method"], request["path"], request.get("json")
+                    )
+                    assert response.status < 300, response
+            requests.clear()
+            changed: dict[str, Any] = (document or {}) | params["set"]
+            if name := params.get("reverse"):
+                changed[name] = changed[name][::-1]
+            return changed
+
+        await self._caller.call(params["table"], "update", key(params), change)
+
+    async def _clear(self, params: dict[str, Any]) -> Any:
+        cart = await self._caller.clear(params["table"], key(params), **self._options(params))
+        return {"versions": [cart]}
 
     async def _operate(self, params: dict[str, Any]) -> Any:
         return await self._call("operate", params, params["operation"])
@@ -231,7 +268,12 @@ class CaseRunner:
 
     async def _request(self, params: dict[str, Any]) -> Any:
         values = params["method"], params["path"], params.get("json")
-        return {"status": (await self._caller.call_client("request", *values)).status}
+        response = await self._caller.call_client("request", *values)
+        return {
+            "status": response.status,
+            "body": response.body.decode(errors="replace"),
+            "content_type": response.headers.get("content-type"),
+        }
 
     async def _send(self, params: dict[str, Any]) -> Any:
         requests = [self._parse_request(request) for request in params["requests"]]

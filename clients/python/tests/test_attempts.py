@@ -196,14 +196,14 @@ def test_resend_on_closed_pooled_connection_counts_as_attempt(caller: type[Calle
         assert server.attempts == ["1", "1", "2", None]
 
 
-def test_index_warning_is_logged_once_and_keeps_attempt_headers(
+def test_index_warning_is_logged_for_each_call_and_keeps_attempt_headers(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     simulation = Simulation("a")
     for _ in range(3):
         simulation.send(FRESH_PUT, [response(204, kinfold_warning="not_indexed: not JSON")])
     assert all(simulation.attempt_headers)
-    assert caplog.messages == ["not_indexed: not JSON"]
+    assert caplog.messages == ["not_indexed: not JSON"] * 3
 
 
 def test_raw_write_fails_over_only_if_unsent() -> None:

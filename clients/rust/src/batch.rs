@@ -260,6 +260,12 @@ impl Client {
                                 {
                                     self.send_individually(request).await?
                                 }
+                                BatchResult::Failed(problem) if request.verb != "get" => {
+                                    // An earlier attempt may have been stored.
+                                    let may_be_stored = matches!(&responses[*index],
+                                        Some(BatchResult::Failed(earlier)) if earlier.may_be_stored());
+                                    BatchResult::Failed(problem.with_write_outcome(may_be_stored))
+                                }
                                 response => response,
                             });
                         }
@@ -312,7 +318,7 @@ impl Client {
         if !reply.status.is_success() && reply.problem().code != "batch_incomplete" {
             return Ok(Err(reply));
         }
-        self.log_first_warning(&reply);
+        reply.log_write_warning();
         let results = parse_responses(&reply, chunk.iter().map(|(_, request, _)| *request))?;
         if let Some(endpoint_index) = outcome.served_by {
             let (health, now) = (&self.inner.health, Instant::now());
@@ -462,7 +468,8 @@ impl BatchRequest {
             )));
         }
         let is_absent = parsed.status == 404 && problem.code == "not_found";
-        if !is_absent && !(200..=300).contains(&parsed.status) {
+        let found_nothing = is_absent && matches!(self.verb, "get" | "delete");
+        if !found_nothing && !(200..=300).contains(&parsed.status) {
             return Ok(BatchResult::Failed(problem));
         }
         Ok(match self.verb {

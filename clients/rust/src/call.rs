@@ -76,7 +76,7 @@ impl<T> Call<T> {
     }
 
     /// Sets when the item expires: a TTL such as `30d`, a time such as `2027-01-31T12:00:00Z`, or
-    /// `never`. Overrides the table's default.
+    /// `never`. Overrides the table's default. With `keep`, an existing item keeps its own.
     pub fn expires(self, expiry: &str) -> Self {
         self.parameter("expires", expiry)
     }
@@ -215,7 +215,14 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
                 IdempotencyKeySource::Caller
             };
             let outcome = self.client.run_attempts(&request, true).await;
-            let result = outcome.result.inspect(|reply| self.client.log_first_warning(reply));
+            let result = outcome.result.inspect(Reply::log_write_warning).and_then(|reply| {
+                // Only a read or a delete may find no item. For any other request, 404 is a rejection.
+                let may_find_nothing = matches!(request.method, Method::GET | Method::DELETE);
+                if reply.status == StatusCode::NOT_FOUND && !may_find_nothing {
+                    return Err(ClientError::Refused(reply.problem()));
+                }
+                Ok(reply)
+            });
             result.and_then(self.parse_reply).map_err(|error| match error {
                 ClientError::Refused(problem) => {
                     ClientError::Refused(problem.with_write_outcome(outcome.may_be_stored))

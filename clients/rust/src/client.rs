@@ -51,8 +51,6 @@ pub(crate) struct ClientState {
     preferred_endpoint: AtomicUsize,
     /// Whether the initial health probe of the endpoints has run.
     pub(crate) has_probed: AtomicBool,
-    /// Whether a warning about a write was logged. Logging every one could flood the log.
-    has_logged_warning: AtomicBool,
     pub(crate) ring: RingCache,
     pub(crate) health: EndpointHealth,
     pub(crate) cluster_time: ClusterTime,
@@ -98,7 +96,6 @@ impl Client {
                 endpoints,
                 preferred_endpoint: AtomicUsize::new(0),
                 has_probed: AtomicBool::new(false),
-                has_logged_warning: AtomicBool::new(false),
                 ring: RingCache::default(),
                 health: EndpointHealth::new(count),
                 cluster_time: ClusterTime::new(count),
@@ -170,15 +167,6 @@ impl Client {
         let latest = inner.preferred_endpoint.load(Ordering::Relaxed);
         let mut candidates = (latest..inner.endpoints.len()).chain(0..latest);
         candidates.find(|index| inner.health.demoted_at(*index).is_none()).unwrap_or(latest)
-    }
-
-    /// Logs the response's warning about a write, if it is the first that this client receives.
-    pub(crate) fn log_first_warning(&self, reply: &Reply) {
-        if let Some(warning) = reply.write_warning()
-            && !self.inner.has_logged_warning.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!("{warning}");
-        }
     }
 
     /// Makes the given endpoint the first choice for later requests.

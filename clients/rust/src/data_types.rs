@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use hyper::StatusCode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::{Client, ClientError, Context, Item, Key, Table};
+use crate::{Client, ClientError, Context, Found, Item, Key, Problem, Table};
 
 /// The contents of a shopping cart: quantity by product.
 pub type Quantities = BTreeMap<String, u64>;
@@ -55,9 +56,20 @@ impl Client {
 
 /// Parses the item's JSON value, or returns the default if the item does not exist.
 fn value_or_default<T: DeserializeOwned + Default>(item: &Item) -> Result<T, ClientError> {
-    match item.values().next() {
-        Some(value) => value.json(),
-        None => Ok(T::default()),
+    match &item.found {
+        Found::Value(value) => value.json(),
+        Found::Absent => Ok(T::default()),
+        Found::Siblings(siblings) => {
+            let detail = format!(
+                "the item has {} unmerged siblings; check the table's reconciler, and explain() the read",
+                siblings.len()
+            );
+            Err(ClientError::Refused(Problem::new(
+                StatusCode::MULTIPLE_CHOICES,
+                "unmerged",
+                detail,
+            )))
+        }
     }
 }
 
@@ -81,6 +93,11 @@ async fn clear<T: DeserializeOwned + Default>(
         Some(context) => table.operate(key, CLEAR).context(context).await?,
         None => table.operate(key, CLEAR).await?,
     };
+    let warning = item.context().warning().and_then(|text| text.strip_prefix("not_deleted: "));
+    if let Some(kept) = warning.filter(|text| !text.starts_with("unconfirmed")) {
+        let detail = format!("the clear is stored, but {kept}");
+        return Err(ClientError::Refused(Problem::new(StatusCode::OK, "not_deleted", detail)));
+    }
     value_or_default(&item)
 }
 
@@ -120,7 +137,7 @@ impl Carts {
     }
 
     /// Removes all products, or with a `context` only those that its read returned. Returns what
-    /// remains.
+    /// remains. Fails with the code `not_deleted` if the cart may have kept a quantity that was read.
     pub async fn clear(
         &self,
         key: impl Into<Key>,

@@ -1,8 +1,8 @@
 //! HTTP header names shared by nodes and clients.
 
 pub use kinfold_net::headers::{
-    ATTEMPT, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, PREFER, RECONCILE_ERROR, RECONCILER, REQUEST_ID,
-    SENT, SIBLINGS, VERSION, WARNING, is_json,
+    ATTEMPT, CONFLICTS, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, PREFER, RECONCILE_ERROR, RECONCILER,
+    REQUEST_ID, SENT, SIBLINGS, VERSION, WARNING, is_json,
 };
 
 /// Returns true if a `Kinfold-Warning` value is about the effect of a write.

@@ -8,7 +8,7 @@ use hyper::header::{CONTENT_TYPE, ETAG};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 
-use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, VERSION};
+use crate::headers::{CONFLICTS, CONTEXT, EXPIRES, SIBLINGS, VERSION};
 use crate::{ClientError, Problem, Reply};
 
 /// A causal context: the versions of an item that a client has seen. A write with this context
@@ -97,6 +97,9 @@ pub struct Item {
     pub found: Found,
     /// The item's expiry time (RFC 3339), if it has one.
     pub expires: Option<String>,
+    /// The number of a JSON document's conflicts, which [`Table::conflicts`](crate::Table::conflicts)
+    /// lists.
+    pub conflicts: u32,
     pub(crate) context: Context,
 }
 
@@ -194,7 +197,13 @@ impl Item {
             _ => return Err(ClientError::Refused(reply.problem())),
         };
         let expires = reply.header(EXPIRES.as_str()).map(str::to_owned);
-        Ok(Item { found, expires, context: Context::from_reply(&reply) })
+        let conflicts = reply.header(CONFLICTS.as_str()).and_then(|count| count.parse().ok());
+        Ok(Item {
+            found,
+            expires,
+            conflicts: conflicts.unwrap_or(0),
+            context: Context::from_reply(&reply),
+        })
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct ItemJson {
     value_base64: Option<String>,
     content_type: String,
     conflict: Option<Vec<ItemJson>>,
+    /// The number of a JSON document's conflicts.
+    conflicts: u32,
     context: Option<String>,
     pub etag: String,
     /// The item version. Strict tables only.
@@ -116,7 +118,12 @@ impl ItemJson {
             }
             None => self.value()?.map_or(Found::Absent, Found::Value),
         };
-        Ok(Item { found, expires: self.expires.clone(), context: self.context() })
+        Ok(Item {
+            found,
+            expires: self.expires.clone(),
+            conflicts: self.conflicts,
+            context: self.context(),
+        })
     }
 
     pub fn context(&self) -> Context {

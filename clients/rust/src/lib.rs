@@ -37,6 +37,7 @@ mod retry_policy;
 mod ring;
 #[doc(hidden)]
 pub mod simulated;
+mod stored_numbers;
 mod table;
 mod transactions;
 mod update;

@@ -45,12 +45,17 @@ struct CurrentItem {
 impl Problem {
     /// Creates a client-side `bad_request` error in the same form as a node's.
     pub(crate) fn bad_request(detail: &str) -> Self {
-        Problem {
-            status: StatusCode::BAD_REQUEST.as_u16(),
-            code: "bad_request".to_owned(),
-            detail: detail.to_owned(),
-            ..Problem::default()
-        }
+        Problem::new(StatusCode::BAD_REQUEST, "bad_request", detail.to_owned())
+    }
+
+    /// Creates an error that the client has found, in the same form as a node's.
+    pub(crate) fn new(status: StatusCode, code: &str, detail: String) -> Self {
+        Problem { status: status.as_u16(), code: code.to_owned(), detail, ..Problem::default() }
+    }
+
+    /// Records that no write was applied.
+    pub(crate) fn with_nothing_stored(self) -> Self {
+        Problem { stored: "no".to_owned(), ..self }
     }
 
     /// Creates a `precondition_failed` error for an item with the current state `context`.
@@ -149,6 +154,13 @@ impl Reply {
         self.warnings().find(|warning| is_write_warning(warning.as_bytes()))
     }
 
+    /// Logs the warning about a write, for callers whose result has no place for it.
+    pub(crate) fn log_write_warning(&self) {
+        if let Some(warning) = self.write_warning() {
+            tracing::warn!("{warning}");
+        }
+    }
+
     /// Parses a successful response as JSON. Fails with the problem of any other response.
     pub(crate) fn success_json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, ClientError> {
         if self.status.is_success() {
@@ -189,6 +201,7 @@ impl Reply {
             None => context.etag().is_empty().then(|| Item {
                 found: Found::Absent,
                 expires: None,
+                conflicts: 0,
                 context: context.clone(),
             }),
         };

@@ -8,8 +8,8 @@ use crate::cluster_time::ClockReading;
 use crate::simulated;
 
 pub fn now() -> SystemTime {
-    // Reading the clock directly is safe here: it only affects idle timeouts, update retries and
-    // clock jump detection.
+    // Reading the clock directly is safe here: it only affects idle timeouts and clock
+    // jump detection.
     #[allow(clippy::disallowed_methods)]
     simulated::host().map_or_else(SystemTime::now, |host| host.now())
 }

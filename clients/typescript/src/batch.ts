@@ -222,7 +222,8 @@ export function parseResult(
   const { context, etag, version, warning } = metadata;
   const status = item.number("status") ?? 0;
   const code = item.text("code") ?? "";
-  if (status > 300 && !isAbsent(status, { code })) {
+  const foundNothing = ("get" in request || "delete" in request) && isAbsent(status, { code });
+  if (status > 300 && !foundNothing) {
     const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Rejected, isUncertain];
     const detail = item.text("detail") ?? "";
     const error = new ErrorType(status, code, detail, mayBeStored, argumentsOf(request).table);

@@ -1,5 +1,6 @@
 // Handles to tables of the built-in data types. Concurrent operations are merged.
 
+import { Rejected } from "./errors.js";
 import type { Key } from "./keys.js";
 import {
   type ConditionalOperateOptions,
@@ -8,6 +9,7 @@ import {
   type GetOptions,
 } from "./options.js";
 import type { Table } from "./table.js";
+import type { Written } from "./written.js";
 
 class DataType<T> {
   /** The underlying table, for lower-level access such as causal contexts. */
@@ -25,9 +27,10 @@ class DataType<T> {
     return (await this.table.get(key, options)).value ?? this.#empty();
   }
 
-  /** Deletes the item. A concurrent operation keeps it, and all of a counter's value. */
-  async delete(key: Key, options?: DeleteOptions): Promise<void> {
-    await this.table.delete(key, options);
+  /** Deletes the item. A concurrent operation keeps it, and all of a counter's value. The result's
+   * `warning` then starts with `not_deleted`. */
+  delete(key: Key, options?: DeleteOptions): Promise<Written> {
+    return this.table.delete(key, { ...options, version: true });
   }
 
   protected async operate(
@@ -37,13 +40,25 @@ class DataType<T> {
   ): Promise<T> {
     // Override an untyped caller's `minimal`, because an omitted value would look like an empty one.
     const item = await this.table.operate(key, operation, { ...options, minimal: false });
+    // Only a clear can have this warning.
+    const [, kept] = /^not_deleted: (?!unconfirmed)(.*)/.exec(item.warning ?? "") ?? [];
+    if (kept) {
+      throw new Rejected(
+        200,
+        "not_deleted",
+        `the clear is stored, but ${kept}`,
+        true,
+        this.table.name,
+      );
+    }
     return item.value ?? this.#empty();
   }
 }
 
 class Collection<T> extends DataType<T> {
   /** Removes all contents, or with a `context` only those that its read returned. Returns what
-   * remains. */
+   * remains.
+   * @throws Rejected with the code `not_deleted` if a cart may have kept a quantity that was read. */
   async clear(key: Key, options: ConditionalOperateOptions = {}): Promise<T> {
     const { context, quorum, signal, timeoutMs } = options;
     // An empty context covers no writes. Omitting it would remove unread contents.

@@ -23,6 +23,7 @@ interface ItemMetadata {
   /** The reason why the reconciler failed to merge the siblings, if any. */
   reason: string;
   warning?: string | undefined;
+  conflicts?: number | undefined;
 }
 
 /** The result of reading an item, which may not exist. */
@@ -43,8 +44,10 @@ export class Item<T> {
   readonly version: number | undefined;
   /** The value's content type. Empty unless the item has exactly one sibling. */
   readonly contentType: string;
-  /** Starts with `not_indexed` if the write stored a value that the table's indexes omit. */
+  /** The warning about the write that returned this item; see `Written.warning`. */
   readonly warning: string | undefined;
+  /** The number of a JSON document's conflicts, which `Table.conflicts` lists. */
+  readonly conflicts: number;
   readonly #siblings: readonly RawSibling[];
   readonly #reason: string;
 
@@ -59,6 +62,7 @@ export class Item<T> {
     this.version = metadata.version;
     this.contentType = (siblings.length === 1 && siblings[0]?.contentType) || "";
     this.warning = metadata.warning;
+    this.conflicts = metadata.conflicts ?? 0;
     this.#siblings = siblings;
     this.#reason = metadata.reason;
   }
@@ -81,10 +85,11 @@ export class Item<T> {
     return this.#siblings[0] && toText(this.#siblings[0].body);
   }
 
-  /** The text of each sibling that may be JSON.
+  /** The text of each sibling that was parsed as JSON, other than a string.
    * @internal */
   get rawTexts(): string[] {
-    const isParsed = (index: number) => !(this.versions[index] instanceof Uint8Array);
+    const isParsed = (index: number) =>
+      !(this.versions[index] instanceof Uint8Array) && typeof this.versions[index] !== "string";
     return this.#siblings.filter((_, index) => isParsed(index)).map(({ body }) => toText(body));
   }
 
@@ -215,6 +220,7 @@ export class JsonItem {
       version: this.number("version"),
       reason: this.text("reason") ?? "",
       warning: this.text("warning"),
+      conflicts: this.number("conflicts"),
     };
   }
 }
@@ -238,6 +244,7 @@ export function parseItem<T>(reply: Reply, table: string, unmerged = false): Ite
     version: parseVersion(headers),
     reason: header("kinfold-reconcile-error"),
     warning: writeWarning(headers),
+    conflicts: Number(header("kinfold-conflicts")),
   });
 }
 

@@ -70,7 +70,6 @@ export class Nodes {
   /** A token bucket that limits hedged requests. */
   readonly hedgeBudget = new HedgeBudget();
   readonly suspendDetector: SuspendDetector;
-  #hasLoggedWarning = false;
   readonly #time: ClusterTime;
   #lastResponseAt = Number.NEGATIVE_INFINITY;
   #roundRobin = 0;
@@ -161,9 +160,7 @@ export class Nodes {
     this.#time.observe(endpoint.url, headers.get("date"));
     const warning = writeWarning(headers);
     if (warning) {
-      // Logging every such write could flood the log.
-      if (!this.#hasLoggedWarning) console.warn(`kinfold: ${warning}`);
-      this.#hasLoggedWarning = true;
+      console.warn(`kinfold: ${warning}`);
     } else if (headers.has("kinfold-warning")) {
       endpoint.legacyUntil = this.#clock() + LEGACY_NODE_TTL_MS;
     }

@@ -4,7 +4,7 @@ import type { Item } from "./items.js";
 
 /** A replica count: a number, "quorum" (a majority) or "all". */
 export type Copies = number | "quorum" | "all";
-/** An expiry time, a TTL such as "30d", or "never". */
+/** An expiry time, a TTL such as "30d", or "never". With "keep", an existing item keeps its own. */
 export type Ends = Date | string;
 
 export interface CallOptions {
@@ -61,7 +61,8 @@ export interface Conditions {
   ifMatch?: string | { readonly etag: string } | undefined;
   /** Requires that the item does not exist. */
   ifAbsent?: true | undefined;
-  /** Returns the new version and ETag, as a conditional write does, without adding a condition. */
+  /** Returns the new version, the ETag and any warning, as a conditional write does, without adding
+   * a condition. */
   version?: true | undefined;
 }
 

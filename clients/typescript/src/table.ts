@@ -41,7 +41,7 @@ import {
 } from "./options.js";
 import { type Page, type PageOptions, page } from "./pages.js";
 import { errorFromReply, jsonBody, type Reply, SORT_KEY_HINT } from "./replies.js";
-import { checkNothingRounded, encode, JSON_TYPE, toJson } from "./values.js";
+import { type Encoded, encode, encodeUpdate, JSON_TYPE, toJson } from "./values.js";
 import { parseWriteResult, type Written } from "./written.js";
 import { createToken, type YjsAccess, type YjsTokenOptions } from "./yjs.js";
 
@@ -53,8 +53,6 @@ const MAX_STRICT_UPDATE_ATTEMPTS = 100;
 /** Maximum random delay between update attempts, to spread out competing writers. The delays add up
  * to more than the one second for which an expired item can remain visible. */
 export const MAX_UPDATE_BACKOFF_MS = 400;
-/** Assumed bound on the clock skew between client and server. */
-const MAX_CLOCK_SKEW_MS = 60_000;
 
 export interface UpdateOptions<T> extends Omit<PutOptions, "context" | "idempotencyKey"> {
   /** Merges the values of concurrent writes (siblings) into one. */
@@ -159,7 +157,12 @@ export class Table<T = unknown> {
     return parseItem(await this.#put(key, value, options, "return=representation"), this.name);
   }
 
-  #put(key: Key, value: T, options: PutOptions & Conditions, prefer?: string): Promise<Reply> {
+  #put(
+    key: Key,
+    value: unknown,
+    options: PutOptions & Conditions,
+    prefer?: string,
+  ): Promise<Reply> {
     checkOptionNames(options, { ...PUT, ...CONDITIONS });
     const { expires, w, quorum, timeoutMs, signal } = options;
     if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
@@ -212,11 +215,12 @@ export class Table<T = unknown> {
    * In an `lww` table, concurrent updates can overwrite each other. Use a table without a
    * reconciler, or `json`, which merges by field, to avoid lost updates.
    *
-   * The item keeps its expiry time unless `expires` is given.
+   * The item keeps its expiry time unless `expires` is given, and the numbers that `change` leaves
+   * alone keep their digits.
    *
    * @param change Receives undefined if the item does not exist. May be called more than once.
    * @throws Conflict if the item has siblings and `fold` is not given.
-   * @throws TypeError if the new value has a stored number that JavaScript has rounded. */
+   * @throws TypeError if a number could stand for several stored ones that JavaScript has rounded. */
   async update(
     key: Key,
     change: (value: T | undefined) => T | Promise<T>,
@@ -232,24 +236,43 @@ export class Table<T = unknown> {
       const item = await this.get(key, { quorum, timeoutMs, signal });
       const skipMerge = item.versions.length < 2 || fold === undefined;
       const value = await change(skipMerge ? item.value : await fold([...item.versions]));
-      checkNothingRounded(item.rawTexts, value);
-      const expires = putOptions.expires ?? preservedExpiry(item);
+      if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
+      const { body, contentType } = encodeUpdate(value, item, putOptions.contentType);
       try {
-        await this.put(key, value, { ...putOptions, expires, context: item.context });
+        await this.#replace(key, item, body, { ...putOptions, contentType });
         return value;
       } catch (error) {
         const code = error instanceof Rejected ? error.code : "";
         // The edit of a text or list is stored, and the caller needs no new context.
         if (code === "stored_before") return value;
-        const isRetryable =
-          code === "too_many_siblings" ||
-          code === "version_too_old" ||
-          (code === "bad_request" && putOptions.expires === undefined && mayHaveExpired(item));
+        const isRetryable = code === "too_many_siblings" || code === "version_too_old";
         const limit = isRetryable ? MAX_UPDATE_ATTEMPTS : 0;
         if (tries >= (code === "precondition_failed" ? MAX_STRICT_UPDATE_ATTEMPTS : limit))
           throw error;
       }
       await pause(Math.random() * MAX_UPDATE_BACKOFF_MS, signal);
+    }
+  }
+
+  /** Writes the new body of an item that was read. By default, it keeps its expiry time. */
+  async #replace(
+    key: Key,
+    item: Item<T>,
+    body: Encoded["body"],
+    options: PutOptions,
+  ): Promise<void> {
+    const put = async (expires: PutOptions["expires"]) => {
+      const reply = await this.#put(key, body, { ...options, expires, context: item.context });
+      parseWriteResult(reply, this.name);
+    };
+    if (options.expires !== undefined) return put(options.expires);
+    try {
+      await put("keep");
+    } catch (error) {
+      // Nodes before 0.8 reject `keep`.
+      if (!(error instanceof Rejected) || error.code !== "bad_request" || error.mayBeStored)
+        throw error;
+      await put(item.exists ? (item.rawExpiry ?? "never") : undefined);
     }
   }
 
@@ -374,6 +397,10 @@ export class Table<T = unknown> {
     const path = itemPath(this.name, key) + request.path;
     const routingKey = [this.name, partitionKey(key)] as const;
     const reply = await this.#delivery.send({ ...request, path, routingKey });
+    // Only a read or a delete may find no item. For any other request, 404 is a rejection.
+    if (reply.status === 404 && request.method !== "GET" && request.method !== "DELETE") {
+      throw errorFromReply(reply, this.name);
+    }
     // Every response for an existing item includes a causal context.
     if (reply.status <= 300 && !reply.headers.has("kinfold-context")) {
       if (!("cursor" in jsonBody(reply))) throw errorFromReply(reply, this.name);
@@ -390,16 +417,4 @@ export class Table<T = unknown> {
 function writeReturnValue(options: Conditions, written: Written): string | Written {
   const { ifMatch, ifAbsent, version } = options;
   return (ifMatch ?? ifAbsent ?? version) ? written : written.context;
-}
-
-/** Returns the `expires` value that preserves an item's expiry time, or undefined for a new item so
- * that the table's default TTL applies. */
-function preservedExpiry(item: Item<unknown>): string | undefined {
-  return item.exists ? (item.rawExpiry ?? "never") : undefined;
-}
-
-/** Returns whether the item may have expired, allowing for clock skew. If so, a write with its
- * expiry time is rejected and the next read finds no item. */
-function mayHaveExpired({ expires }: Item<unknown>): boolean {
-  return expires !== undefined && expires.getTime() - Date.now() < MAX_CLOCK_SKEW_MS;
 }

@@ -14,7 +14,7 @@ import {
   requestFields,
   type TransactionRequest,
 } from "./batch.js";
-import { toText } from "./bytes.js";
+import { toBase64, toBytes, toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { PreconditionFailed, Rejected } from "./errors.js";
 import type { Item } from "./items.js";
@@ -28,8 +28,9 @@ import {
   writeHeaders,
 } from "./options.js";
 import { errorFromReply, jsonBody, type Reply } from "./replies.js";
+import { restoreNumbers } from "./storednumbers.js";
 import { Table } from "./table.js";
-import { JSON_TYPE, toJson } from "./values.js";
+import { isJson, JSON_TYPE, toJson } from "./values.js";
 import type { Written } from "./written.js";
 
 /** Maximum number of times that a transaction function runs. */
@@ -132,6 +133,15 @@ export class Transaction {
     const { table, key } = argumentsOf(request);
     const access = this.#access(table, key);
     if (access.write) throw new TypeError("cannot write an item twice in one transaction");
+    const { value, content_type: contentType } = entry.fields;
+    if (access.read && value !== undefined && isJson(String(contentType))) {
+      // The numbers that the caller has left alone keep their digits, which needs a raw body.
+      const json = toJson(value);
+      const exact = restoreNumbers(json, access.read.rawTexts);
+      if (exact !== json) {
+        Object.assign(entry.fields, { value: undefined, value_base64: toBase64(toBytes(exact)) });
+      }
+    }
     access.write = entry;
     return {
       get result() {

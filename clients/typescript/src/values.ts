@@ -1,6 +1,8 @@
 // Conversion between JavaScript values and bytes with a content type.
 
-import { toExactText } from "./bytes.js";
+import { toExactText, toText } from "./bytes.js";
+import type { Item } from "./items.js";
+import { restoreNumbers } from "./storednumbers.js";
 
 export const JSON_TYPE = "application/json";
 const TEXT_TYPE = "text/plain; charset=utf-8";
@@ -48,39 +50,24 @@ export function decode(body: string | Uint8Array, contentType: string): unknown 
   return text !== undefined && mediaType(contentType).startsWith("text/") ? text : body;
 }
 
-/** Matches a string, or captures a number, in JSON text. */
-const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|(-?\d[\d.e+-]*)/gi;
-
-function* numbersIn(json: string): Generator<string> {
-  for (const [, number] of json.matchAll(STRING_OR_NUMBER)) if (number) yield number;
+/** Encodes the new value of an item that was read. Unchanged numbers keep their digits. Without a
+ * `contentType`, a value of the same kind keeps the item's. */
+export function encodeUpdate(value: unknown, item: Item<unknown>, contentType?: string): Encoded {
+  const storedType = item.contentType;
+  const keepsKind = item.versions.length === 1 && kindOf(value) === kindOf(item.versions[0]);
+  if (contentType === undefined && keepsKind && isJson(storedType) && typeof value === "string") {
+    return { body: toJson(value), contentType: storedType };
+  }
+  const isVerbatim = kindOf(value) !== "json";
+  const keepsType = isJson(storedType) || (isVerbatim && mediaType(storedType) !== FORM_TYPE);
+  const encoded = encode(value, contentType ?? (keepsKind && keepsType ? storedType : undefined));
+  if (isVerbatim) return encoded;
+  return { ...encoded, body: restoreNumbers(toText(encoded.body), item.rawTexts) };
 }
 
-/** Returns the digits of a JSON number without its leading and trailing zeros. */
-const significantDigits = (number: string) =>
-  number
-    .replace(/e.*|\D/gi, "")
-    .replace(/^0+/, "")
-    .match(/^.*[1-9]/)?.[0] ?? "";
-
-/** Throws if `value` has a number that was rounded when one of the JSON `texts` was parsed. */
-export function checkNothingRounded(texts: readonly string[], value: unknown): void {
-  const rounded = new Map<number, string>();
-  // Shorter numbers are exact, unless they are tiny.
-  for (const text of texts.filter((text) => /[\d.]{16}|e-\d{3}/i.test(text))) {
-    for (const number of numbersIn(text)) {
-      const isExact = significantDigits(number) === significantDigits(String(Number(number)));
-      if (!isExact) rounded.set(Number(number), number);
-    }
-  }
-  if (rounded.size === 0 || typeof value === "string" || value instanceof Uint8Array) return;
-  for (const number of numbersIn(toJson(value))) {
-    const original = rounded.get(Number(number));
-    if (original === undefined) continue;
-    throw new TypeError(
-      `JavaScript would change the stored number ${original} to ${number}, so nothing was ` +
-        "written: edit the item's `text`, and put() it with the item's `context`",
-    );
-  }
+function kindOf(value: unknown): "text" | "bytes" | "json" {
+  if (typeof value === "string") return "text";
+  return value instanceof Uint8Array ? "bytes" : "json";
 }
 
 /** Serializes a value as JSON. Throws where `JSON.stringify` would silently lose data. */

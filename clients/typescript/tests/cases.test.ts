@@ -35,19 +35,20 @@ interface Call {
   if_match?: string;
   keep?: string;
   add?: string | number;
-  set?: number;
+  set?: number | object;
+  meanwhile?: Call[];
   min?: number;
   page?: number;
   prefix?: string;
   start?: string;
   end?: string;
-  reverse?: boolean;
+  reverse?: boolean | string;
   puts?: number;
   gets?: string[];
   return_item?: true;
   index?: string;
   value?: string | number | boolean;
-  method?: "GET" | "POST" | "DELETE";
+  method?: "GET" | "PUT" | "PATCH" | "POST" | "DELETE";
   path?: string;
   via?: "batch" | "atomic_batch" | "transact";
   reads?: Call[];
@@ -64,6 +65,9 @@ interface Expectation {
   absent?: boolean;
   siblings?: unknown[];
   entries?: number;
+  conflicts?: number;
+  body?: string;
+  content_type?: string;
   sort_keys?: string[];
   count?: number;
   written?: number;
@@ -77,6 +81,8 @@ type Verb =
   | "put"
   | "delete"
   | "update"
+  | "edit"
+  | "clear"
   | "operate"
   | "count"
   | "list"
@@ -285,6 +291,7 @@ async function run(step: Step, suffix: string): Promise<unknown> {
       if (!item) return "unchanged";
       const { versions, expires } = keep(item, call, step.gives);
       if (step.gives?.expires !== undefined) return expires?.getTime();
+      if (step.gives?.conflicts !== undefined) return item.conflicts;
       return actual(versions, step.gives);
     }
     case "put": {
@@ -308,6 +315,10 @@ async function run(step: Step, suffix: string): Promise<unknown> {
         fold: union,
         expires,
       });
+    case "edit":
+      return edit(call);
+    case "clear":
+      return client.cart(call.table).clear(keyIn(call), optionsIn(call));
     case "conflicts":
       return table.conflicts(keyIn(call));
     case "patch":
@@ -319,7 +330,7 @@ async function run(step: Step, suffix: string): Promise<unknown> {
       const counter = client.counter(call.table);
       const { set, add, min } = call;
       if (set === undefined) return counter.add(keyIn(call), Number(add));
-      return counter.set(keyIn(call), set, { min });
+      return counter.set(keyIn(call), Number(set), { min });
     }
     case "explain":
       return (await table.explain(keyIn(call))).status;
@@ -338,9 +349,11 @@ async function run(step: Step, suffix: string): Promise<unknown> {
     }
     case "tables":
       return (await client.tables())[call.table]?.reconciler;
-    case "request":
-      return (await client.request(call.method ?? "GET", call.path ?? "", { body: call.json }))
-        .status;
+    case "request": {
+      const { status, headers, body } = await request(call);
+      if (step.gives?.body) return Buffer.from(body).toString();
+      return step.gives?.content_type ? headers.get("content-type") : status;
+    }
     case "history":
       return history(call);
     case "send":
@@ -353,6 +366,20 @@ async function run(step: Step, suffix: string): Promise<unknown> {
     case "changes":
       return changes(call.table, step.gives);
   }
+}
+
+function request({ method = "GET", path = "", json }: Call) {
+  return client.request(method, path, { body: json });
+}
+
+function edit(call: Call): Promise<unknown> {
+  const requests = [...(call.meanwhile ?? [])];
+  return client.table<Record<string, unknown>>(call.table).update(keyIn(call), async (document) => {
+    for (const other of requests.splice(0)) assert.ok((await request(other)).status < 300);
+    const changed: Record<string, unknown> = { ...document, ...(call.set as object) };
+    if (typeof call.reverse === "string") (changed[call.reverse] as unknown[]).reverse();
+    return changed;
+  });
 }
 
 function actual(versions: readonly unknown[], gives: Expectation = {}): unknown {

@@ -32,19 +32,47 @@ test("errors explain whether the table has sort keys", async () => {
   await assert.rejects(client.table("sorted").put("a", 1), /pass \[partition key, sort key\]/);
 });
 
-test("update does not write back a rounded number", async () => {
-  const table = client.table<Record<string, unknown>>("plain");
-  const put = (key: string, text: string) =>
-    client.table("plain").put(key, text, { contentType: "application/json" });
-  for (const number of ["9007199254740993", "-0.12345678901234567890123"]) {
-    await put(number, `{"id":${number}}`);
-    await assert.rejects(
-      table.update(number, (value) => ({ ...value, seen: true })),
-      new RegExp(`stored number ${number}`),
-    );
-    assert.equal((await table.get(number)).text, `{"id":${number}}`);
-    assert.deepEqual(await table.update(number, () => ({ id: 1 })), { id: 1 });
+test("update writes back the digits of 64-bit ids, or nothing", async () => {
+  type Row = { id: number; name: string };
+  const table = client.table<Row[]>("plain");
+  // JavaScript reads both ids as the same number.
+  const [ada, bob] = [
+    '{"id":9007199254740992,"name":"Ada"}',
+    '{"id":9007199254740993,"name":"Bob"}',
+  ];
+  const rename = (row: Row) => ({ ...row, name: row.name.toUpperCase() });
+  const changes: [(rows: Row[]) => Row[], string | undefined][] = [
+    [(rows) => rows.slice(1), `[${bob}]`],
+    [(rows) => [...rows, { id: 1, name: "Eve" }], `[${ada},${bob},{"id":1,"name":"Eve"}]`],
+    [
+      (rows) => rows.map((row, at) => (at ? rename(row) : row)),
+      `[${ada},${bob.replace("Bob", "BOB")}]`,
+    ],
+    [(rows) => rows.map(rename).reverse(), undefined],
+  ];
+  for (const [index, [change, expected]] of changes.entries()) {
+    const [key, stored] = [`rows${index}`, `[${ada},${bob}]`];
+    await client.table("plain").put(key, stored, { contentType: "application/json" });
+    const update = table.update(key, (rows = []) => change(rows));
+    await (expected ? update : assert.rejects(update, /9007199254740992 and 9007199254740993/));
+    assert.equal((await table.get(key)).text, expected ?? stored);
   }
-  await put("exact", '{"a":"9007199254740993","b":1.2500000000000000000,"c":0.30000000000000004}');
-  assert.equal((await table.update("exact", (value) => ({ ...value }))).b, 1.25);
+});
+
+test("update writes a JSON string as JSON", async () => {
+  const table = client.table<string>("plain");
+  await table.put("code", '"12"', { contentType: "application/json" });
+  await table.update("code", (code) => `${code}3`);
+  assert.equal((await table.get("code")).text, '"123"');
+});
+
+test("a transaction keeps the digits that it has read", async () => {
+  await client.makeTable("exact", { consistency: "strict" });
+  const table = client.table("exact");
+  await table.put("ada", '{"id":9007199254740993}', { contentType: "application/json" });
+  await client.transact(async (transaction) => {
+    const { value } = await transaction.get<object>("exact", "ada");
+    transaction.put("exact", "ada", { ...value, seen: true });
+  });
+  assert.equal((await table.get("ada")).text, '{"id":9007199254740993,"seen":true}');
 });

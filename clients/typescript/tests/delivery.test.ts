@@ -532,13 +532,13 @@ test("a data type handle requests the value that it returns", async () => {
   assert.equal(sent[0]?.headers.get("prefer"), null);
 });
 
-test("an index warning is logged once and keeps the attempt headers", async (context) => {
+test("an index warning is logged for each call and keeps the attempt headers", async (context) => {
   const warn = context.mock.method(console, "warn", () => {});
   const headers = { "kinfold-warning": "not_indexed: not JSON", "kinfold-context": "c" };
   const { table, sent } = mockClient(() => new Response(null, { status: 204, headers }));
   for (let count = 0; count < 9; count++) await table.put("k", 1);
   assert.ok(sent.every(({ headers }) => headers.has("kinfold-attempt")));
-  assert.equal(warn.mock.callCount(), 1);
+  assert.equal(warn.mock.callCount(), 9);
 });
 
 test("a raw write is validated and sent once", async () => {

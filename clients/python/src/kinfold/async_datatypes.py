@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from .async_table import AsyncTable
 from .calls import context_token
+from .items import Written, check_cleared
 from .keys import Key
 from .options import DeleteOptions, OperateOptions, ReadOptions
 
@@ -33,9 +34,10 @@ class AsyncDataType(Generic[View]):
         """Returns the value, or an empty collection or 0 if the item does not exist."""
         return self._view((await self.table.get(key, **options)).value)
 
-    async def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
-        """Deletes the item. A concurrent operation keeps it, and all of a counter's value."""
-        await self.table.delete(key, **options)
+    async def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> Written:
+        """Deletes the item. A concurrent operation keeps it, and all of a counter's value.
+        The result's `warning` then starts with `not_deleted`."""
+        return await self.table.delete(key, **options)
 
     async def _operate(
         self, key: Key, operation: object, **options: Unpack[OperateOptions]
@@ -54,11 +56,14 @@ class AsyncCollection(AsyncDataType[View]):
 
     async def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
         """Removes all contents, or with a `context` only those that its read returned. Returns what
-        remains."""
+        remains. Raises `Rejected` with the code `not_deleted` if a cart may have kept a quantity
+        that was read."""
         if context_token(options.get("context")) == "":
             # An empty context covers no writes. Omitting it would remove unread contents.
             return await self.get(key)
-        return await self._operate(key, {"clear": True}, **options)
+        with_value: dict[str, Any] = {**options, "minimal": False}
+        item = await self.table.operate(key, {"clear": True}, **with_value)
+        return self._view(check_cleared(item).value)
 
 
 class AsyncCart(AsyncCollection[dict[str, int]]):

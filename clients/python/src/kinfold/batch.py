@@ -335,7 +335,8 @@ def parse_result(
 ) -> Item | Written | Rejected:
     """Parses a request's entry in the response to a batch or transaction."""
     status, code = result["status"], result.get("code", "")
-    if status > 300 and not is_absent(status, code):
+    found_nothing = isinstance(request, (Get, Delete)) and is_absent(status, code)
+    if status > 300 and not found_nothing:
         error_type, may_be_stored = ERRORS_BY_CODE.get(code, (Rejected, uncertain))
         error = error_type(status, code, result.get("detail", ""), request.table, may_be_stored)
         if isinstance(error, PreconditionFailed):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import uuid
 from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from .delivery import Delivery
@@ -14,8 +13,9 @@ from .items import FieldConflict, Item, Written, parse_item, parse_write_result
 from .keys import Key, item_path, parts, with_query
 from .messages import Pause, Reply, Request, RequestKind, Steps, T, check_headers
 from .options import Quorum
+from .stored_numbers import StoredNumbers
 from .times import Expiry, format_expiry, seconds
-from .values import JSON, encode, to_json
+from .values import JSON, encode, encode_like, to_json
 
 MAX_UPDATE_ATTEMPTS = 10
 """Maximum read-modify-write attempts in an eventual table. A retry is needed when concurrent
@@ -29,9 +29,6 @@ MAX_STRICT_UPDATE_ATTEMPTS = 100
 MAX_ECHO_BYTES = 4096
 """Largest value for which a conditional write requests the current item on failure. The same header
 makes a successful response echo the written value."""
-
-MAX_CLOCK_SKEW = timedelta(minutes=1)
-"""Assumed bound on the clock skew between client and server."""
 
 KIND_BY_METHOD = {
     "GET": RequestKind.READ,
@@ -54,6 +51,12 @@ class TableCalls:
     def get(self, key: Key, **options: Any) -> Steps[Item]:
         reply = yield from self._read(key, {}, None, **options)
         return parse_item(reply, options.get("siblings", False))
+
+    def get_for_update(self, key: Key) -> Steps[tuple[Item, StoredNumbers]]:
+        """Reads an item, and the stored digits of its floats."""
+        numbers = StoredNumbers()
+        reply = yield from self._read(key, {}, None)
+        return parse_item(reply, parse_float=numbers.parse), numbers
 
     def get_if_changed(
         self, key: Key, if_none_match: str | Item | None, wait: str | None, **options: Any
@@ -162,14 +165,18 @@ class TableCalls:
         )
 
     def operate(self, key: Key, operation: object, **options: Any) -> Steps[Item]:
-        is_binary = isinstance(operation, bytes)
-        body, content_type = encode(operation, None) if is_binary else (to_json(operation), JSON)
+        is_text = isinstance(operation, str)
+        body, content_type = (to_json(operation), JSON) if is_text else encode(operation)
         return self._operate("POST", key, body, content_type, **options)
 
     def patch(self, key: Key, patch: object, **options: Any) -> Steps[Item]:
         kind = "json" if isinstance(patch, (list, tuple)) else "merge"
         content_type = f"application/{kind}-patch+json"
-        return self._operate("PATCH", key, to_json(patch), content_type, **options)
+        is_container = isinstance(patch, (dict, list, tuple))
+        body, content_type = (
+            encode(patch, content_type) if is_container else (to_json(patch), content_type)
+        )
+        return self._operate("PATCH", key, body, content_type, **options)
 
     def conflicts(self, key: Key, **options: Any) -> Steps[list[FieldConflict]]:
         item = parse_item((yield from self._send("GET", key, {"view": "conflicts", **options})))
@@ -228,7 +235,7 @@ class TableCalls:
                 )
         tries = 0
         while True:
-            item = yield from self.get(key)
+            item, numbers = yield from self.get_for_update(key)
             if fold and len(item.versions) > 1:
                 value = change(fold(list(item.versions)))
             else:
@@ -238,26 +245,47 @@ class TableCalls:
                     "change returned None, so nothing was written; return the new value or use "
                     "delete()"
                 )
+            exact_value = numbers.restore(value)
+            if content_type is None and len(item.versions) == 1:
+                encoded = encode_like(exact_value, item.value, item.content_type)
+            else:
+                encoded = encode(exact_value, content_type)
             try:
-                expiry = preserved_expiry(item) if expires is None else expires
-                yield from self.put(
-                    key, value, context=item.context, expires=expiry, w=w, content_type=content_type
-                )
+                yield from self._replace(key, item, encoded, expires, w)
                 return value
             except Rejected as error:
                 if error.code == "stored_before":
                     # The edit of a text or list is stored, and the caller needs no new context.
                     return value
                 tries += 1
-                is_retryable = error.code in ("too_many_siblings", "version_too_old") or (
-                    error.code == "bad_request" and expires is None and may_have_expired(item)
-                )
+                is_retryable = error.code in ("too_many_siblings", "version_too_old")
                 limit = MAX_UPDATE_ATTEMPTS if is_retryable else 0
                 if tries >= (
                     MAX_STRICT_UPDATE_ATTEMPTS if isinstance(error, PreconditionFailed) else limit
                 ):
                     raise
             yield Pause(random.random() * MAX_UPDATE_BACKOFF)
+
+    def _replace(
+        self,
+        key: Key,
+        item: Item,
+        encoded: tuple[bytes, str],
+        expires: Expiry | None,
+        w: Quorum | None,
+    ) -> Steps[Written]:
+        """Writes the new value of an item that was read. By default, it keeps its expiry time."""
+        body, content_type = encoded
+        options = {"context": item.context, "w": w, "content_type": content_type}
+        if expires is None:
+            try:
+                return (yield from self.put(key, body, expires="keep", **options))
+            except Rejected as error:
+                if error.code != "bad_request" or error.may_be_stored:
+                    raise
+            # Nodes before 0.8 reject `keep`.
+            expires = (item.expires or "never") if item.exists else None
+        return (yield from self.put(key, body, expires=expires, **options))
 
     def _send(
         self,
@@ -285,6 +313,9 @@ class TableCalls:
             has_generated_key=has_generated_key,
         )
         reply = yield from self._delivery.send(request)
+        # Only a read or a delete may find no item. For any other request, 404 is a rejection.
+        if reply.status == 404 and method not in ("GET", "DELETE"):
+            raise error_from_reply(reply)
         # Every response for an existing item includes a causal context.
         if reply.status <= 300 and "kinfold-context" not in reply.headers:
             if "cursor" not in json_body(reply):
@@ -293,18 +324,6 @@ class TableCalls:
             detail = f"{SORT_KEY_HINT}; use list() to read all items of a partition key"
             raise Rejected(400, "bad_request", detail, self._table)
         return reply
-
-
-def preserved_expiry(item: Item) -> Expiry | None:
-    """Returns the `expires` value that preserves an item's expiry time, or None for a new item so
-    that the table's default TTL applies."""
-    return (item.expires or "never") if item.exists else None
-
-
-def may_have_expired(item: Item) -> bool:
-    """Returns whether the item may have expired, allowing for clock skew. If so, a write with its
-    expiry time is rejected and the next read finds no item."""
-    return item.expires is not None and item.expires - datetime.now(timezone.utc) < MAX_CLOCK_SKEW
 
 
 def write_headers(idempotency_key: str | None, token: str | None = None) -> dict[str, str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from .calls import context_token
+from .items import Written, check_cleared
 from .keys import Key
 from .options import DeleteOptions, OperateOptions, ReadOptions
 from .table import Table
@@ -33,9 +34,10 @@ class DataType(Generic[View]):
         """Returns the value, or an empty collection or 0 if the item does not exist."""
         return self._view(self.table.get(key, **options).value)
 
-    def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> None:
-        """Deletes the item. A concurrent operation keeps it, and all of a counter's value."""
-        self.table.delete(key, **options)
+    def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> Written:
+        """Deletes the item. A concurrent operation keeps it, and all of a counter's value.
+        The result's `warning` then starts with `not_deleted`."""
+        return self.table.delete(key, **options)
 
     def _operate(self, key: Key, operation: object, **options: Unpack[OperateOptions]) -> View:
         # Override an untyped caller's `minimal`: an omitted value would look like an empty one.
@@ -52,11 +54,14 @@ class Collection(DataType[View]):
 
     def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
         """Removes all contents, or with a `context` only those that its read returned. Returns what
-        remains."""
+        remains. Raises `Rejected` with the code `not_deleted` if a cart may have kept a quantity
+        that was read."""
         if context_token(options.get("context")) == "":
             # An empty context covers no writes. Omitting it would remove unread contents.
             return self.get(key)
-        return self._operate(key, {"clear": True}, **options)
+        with_value: dict[str, Any] = {**options, "minimal": False}
+        item = self.table.operate(key, {"clear": True}, **with_value)
+        return self._view(check_cleared(item).value)
 
 
 class Cart(Collection[dict[str, int]]):

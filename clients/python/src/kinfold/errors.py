@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from .messages import Reply
@@ -124,7 +125,7 @@ def json_body(reply: Reply) -> Mapping[str, Any]:
     """Parses a response body. Returns an empty mapping if the body is not a JSON object."""
     has_decimals = DECIMAL.encode() in reply.body
     try:
-        body = from_json(reply.body, has_decimals)
+        body = from_json(reply.body, Decimal if has_decimals else float)
     except ValueError:
         return {}
     if not isinstance(body, dict):

@@ -13,7 +13,7 @@ from .errors import Conflict, PreconditionFailed, Rejected, error_from_reply, is
 from .keys import Key, Part
 from .messages import Reply, write_warning
 from .times import parse_timestamp
-from .values import decode, is_json
+from .values import FloatParser, decode, is_json
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +34,9 @@ class Item:
     reason: str = field(default="", repr=False)
     """The reason why the reconciler failed to merge the siblings, if any."""
     warning: str = field(default="", repr=False)
-    """Starts with `not_indexed` if the write stored a value that the table's indexes omit."""
+    """The warning about the write that returned this item; see `Written.warning`."""
+    conflicts: int = 0
+    """The number of a JSON document's conflicts, which `Table.conflicts` lists."""
 
     @property
     def exists(self) -> bool:
@@ -121,17 +123,17 @@ class HistoryRecord(Change):
     """An id shared by all changes of one transaction, or None for a single write."""
 
 
-def parse_item(reply: Reply, unmerged: bool = False) -> Item:
+def parse_item(reply: Reply, unmerged: bool = False, parse_float: FloatParser = float) -> Item:
     """Parses the response to a GET or an operation. `unmerged` is for `siblings=true`."""
     headers = reply.headers
     content_type = headers.get("content-type", "")
     if reply.status == 200 and not unmerged:
-        versions = [decode(reply.body, content_type)]
+        versions = [decode(reply.body, content_type, parse_float)]
     elif reply.status in (200, 300):
         siblings = json.loads(reply.body)["siblings"]
         # A sibling without a value is a tombstone, which loses to concurrent writes.
         versions = [
-            decode(base64.b64decode(sibling["value"]), sibling["content_type"])
+            decode(base64.b64decode(sibling["value"]), sibling["content_type"], parse_float)
             for sibling in siblings
             if sibling["value"] is not None
         ]
@@ -149,6 +151,7 @@ def parse_item(reply: Reply, unmerged: bool = False) -> Item:
         content_type=content_type,
         reason=headers.get("kinfold-reconcile-error", ""),
         warning=write_warning(headers),
+        conflicts=int(headers.get("kinfold-conflicts", 0)),
     )
 
 
@@ -199,6 +202,7 @@ def item_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
         "content_type": fields.get("content_type", ""),
         "reason": fields.get("reason", ""),
         "warning": fields.get("warning", ""),
+        "conflicts": fields.get("conflicts", 0),
     }
 
 
@@ -225,3 +229,12 @@ def parse_key_part(fields: Mapping[str, Any], name: str) -> Part | None:
         return base64.b64decode(fields[f"{name}_base64"])
     key = fields.get(name)
     return None if key is None else str(key)
+
+
+def check_cleared(item: Item) -> Item:
+    """Returns the result of a `clear`. Raises if it may have kept contents that were read."""
+    is_unconfirmed = item.warning.startswith("not_deleted: unconfirmed")
+    if item.warning.startswith("not_deleted") and not is_unconfirmed:
+        detail = item.warning.removeprefix("not_deleted: ")
+        raise Rejected(200, "not_deleted", f"the clear is stored, but {detail}", may_be_stored=True)
+    return item

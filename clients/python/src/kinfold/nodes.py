@@ -82,7 +82,6 @@ class Nodes:
     ) -> None:
         self.endpoints = [Endpoint(url) for url in urls]
         self.clock = clock
-        self._has_logged_warning = False
         self._time = ClusterTime(clock, wall)
         self.hedge_budget = HedgeBudget()
         self._last_response_at = 0.0
@@ -148,10 +147,7 @@ class Nodes:
         if date := headers.get("date"):
             self._time.observe(endpoint.url, date)
         if warning := write_warning(headers):
-            # Logging every such write could flood the log.
-            if not self._has_logged_warning:
-                self._has_logged_warning = True
-                logging.getLogger("kinfold").warning("%s", warning)
+            logging.getLogger("kinfold").warning("%s", warning)
         elif "kinfold-warning" in headers:
             endpoint.legacy_until = self.clock() + LEGACY_NODE_TTL
 

@@ -145,7 +145,8 @@ class Table:
         concurrent updates can overwrite each other. Use `json`, which merges them by field,
         to avoid lost updates.
 
-        The item keeps its expiry time unless `expires` is given.
+        The item keeps its expiry time unless `expires` is given, and the numbers that `change`
+        leaves alone keep their digits.
 
         Options: `expires`, `content_type`, `w`.
         """

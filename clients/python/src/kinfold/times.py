@@ -6,7 +6,8 @@ import re
 from datetime import datetime, timedelta
 
 Expiry = str | timedelta | datetime
-"""A TTL or expiry time: "30d", "2027-01-31T12:00:00Z", "never", a timedelta or a datetime."""
+"""A TTL or expiry time: "30d", "2027-01-31T12:00:00Z", "never", a timedelta or a datetime. With
+"keep", an existing item keeps its own."""
 
 MAX_WAIT = 60.0
 """The server's maximum long-poll duration, in seconds."""

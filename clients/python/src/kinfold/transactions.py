@@ -6,6 +6,7 @@ with the reads as preconditions, so nothing is applied if an item has changed si
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, overload
@@ -17,6 +18,7 @@ from .errors import PreconditionFailed, Rejected, error_from_reply, json_body
 from .items import Item, Written
 from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps, T, check_headers
+from .stored_numbers import StoredNumbers
 from .times import Expiry
 from .values import JSON, to_json
 
@@ -81,6 +83,7 @@ class TransactionBuffer:
 
     def __init__(self) -> None:
         self._reads: dict[ItemId, Item] = {}
+        self._numbers: dict[ItemId, StoredNumbers] = {}
         self._writes: dict[ItemId, _Entry] = {}
 
     def put(
@@ -116,6 +119,9 @@ class TransactionBuffer:
     def write(self, request: Put | Delete | Operate | Check) -> PendingResult[Any]:
         """Executes a request on commit, with its conditions and TTL. Return the `PendingResult`
         from the transaction function to read the result after the commit."""
+        numbers = self._numbers.get(to_item_id(request.table, request.key))
+        if numbers and isinstance(request, Put):
+            request = dataclasses.replace(request, value=numbers.restore(request.value))
         entry = _Entry(request)
         if entry.item_id in self._writes:
             raise ValueError(
@@ -133,11 +139,13 @@ class TransactionBuffer:
             )
         return self._reads.get(item_id)
 
-    def _record_read(self, table: str, key: Key, item: Item) -> Item:
+    def _record_read(self, table: str, key: Key, read: tuple[Item, StoredNumbers]) -> Item:
+        item, numbers = read
         if item.exists and item.version is None:
             detail = f"{table!r} is an eventual table: transactions require strict tables"
             raise Rejected(400, "not_strict", detail, table)
-        self._reads[to_item_id(table, key)] = item
+        item_id = to_item_id(table, key)
+        self._reads[item_id], self._numbers[item_id] = item, numbers
         return item
 
     def _unmet_condition(self) -> PreconditionFailed | None:
@@ -173,7 +181,7 @@ class Transaction(TransactionBuffer):
         """Reads an item. If the item does not exist, its `value` is None."""
         cached = self._cached_read(table, key)
         return cached or self._record_read(
-            table, key, self._run(TableCalls(self._delivery, table).get(key))
+            table, key, self._run(TableCalls(self._delivery, table).get_for_update(key))
         )
 
 
@@ -191,7 +199,7 @@ class AsyncTransaction(TransactionBuffer):
         if cached:
             return cached
         return self._record_read(
-            table, key, await self._run(TableCalls(self._delivery, table).get(key))
+            table, key, await self._run(TableCalls(self._delivery, table).get_for_update(key))
         )
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any
@@ -17,6 +18,16 @@ TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
 # The default content type of `curl -d`.
 FORM = "application/x-www-form-urlencoded"
+
+FloatParser = Callable[[str], Any]
+"""Converts the text of a JSON number that has a fraction or an exponent."""
+
+
+@dataclass(frozen=True)
+class RawNumber:
+    """A JSON number that is written with exactly this text."""
+
+    text: str
 
 
 def _media_type(content_type: str) -> str:
@@ -46,12 +57,30 @@ def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
     return text, content_type
 
 
-def decode(body: bytes, content_type: str) -> Any:
+def encode_like(value: object, stored: object, stored_type: str) -> tuple[bytes, str]:
+    """Encodes the new value of an item that was read as `stored`. A value of the same kind keeps
+    the item's content type."""
+    if _is_bytes(value) != _is_bytes(stored) or isinstance(value, str) != isinstance(stored, str):
+        return encode(value)
+    # `encode` adds the parameter again if the value still has a `Decimal`.
+    stored_type = stored_type.replace(f"; {DECIMAL}", "")
+    if is_json(stored_type) and isinstance(value, str):
+        return to_json(value), stored_type
+    is_verbatim = _is_bytes(value) or isinstance(value, str)
+    keeps_type = is_json(stored_type) or (is_verbatim and _media_type(stored_type) != FORM)
+    return encode(value, stored_type if keeps_type else None)
+
+
+def _is_bytes(value: object) -> bool:
+    return isinstance(value, (bytes, bytearray, memoryview))
+
+
+def decode(body: bytes, content_type: str, parse_float: FloatParser = float) -> Any:
     """Decodes JSON (including bodies sent by `curl -d`) and text. Returns the raw bytes for other
     content types and for bodies that fail to decode."""
     try:
         if is_json(content_type) or _media_type(content_type) == FORM:
-            return from_json(body, DECIMAL in content_type)
+            return from_json(body, Decimal if DECIMAL in content_type else parse_float)
         if _media_type(content_type).startswith("text/"):
             return body.decode()
     except ValueError:
@@ -59,10 +88,11 @@ def decode(body: bytes, content_type: str) -> Any:
     return body
 
 
-def from_json(text: bytes, has_decimals: bool = False) -> Any:
-    """Parses JSON. With `has_decimals`, non-integers become `Decimal`. If any integer exceeds
-    Python's 4,300-digit limit, all integers become `Decimal`."""
-    options: dict[str, Any] = {"parse_float": Decimal} if has_decimals else {}
+def from_json(text: bytes, parse_float: FloatParser = float) -> Any:
+    """Parses JSON. If any integer exceeds Python's 4,300-digit limit, all integers become
+    `Decimal`."""
+    # Without options, `json` reuses one decoder.
+    options: dict[str, Any] = {} if parse_float is float else {"parse_float": parse_float}
     try:
         return json.loads(text, **options)
     except json.JSONDecodeError:
@@ -94,15 +124,18 @@ def utf8(text: str) -> bytes:
 
 
 _DECIMAL_MARKER = secrets.token_hex(16)
-"""Marks strings that hold a `Decimal`, to be unquoted later. `json` cannot emit raw numbers."""
+"""Marks strings that hold a number, to be unquoted later. `json` cannot emit raw numbers."""
 
 
 def _dump(value: object) -> tuple[bytes, bool]:
     """Returns the value as JSON, and whether it contains a `Decimal`."""
-    has_decimals = False
+    has_decimals = has_markers = False
 
     def encode_decimal(value: object) -> object:
-        nonlocal has_decimals
+        nonlocal has_decimals, has_markers
+        has_markers = True
+        if isinstance(value, RawNumber):
+            return _DECIMAL_MARKER + value.text
         if not isinstance(value, Decimal):
             return _raise_unserializable(value)
         if not value.is_finite():
@@ -122,7 +155,7 @@ def _dump(value: object) -> tuple[bytes, bool]:
         )
     except RecursionError as error:
         raise ValueError("the value is nested too deeply for JSON or is circular") from error
-    if has_decimals:
+    if has_markers:
         text = re.sub(f'"{_DECIMAL_MARKER}([^"]*)"', r"\1", text)
     return utf8(text), has_decimals
 

@@ -133,3 +133,19 @@ async fn batch_delete_with_empty_context_is_not_sent() {
         serde_json::from_slice(&server.requests()[0].body).expect("JSON");
     assert_eq!(received["requests"].as_array().map(Vec::len), Some(1));
 }
+
+#[tokio::test]
+async fn failed_batch_entry_may_be_stored_if_any_attempt_may_be() {
+    let attempts = std::sync::atomic::AtomicUsize::new(0);
+    let server = MockServer::new(move |_| {
+        let entry = match attempts.fetch_add(1, std::sync::atomic::Ordering::Relaxed) {
+            0 => r#"{"status":504,"code":"quorum_unmet","stored":"maybe"}"#,
+            _ => r#"{"status":409,"code":"read_only","stored":"no"}"#,
+        };
+        mock_response(409, &[], &format!(r#"{{"code":"batch_incomplete","answers":[{entry}]}}"#))
+    });
+    let client = Client::new(&server.url).expect("an endpoint");
+    let results = client.batch(&[BatchRequest::delete("t", "a")]).await.expect("answers");
+    let [BatchResult::Failed(problem)] = &results[..] else { panic!("{results:?}") };
+    assert_eq!((&*problem.code, problem.may_be_stored()), ("read_only", true));
+}

@@ -136,3 +136,13 @@ async fn operation_is_posted_and_returns_new_value() {
     assert_eq!(&received.body[..], br#"{"add":1}"#);
     assert!(received.header(&crate::headers::IDEMPOTENCY_KEY).is_some());
 }
+
+#[tokio::test]
+async fn data_type_handle_does_not_return_one_of_several_siblings() {
+    let sibling = r#"{"value":"MQ==","content_type":"application/json","written_at":"","dot":""}"#;
+    let server = MockServer::new(move |_| {
+        mock_response(300, &[], &format!(r#"{{"siblings":[{sibling},{sibling}]}}"#))
+    });
+    let result = Client::new(&server.url).expect("an endpoint").counters("t").get("k").await;
+    assert!(matches!(&result, Err(ClientError::Refused(problem)) if problem.code == "unmerged"));
+}

@@ -1,0 +1,84 @@
+"""Tests that numbers keep their digits, and decimals their type."""
+
+from __future__ import annotations
+
+import json
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from cluster import Cluster
+
+from kinfold import Client, Get, Put, Transaction
+
+JSON = "application/json"
+FIRST, SECOND = "1250.123456789012345678", "1250.123456789012345679"
+
+
+def stored_text(client: Client, table: str, key: str) -> str:
+    return client.request("GET", f"/v1/tables/{table}/items/{key}").body.decode()
+
+
+@pytest.mark.parametrize("consistency", ["eventual", "strict"])
+def test_decimals_stay_decimals_in_a_json_table(cluster: Cluster, consistency: str) -> None:
+    name, price = f"wallets-{consistency}", Decimal("19.99")
+    with Client(cluster.endpoints) as client:
+        client.ensure_table(name, reconciler="json", consistency=consistency)
+        wallets = client.table(name)
+        wallets.put("put", {"balance": price})
+        wallets.patch("patched", {"balance": price})
+        client.batch([Put(name, "batched", {"balance": price})])
+        wallets.put("floats", {"balance": 19.99})
+        for key in ("put", "patched", "batched"):
+            # A client that knows nothing of decimals changes another field.
+            client.request("PATCH", f"/v1/tables/{name}/items/{key}", {"city": "Oslo"})
+            wallets.update(key, lambda wallet: wallet | {"balance": wallet["balance"] + price})
+        balances = {entry.key: entry.value["balance"] for entry in wallets.list()}
+        assert balances == dict.fromkeys(("put", "patched", "batched"), 2 * price) | {
+            "floats": 19.99
+        }
+        assert type(balances["floats"]) is float
+
+
+def test_decimals_survive_a_switch_to_json(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as client:
+        client.ensure_table("ledger", reconciler="lww")
+        ledger = client.table("ledger")
+        ledger.put("ada", {"balance": Decimal("0.1")})
+        client.ensure_table("ledger", reconciler="json", confirm=True)
+        ledger.patch("ada", {"city": "Oslo"})
+        [item] = client.batch([Get("ledger", "ada")])
+        assert getattr(item, "value") == {"balance": Decimal("0.1"), "city": "Oslo"}  # noqa: B009
+
+
+def test_copied_floats_keep_their_digits_or_fail(cluster: Cluster) -> None:
+    def copy(value: Any) -> Any:
+        return json.loads(json.dumps(value))
+
+    with Client(cluster.endpoints) as client:
+        profiles = client.table("profiles")
+        profiles.put("one", f"[{FIRST}]", content_type=JSON)
+        profiles.update("one", lambda numbers: [0.5, *copy(numbers)])
+        assert stored_text(client, "profiles", "one") == f"[0.5,{FIRST}]"
+        profiles.put("two", f"[{FIRST},{SECOND}]", content_type=JSON)
+        with pytest.raises(ValueError, match="are the same float"):
+            profiles.update("two", copy)
+        profiles.update("two", lambda numbers: numbers[1:])
+        assert stored_text(client, "profiles", "two") == f"[{SECOND}]"
+
+
+def test_transaction_keeps_the_digits_that_it_has_read(cluster: Cluster) -> None:
+    def move(transaction: Transaction) -> None:
+        transaction.put("locks", "ada", transaction.get("locks", "ada").value | {"city": "Oslo"})
+
+    with Client(cluster.endpoints) as client:
+        client.table("locks").put("ada", f'{{"balance":{FIRST}}}', content_type=JSON)
+        client.transact(move)
+        assert stored_text(client, "locks", "ada") == f'{{"balance":{FIRST},"city":"Oslo"}}'
+
+
+def test_update_of_a_json_string_writes_a_json_string(cluster: Cluster) -> None:
+    with Client(cluster.endpoints) as client:
+        client.table("players").put("code", '"12"', content_type=JSON)
+        client.table("players").update("code", lambda code: code + "3")
+        assert stored_text(client, "players", "code") == '"123"'
