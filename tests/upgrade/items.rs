@@ -76,10 +76,10 @@ fn updates_keep_the_ttl_through_nodes_of_0_7_and_beside_them() {
             runtime().block_on(async {
                 let library = kinfold_client::Client::new(&cluster.nodes[node].endpoint());
                 let table = library.expect("an endpoint").table(table);
-                table.update(&key, |_| vec![1]).await.expect("the update succeeds");
+                table.update(&key, |_| vec![1.5]).await.expect("the update succeeds");
             });
             let after = cluster.client(2).get(&path).assert_status(200);
-            assert_eq!(after.text(), "[1]");
+            assert_eq!(after.text(), "[1.5]");
             assert_eq!(after.header("kinfold-expires"), before.header("kinfold-expires"), "{path}");
         }
     }
