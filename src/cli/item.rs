@@ -402,7 +402,6 @@ pub fn print_value(output: &Output, reply: &Reply) -> Result<(), CliError> {
     if output.json {
         return output.line(&format_value_json(reply));
     }
-    output.bytes(&reply.body)?;
     if let count @ 1.. = conflict_count(reply) {
         let noun = if count == 1 { "conflict" } else { "conflicts" };
         warn(&format!(
@@ -410,5 +409,5 @@ pub fn print_value(output: &Output, reply: &Reply) -> Result<(), CliError> {
              writing a field resolves its conflict"
         ));
     }
-    Ok(())
+    output.bytes(&reply.body)
 }

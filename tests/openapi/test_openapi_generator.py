@@ -1,5 +1,6 @@
 """Tests the clients that OpenAPI Generator generates from a node's OpenAPI document."""
 
+import json
 import subprocess
 import sys
 from importlib import import_module
@@ -28,15 +29,18 @@ def test_python_client_changes_one_setting_and_edits_an_item(generated: Any, end
     client = generated.ApiClient(generated.Configuration(host=endpoint))
     tables, items = generated.TablesApi(client), generated.ItemsApi(client)
     settings = generated.Table(n=1, reconciler="json", quorum="strict", deletion_protection=True)
+    settings.json_schema = generated.TableJsonSchema({"type": "object"})
     tables.put_table("second", settings)
     before = httpx.get(f"{endpoint}/v1/tables/second").json()
     tables.patch_table("second", generated.Table(expire_after="30d"))
+    with pytest.raises(generated.ApiException, match="send only the settings to change"):
+        tables.patch_table("second", generated.Table.from_dict({"read_only": False}))
     assert httpx.get(f"{endpoint}/v1/tables/second").json() == before | {"expire_after": "30d"}
 
     items.put_item("second", "ada", body={"city": "Rome", "tags": ["a"]})
     items.patch_item("second", "ada", {"city": "Oslo"})
     items.patch_item("second", "ada", [{"op": "add", "path": "/tags/-", "value": "b"}])
-    assert items.get_item("second", "ada") == {"city": "Oslo", "tags": ["a", "b"]}
+    assert json.loads(items.get_item("second", "ada")) == {"city": "Oslo", "tags": ["a", "b"]}
 
     items.put_item("raw", "bytes", body=b"[1,  2]", _content_type="application/octet-stream")
     assert httpx.get(f"{endpoint}/v1/tables/raw/items/bytes").content == b"[1,  2]"

@@ -485,8 +485,15 @@ async fn apply_operation(
     let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
     let content_type = headers::content_type_or_empty(&parts.headers);
     let operation = documents::with_number_type(node, &target.table, content_type, operation);
-    let item_op = edits::build_operation(operation, client_context, omit_view);
-    let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
+    let result = match target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await
+    {
+        // A 404 would mean that the operation was rejected.
+        NodeResponse::Absent { context } => {
+            NodeResponse::Written { context: context.unwrap_or_else(absent_context) }
+        }
+        result => result,
+    };
     let warning = match &cleared_read {
         Some(read) => {
             let (item, removal) = ((&*target.table, &target.key), Removal::Clear(read));

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::incarnation::is_absent_context;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::editing::DocumentEdit;
@@ -50,11 +51,16 @@ pub fn build_put(
 /// Builds the item operation for a POST. Without a causal context, the operation applies to the
 /// item's current state. Only edits and `clear` may have one.
 pub fn build_operation(
+    table: &Table,
     operation: Bytes,
     client_context: Option<Context>,
     omit_view: bool,
 ) -> ItemOperation {
     match client_context {
+        // A clear of an absent item has nothing to remove, and must not create the item.
+        Some(read) if is_absent_context(&read) && !table.is_editable() => {
+            ItemOperation::Get { raw: false }
+        }
         Some(client_context) => ItemOperation::Edit(DocumentEdit {
             body: operation,
             is_full_document: false,

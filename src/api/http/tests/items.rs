@@ -171,10 +171,10 @@ async fn delete_leaves_tombstone() {
     let server = serve().await;
     let not_found_response = server.delete(ITEM_PATH, &[]).await;
     not_found_response.assert_problem(404, "not_found");
-    assert!(!not_found_response.has_header("kinfold-context"));
+    assert!(not_found_response.has_header("kinfold-context"));
     let not_found_response = server.get(ITEM_PATH).await;
     not_found_response.assert_problem(404, "not_found");
-    assert!(!not_found_response.has_header("kinfold-context"));
+    assert!(not_found_response.has_header("kinfold-context"));
 
     server.put_text(ITEM_PATH, "x").await;
     let delete_response = server.delete(ITEM_PATH, &[]).await;

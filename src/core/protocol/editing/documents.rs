@@ -73,10 +73,13 @@ pub(crate) fn resolve_base(
         Some(Err(Rejection::BadOperation(_))) => (BaseVersion::Lost, Vec::new()),
         Some(Err(rejection)) => return Err(rejection),
     };
-    // A client that has read the absent item has no record of the incarnation yet.
+    // A client that has read the absent item has no record of the incarnation yet. After an expiry, its
+    // context is one microsecond newer than the item's.
+    let has_read_absence =
+        |read| matches!(ItemIncarnation::after(read).0.checked_sub(incarnation.0), Some(0 | 1));
     let predates_deletion = edit.is_some_and(|DocumentEdit { client_context: read, .. }| {
         ItemIncarnation::recorded_in(read) < incarnation
-            && ItemIncarnation::after(read) != incarnation
+            && !has_read_absence(read)
             && has_unseen_writes(read, item_context)
     });
     let document = DocumentBase { version, incarnation: incarnation.0, predates_deletion };

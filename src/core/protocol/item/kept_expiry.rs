@@ -42,17 +42,14 @@ impl KeptExpiry {
         if has_expired {
             return KeptExpiry::NewItem;
         }
+        let is_outdated = has_read_writes && set.siblings().any(|(dot, _)| !read.covers(dot));
         if !is_deleted(table, set) {
-            return KeptExpiry::At(expires_at_us);
+            let is_recreated = is_outdated && set.created_at_us() > read_us;
+            return if is_recreated { KeptExpiry::Unknown } else { KeptExpiry::At(expires_at_us) };
         }
-        let is_deletion_unread = set.siblings().any(|(dot, _)| !read.covers(dot));
         let may_have_had_ttl = table.definition.expire_after.is_some()
             || set.siblings().any(|(_, version)| version.expires.is_some());
-        if has_read_writes && is_deletion_unread && may_have_had_ttl {
-            KeptExpiry::Unknown
-        } else {
-            KeptExpiry::NewItem
-        }
+        if is_outdated && may_have_had_ttl { KeptExpiry::Unknown } else { KeptExpiry::NewItem }
     }
 }
 
