@@ -101,12 +101,14 @@ impl Endpoint {
       "type": "object",
       "properties": {
         "requests": {
-          "type": "array", "items": {"$ref": "BatchRequest"}, "minItems": 1, "maxItems": 1000
+          "type": "array", "items": {"$ref": "BatchEntry"}, "minItems": 1, "maxItems": 1000
         }
       },
       "required": ["requests"], "additionalProperties": false
     },
-    "BatchRequest": {
+    "BatchEntry": {
+      "title": "BatchRequest",
+      "$comment": "OpenAPI Generator's TypeScript client uses the name BatchRequest for parameters.",
       "type": "object", "description": "One of get, put, delete and operation.",
       "properties": {
         "get": {"$ref": "BatchGet"}, "put": {"$ref": "BatchPut"},

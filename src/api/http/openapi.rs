@@ -85,9 +85,11 @@ pub fn document() -> Value {
             *head = head_from_get(head);
         }
     }
-    for table in ["Table", "TableWithWarnings"] {
-        let settings =
-            SETTINGS.iter().map(|setting| (setting.name.to_owned(), setting_schema(setting)));
+    // Generators put the defaults of a body's schema into every request, so a PATCH would reset them.
+    for (table, states_defaults) in [("Table", false), ("TableWithWarnings", true)] {
+        let settings = SETTINGS
+            .iter()
+            .map(|setting| (setting.name.to_owned(), setting_schema(setting, states_defaults)));
         let properties = &mut document["components"]["schemas"][table]["properties"];
         let properties = properties.as_object_mut();
         properties.expect("an object").extend(settings);
@@ -218,7 +220,7 @@ pub fn setting_default(setting: &SettingInfo) -> Value {
 }
 
 /// Builds the JSON schema of a table setting.
-fn setting_schema(setting: &SettingInfo) -> Value {
+fn setting_schema(setting: &SettingInfo, states_default: bool) -> Value {
     let default = setting_default(setting);
     // A setting without a default, or with the default `none`, may be null.
     let or_null = |kind: &str| match default {
@@ -245,14 +247,16 @@ fn setting_schema(setting: &SettingInfo) -> Value {
             "type": ["object", "null"],
             "examples": [{"by_email": "/email", "by_day": ["/customer", "/day"]}],
         }),
-        SettingType::JsonSchema => json!({"type": ["object", "boolean", "string", "null"]}),
+        SettingType::JsonSchema => {
+            // OpenAPI Generator does not support `object` in a list of several types.
+            json!({"anyOf": (["object", "boolean", "string", "null"].map(|kind| json!({"type": kind})))})
+        }
         SettingType::Schema | SettingType::Options => json!({"type": ["object", "null"]}),
         SettingType::Limits => component_ref("schemas", "Limits"),
     };
-    // Generators put the value of the keyword `default` into every request, so a PATCH would reset it.
-    schema["description"] = json!(match default {
-        Value::Null => setting.help.to_owned(),
-        default => format!("{}. Default: `{default}`", setting.help),
-    });
+    schema["description"] = json!(setting.help);
+    if states_default && !default.is_null() {
+        schema["default"] = default;
+    }
     schema
 }

@@ -291,6 +291,17 @@ async fn create_or_update(
     {
         return Err(invalid_table(format_args!("name is {body_name}, but the path says {name:?}")));
     }
+    // The `from_dict` of OpenAPI Generator's Python client sets each nullable field that it is not
+    // given to null. The output of a GET can have this one too, but always has `sort_keys`.
+    let has_generated_nulls =
+        body.get("folds_with").is_some_and(Value::is_null) && !body.contains_key("sort_keys");
+    if request.parts.method == Method::PATCH && has_generated_nulls {
+        return Err(invalid_table(
+            "the read-only field folds_with is null, so the client seems to send null for every \
+             omitted setting, which would reset it; send only the settings to change, as \
+             Table(…) does in a generated client and Table.from_dict does not",
+        ));
+    }
     // Ignore read-only fields, so that PUT accepts the output of GET and of an earlier change.
     body.remove("coverage");
     body.remove("folds_with");

@@ -544,7 +544,7 @@ impl EntryFields<'_> {
                         "context cannot be combined with an operation other than clear or a patch",
                     ));
                 }
-                (edits::build_operation(operation, context, false), idempotency)
+                (edits::build_operation(table, operation, context, false), idempotency)
             }
         };
         Ok((item_operation, idempotency.transpose()?))

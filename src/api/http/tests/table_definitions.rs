@@ -87,3 +87,15 @@ async fn creation_keeps_the_settings_of_a_table_that_arrives_meanwhile() {
     let definition = cluster.definition("orders").unwrap();
     assert_eq!((definition.n, definition.max_siblings), (2, 7));
 }
+
+#[tokio::test]
+async fn patch_with_generated_nulls_is_rejected_but_the_output_of_a_get_is_not() {
+    let (server, path) = (serve().await, "/v1/tables/expiring");
+    server.put(path, &[], r#"{"expire_after":"1h"}"#).await.assert_status(201);
+    let table = server.get(path).await;
+    assert_eq!(table.json().get("folds_with"), Some(&serde_json::Value::Null));
+    let generated = r#"{"read_only":false,"expire_after":null,"folds_with":null}"#;
+    server.send(Method::PATCH, path, &[], generated).await.assert_problem(422, "invalid_table");
+    server.send(Method::PATCH, path, &[], table.body).await.assert_status(200);
+    assert_eq!(server.get(path).await.json()["expire_after"], "1h");
+}
