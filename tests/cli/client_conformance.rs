@@ -292,6 +292,11 @@ impl ConformanceRunner<'_> {
             if let Some(name) = args["reverse"].as_str() {
                 document[name].as_array_mut().expect("an array").reverse();
             }
+            if let Some(moved) =
+                args["move"]["from"].as_str().and_then(|name| document.remove(name))
+            {
+                document.insert(text(&args["move"]["to"]), moved);
+            }
             document
         };
         self.client.table(text(&args["table"])).update(parse_key(args), change).await?;

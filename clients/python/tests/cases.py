@@ -191,6 +191,8 @@ class CaseRunner:
             changed: dict[str, Any] = (document or {}) | params["set"]
             if name := params.get("reverse"):
                 changed[name] = changed[name][::-1]
+            if move := params.get("move"):
+                changed[move["to"]] = changed.pop(move["from"])
             return changed
 
         await self._caller.call(params["table"], "update", key(params), change)

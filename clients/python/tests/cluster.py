@@ -130,7 +130,8 @@ class Cluster:
 def to_toml(value: Any) -> str:
     """Formats a setting. Only objects have a different syntax in TOML and JSON."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key} = {to_toml(field)}" for key, field in value.items()) + "}"
+        fields = (f"{json.dumps(key)} = {to_toml(field)}" for key, field in value.items())
+        return "{" + ", ".join(fields) + "}"
     return json.dumps(value)
 
 

@@ -33,6 +33,8 @@ pub(crate) fn restore<'a>(new: &'a str, versions: &[Version<'a>]) -> Result<Stri
     if !restorer.would_change {
         return Ok(new.to_owned());
     }
+    restorer.count(new);
+    versions.iter().for_each(|version| _ = restorer.collect_containers(*version));
     let counterpart = match *versions {
         [version] => Some(Counterpart { version, is_certain: true }),
         _ => None,
@@ -85,16 +87,31 @@ impl<'a> Version<'a> {
         members(self.seen).into_iter().filter_map(pair).collect()
     }
 
+    fn parts(&self) -> impl Iterator<Item = Self> + use<'a> {
+        self.members().into_values().chain(self.elements())
+    }
+
     fn elements(&self) -> Vec<Self> {
         let pairs = elements(self.stored).into_iter().zip(elements(self.seen));
         pairs.map(|(stored, seen)| Version { stored, seen }).collect()
     }
 }
 
+/// What one float stands for.
+#[derive(Default)]
+struct Float<'a> {
+    /// The distinct stored numbers, by their digits.
+    originals: BTreeMap<String, &'a str>,
+    /// How many more times the new value has it than the stored ones.
+    growth: isize,
+}
+
 #[derive(Default)]
 struct Restorer<'a> {
-    /// For the text of each float, the distinct stored numbers that it stands for, by their digits.
-    originals: BTreeMap<&'a str, BTreeMap<String, &'a str>>,
+    floats: BTreeMap<&'a str, Float<'a>>,
+    /// The objects and arrays that have an ambiguous float, by the text that the caller's type writes.
+    /// `None` marks a text that several distinct ones share.
+    containers: BTreeMap<&'a str, Option<Version<'a>>>,
     would_change: bool,
     /// The numbers of the new text to replace, each with the stored one.
     replacements: Vec<(&'a str, &'a str)>,
@@ -103,15 +120,50 @@ struct Restorer<'a> {
 impl<'a> Restorer<'a> {
     fn collect(&mut self, version: Version<'a>) {
         if version.is_float() {
-            let originals = self.originals.entry(version.seen).or_default();
-            originals.insert(significant_digits(version.stored), version.stored);
+            let float = self.floats.entry(version.seen).or_default();
+            float.originals.insert(significant_digits(version.stored), version.stored);
+            float.growth -= 1;
             self.would_change |= version.stored != version.seen;
         }
-        let parts = version.members().into_values().chain(version.elements());
-        parts.for_each(|part| self.collect(part));
+        version.parts().for_each(|part| self.collect(part));
+    }
+
+    /// Counts the stored floats in a part of the new value.
+    fn count(&mut self, new: &str) {
+        if let Some(float) = self.floats.get_mut(new) {
+            float.growth += 1;
+        }
+        members(new).into_values().chain(elements(new)).for_each(|part| self.count(part));
+    }
+
+    /// Returns whether the value is or has an ambiguous float.
+    fn collect_containers(&mut self, version: Version<'a>) -> bool {
+        let has_ambiguous =
+            version.parts().filter(|part| self.collect_containers(*part)).count() > 0;
+        if has_ambiguous {
+            let entry = self.containers.entry(version.seen).or_insert(Some(version));
+            entry.take_if(|other| other.stored != version.stored);
+        }
+        has_ambiguous
+            || self.floats.get(version.seen).is_some_and(|float| float.originals.len() > 1)
+    }
+
+    /// Restores every float of a part of the new value that is known to be the stored `version`.
+    fn restore_all(&mut self, new: &'a str, version: Version<'a>) {
+        if version.is_float() {
+            self.replacements.push((new, version.stored));
+        }
+        let (new_members, new_elements) = (members(new), elements(new));
+        let members = version.members().into_iter().map(|(name, old)| (new_members[&name], old));
+        let elements = new_elements.into_iter().zip(version.elements());
+        members.chain(elements).for_each(|(new, old)| self.restore_all(new, old));
     }
 
     fn visit(&mut self, new: &'a str, old: Option<Counterpart<'a>>) -> Result<(), Ambiguous<'a>> {
+        if let Some(&Some(unchanged)) = self.containers.get(new) {
+            self.restore_all(new, unchanged);
+            return Ok(());
+        }
         if new.starts_with('{') {
             let old_members = old.map(|old| old.version.members()).unwrap_or_default();
             return members(new).into_iter().try_for_each(|(name, member)| {
@@ -126,16 +178,20 @@ impl<'a> Restorer<'a> {
                 self.visit(element, pairs.get(index).copied().flatten())
             });
         }
-        let mut originals = self.originals.get(new).into_iter().flat_map(BTreeMap::values).copied();
-        let (Some(first), second) = (originals.next(), originals.next()) else { return Ok(()) };
-        let unchanged = old.filter(|old| old.version.seen == new && old.version.is_float());
-        match (unchanged, second) {
-            (Some(old), _) if old.is_certain || second.is_none() => {
+        let Some(float) = self.floats.get(new) else { return Ok(()) };
+        let mut originals = float.originals.values().copied();
+        let (first, second) =
+            (originals.next().expect("a float has an original"), originals.next());
+        let in_place = old.filter(|old| old.version.seen == new && old.version.is_float());
+        // A further fraction is probably the caller's own, but a further large integer is a copied id.
+        let is_moved_or_copied = float.growth <= 0 || !first.contains(['.', 'e', 'E']);
+        match (in_place, second) {
+            // If one of two equal floats is gone, the other may have taken its place.
+            (Some(old), _) if second.is_none() || old.is_certain && float.growth == 0 => {
                 self.replacements.push((new, old.version.stored));
             }
             (_, Some(second)) => return Err(Ambiguous(first, second)),
-            // The caller has moved or copied a rounded number.
-            _ if significant_digits(first) != significant_digits(new) => {
+            _ if is_moved_or_copied && significant_digits(first) != significant_digits(new) => {
                 self.replacements.push((new, first));
             }
             _ => {}

@@ -12,6 +12,17 @@ interface Counterpart {
   isCertain: boolean;
 }
 
+/** What one double stands for. */
+interface Double {
+  /** The distinct stored numbers, by their digits. */
+  originals: Map<string, string>;
+  /** How many more times the new value has it than the stored ones. */
+  growth: number;
+}
+
+const numbersIn = (json: string): string[] =>
+  [...json.matchAll(STRING_OR_NUMBER)].flatMap(([, number]) => number ?? []);
+
 /** Returns the JSON that JavaScript writes for a stored value that the caller has left alone. */
 const rewritten = (stored: string): string => JSON.stringify(JSON.parse(stored));
 
@@ -26,35 +37,61 @@ const significantDigits = (number: string): string =>
  * `storedTexts` were parsed.
  * @throws TypeError if a number could stand for several stored ones. */
 export function restoreNumbers(text: string, storedTexts: readonly string[]): string {
-  // For the text of each double, the distinct stored numbers that it stands for, by their digits.
-  const originals = new Map<string, Map<string, string>>();
-  let wouldChange = false;
-  for (const stored of storedTexts) {
-    for (const [, number] of stored.matchAll(STRING_OR_NUMBER)) {
-      if (!number) continue;
-      const double = String(Number(number));
-      const byDigits = originals.get(double) ?? new Map<string, string>();
-      originals.set(double, byDigits.set(significantDigits(number), number));
-      wouldChange ||= double !== number;
-    }
+  const storedNumbers = storedTexts.flatMap(numbersIn);
+  if (storedNumbers.every((number) => String(Number(number)) === number)) return text;
+  const doubles = new Map<string, Double>();
+  for (const number of storedNumbers) {
+    const double = doubles.get(String(Number(number))) ?? { originals: new Map(), growth: 0 };
+    doubles.set(String(Number(number)), double);
+    double.originals.set(significantDigits(number), number);
+    double.growth--;
   }
-  if (!wouldChange) return text;
+  for (const number of numbersIn(text)) {
+    const double = doubles.get(number);
+    if (double) double.growth++;
+  }
+
+  // The objects and arrays that have an ambiguous number, by their rewritten text. `undefined` marks
+  // a text that several distinct ones share.
+  const containers = new Map<string, string | undefined>();
+  const isAmbiguous = (number: string) => doubles.get(String(Number(number)))?.originals.size !== 1;
+  function collectContainers(stored: string): void {
+    if (!/^[{[]/.test(stored) || !numbersIn(stored).some(isAmbiguous)) return;
+    const seen = rewritten(stored);
+    containers.set(
+      seen,
+      containers.has(seen) && containers.get(seen) !== stored ? undefined : stored,
+    );
+    for (const part of stored[0] === "{" ? members(stored).values() : elements(stored))
+      collectContainers(part);
+  }
+  for (const stored of storedTexts) collectContainers(stored.trim());
 
   function restoreNumber(number: string, counterpart: Counterpart | undefined): string {
-    const [first, second] = originals.get(number)?.values() ?? [];
-    const isUnchanged = counterpart && rewritten(counterpart.stored) === number;
-    if (isUnchanged && (counterpart.isCertain || !second)) return counterpart.stored;
+    const double = doubles.get(number);
+    const [first, second] = double?.originals.values() ?? [];
+    if (!double || !first) return number;
+    const isInPlace = counterpart && rewritten(counterpart.stored) === number;
+    // If one of two equal doubles is gone, the other may have taken its place.
+    const isCertain = counterpart?.isCertain && double.growth === 0;
+    if (isInPlace && (isCertain || !second)) return counterpart.stored;
     if (second) {
       throw new TypeError(
         `JavaScript reads the stored numbers ${first} and ${second} as the same one, so nothing ` +
           "was written: use patch(), or edit the item's `text` and put() it with its `context`",
       );
     }
-    // The caller has moved or copied a rounded number.
-    return first && significantDigits(first) !== significantDigits(number) ? first : number;
+    // A further fraction is probably the caller's own, but a further large integer is a copied id.
+    const isMovedOrCopied =
+      double.growth <= 0 || Math.abs(Number(number)) > Number.MAX_SAFE_INTEGER;
+    return isMovedOrCopied && significantDigits(first) !== significantDigits(number)
+      ? first
+      : number;
   }
 
   function restore(part: string, counterpart: Counterpart | undefined): string {
+    const unchanged = containers.get(part);
+    if (unchanged !== undefined) return unchanged;
     const sameKind = counterpart?.stored[0] === part[0] ? counterpart : undefined;
     if (part[0] === "{") {
       const storedMembers = members(sameKind?.stored ?? "{}");

@@ -135,6 +135,9 @@ export class Transaction {
     if (access.write) throw new TypeError("cannot write an item twice in one transaction");
     const { value, content_type: contentType } = entry.fields;
     if (access.read && value !== undefined && isJson(String(contentType))) {
+      if (argumentsOf(request).contentType === undefined && isJson(access.read.contentType)) {
+        entry.fields.content_type = access.read.contentType;
+      }
       // The numbers that the caller has left alone keep their digits, which needs a raw body.
       const json = toJson(value);
       const exact = restoreNumbers(json, access.read.rawTexts);

@@ -37,6 +37,7 @@ interface Call {
   add?: string | number;
   set?: number | object;
   meanwhile?: Call[];
+  move?: { from: string; to: string };
   min?: number;
   page?: number;
   prefix?: string;
@@ -378,7 +379,9 @@ function edit(call: Call): Promise<unknown> {
     for (const other of requests.splice(0)) assert.ok((await request(other)).status < 300);
     const changed: Record<string, unknown> = { ...document, ...(call.set as object) };
     if (typeof call.reverse === "string") (changed[call.reverse] as unknown[]).reverse();
-    return changed;
+    if (!call.move) return changed;
+    const { [call.move.from]: moved, ...rest } = changed;
+    return { ...rest, [call.move.to]: moved };
   });
 }
 

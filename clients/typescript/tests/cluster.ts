@@ -26,6 +26,6 @@ export function tables(definitions: Record<string, Record<string, unknown>>): st
 function toToml(value: unknown): string {
   if (typeof value !== "object" || value === null || Array.isArray(value))
     return JSON.stringify(value);
-  const fields = Object.entries(value).map(([key, field]) => `${key} = ${toToml(field)}`);
+  const fields = Object.entries(value).map(([key, field]) => `"${key}" = ${toToml(field)}`);
   return `{${fields.join(", ")}}`;
 }

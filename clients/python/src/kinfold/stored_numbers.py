@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
@@ -31,21 +32,29 @@ class StoredNumbers:
         if not self._would_change:
             return value
         try:
-            return self._restore(value)
+            return self._restore(value, set(self._kept_texts(value)))
         except RecursionError as error:
             raise ValueError("the value is nested too deeply for JSON or is circular") from error
 
-    def _restore(self, value: Any) -> Any:
+    def _kept_texts(self, value: Any) -> Iterator[str]:
+        """Yields the text of each float object of the read that is still in `value`."""
+        if isinstance(value, (dict, list, tuple)):
+            for element in value.values() if isinstance(value, dict) else value:
+                yield from self._kept_texts(element)
+        elif id(value) in self._texts_by_id:
+            yield self._texts_by_id[id(value)][1]
+
+    def _restore(self, value: Any, kept: set[str]) -> Any:
         if isinstance(value, dict):
-            return {name: self._restore(element) for name, element in value.items()}
+            return {name: self._restore(element, kept) for name, element in value.items()}
         if isinstance(value, (list, tuple)):
-            return [self._restore(element) for element in value]
+            return [self._restore(element, kept) for element in value]
         if not isinstance(value, float):
             return value
         if id(value) in self._texts_by_id:
             return RawNumber(self._texts_by_id[id(value)][1])
-        # A model class may have copied the float, so an equal one also counts as unchanged.
-        texts = sorted(self._texts_by_value.get(value, ()))
+        # A model class may have copied the float, so an equal one stands for one that is missing.
+        texts = sorted(self._texts_by_value.get(value, set()) - kept)
         if len({Decimal(text) for text in texts}) > 1:
             raise ValueError(
                 f"the stored numbers {texts[0]} and {texts[-1]} are the same float, so nothing was"
