@@ -169,25 +169,6 @@ test('editing a strict item fails after a concurrent write', async () => {
   await check();
 });
 
-test('saving an edit keeps a TTL that was changed while the dialog was open', async () => {
-  const path = itemPath('raw', 'order');
-  await send(a, 'PUT', `${path}?expires=1h`, { paid: false });
-  const { page, check } = await open(browser, a, '#/tables/raw/items/order');
-  await page.getByRole('button', { name: 'Edit…' }).click();
-  await page.getByLabel('Value').fill('{"note": "ring twice"}');
-  await send(a, 'DELETE', path);
-  await send(a, 'PUT', `${path}?expires=never`, { paid: true });
-  await page.getByRole('button', { name: 'Save', exact: true }).click();
-  await page.getByRole('dialog').waitFor({ state: 'hidden' });
-  const { siblings } = await (await send(a, 'GET', `${path}?siblings=true`)).json();
-  const values = siblings.filter(({ value }) => value !== null);
-  assert.deepEqual(
-    values.map(({ expires }) => expires),
-    [undefined, undefined],
-  );
-  await check();
-});
-
 test('tables and items can be navigated with the keyboard and the back button', async () => {
   await send(a, 'PUT', itemPath('raw', 'alice'), { name: 'Alice' });
   const { page, check } = await open(browser, a);
@@ -260,6 +241,24 @@ test('HTML and invisible characters in keys and values are escaped', async () =>
       .first()
       .waitFor();
   }
+  await check();
+});
+
+test('saving an edit keeps a TTL that was changed while the dialog was open', async () => {
+  const path = itemPath('raw', 'order');
+  await send(a, 'PUT', `${path}?expires=1h`, { paid: false });
+  const { page, check } = await open(browser, a, '#/tables/raw/items/order');
+  await page.getByRole('button', { name: 'Edit…' }).click();
+  await page.getByLabel('Value').fill('{"note": "ring twice"}');
+  const context = (await send(a, 'GET', path)).headers.get('Kinfold-Context');
+  await send(a, 'PUT', `${path}?expires=never`, { paid: true }, { 'Kinfold-Context': context });
+  await page.getByRole('button', { name: 'Save', exact: true }).click();
+  await page.getByRole('dialog').waitFor({ state: 'hidden' });
+  const { siblings } = await (await send(a, 'GET', `${path}?siblings=true`)).json();
+  assert.deepEqual(
+    siblings.map(({ expires }) => expires),
+    [undefined, undefined],
+  );
   await check();
 });
 
