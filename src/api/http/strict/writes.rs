@@ -141,7 +141,7 @@ impl<'a> WriteOptions<'a> {
         let default_expiry = table.definition.expire_after.map(relative_expiry);
         Ok(match self.expires {
             None => default_expiry.unwrap_or(ExpiryPolicy::Never),
-            // The condition tells whether the write creates the item.
+            // The condition determines whether the write creates the item.
             Some((_, KEEP_EXPIRY_US)) => match (&self.precondition.condition, default_expiry) {
                 (Condition::Absent, Some(default_expiry)) => default_expiry,
                 (Condition::None, Some(_)) => {

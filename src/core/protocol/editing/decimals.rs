@@ -1,6 +1,6 @@
 //! Keeps the media type parameter `numbers=decimal` of a JSON document.
 //!
-//! The parameter tells a client to parse the numbers as decimals instead of floats. A plain value keeps
+//! With the parameter, a client parses the numbers as decimals instead of floats. A plain value keeps
 //! it in its media type, but a document's type is that of its module's view. A write therefore carries
 //! the parameter as a prefix of its body, and the stored version in its own media type.
 //!
