@@ -13,6 +13,7 @@ use data_encoding::HEXLOWER;
 use hyper::{Response, StatusCode};
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::incarnation::absent_context;
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
@@ -275,8 +276,12 @@ pub fn explanation_response(
         .map(|(name, digest)| json!({ "name": name, "digest": digest.to_string() }));
     let replicas: Vec<Value> =
         explanation.replicas.iter().map(|replica| replica_to_json(&names, replica)).collect();
-    let context = (!explanation.set.is_empty())
-        .then(|| context_token::encode_for_read(key, explanation.set.context()));
+    let context = if explanation.set.is_empty() {
+        let is_absent = status == 404;
+        is_absent.then(|| context_token::encode_for_read(key, &absent_context()))
+    } else {
+        Some(context_token::encode_for_read(key, explanation.set.context()))
+    };
     let document = json!({
         "table": table.name.as_ref(),
         "status": status,
