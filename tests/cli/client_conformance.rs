@@ -133,11 +133,17 @@ fn parse_raw_request(args: &Value) -> Request {
     }
 }
 
+/// Merges siblings, and appends `entry`. A single version keeps its order, because concurrent moves
+/// of an element in a `json` array can duplicate it.
 fn union_with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
-    let mut entries: Vec<String> = versions.into_iter().flatten().collect();
-    entries.push(entry.to_owned());
-    entries.sort();
-    entries.dedup();
+    let mut entries = versions.concat();
+    if versions.len() > 1 {
+        entries.sort();
+        entries.dedup();
+    }
+    if !entries.iter().any(|present| present == entry) {
+        entries.push(entry.to_owned());
+    }
     entries
 }
 

@@ -171,7 +171,7 @@ class CaseRunner:
             params["table"],
             "update",
             key(params),
-            lambda present: sorted({*(present or []), params["add"]}),
+            lambda present: list(dict.fromkeys([*(present or []), params["add"]])),
             fold=lambda versions: sorted({entry for version in versions for entry in version}),
             **({"expires": params["expires"]} if "expires" in params else {}),
         )

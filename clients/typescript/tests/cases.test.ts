@@ -312,7 +312,7 @@ async function run(step: Step, suffix: string): Promise<unknown> {
     case "delete":
       return table.delete(keyIn(call), optionsIn(call));
     case "update":
-      return lists.update(keyIn(call), (value = []) => union([value, [call.add + suffix]]), {
+      return lists.update(keyIn(call), (value = []) => withEntry(value, call.add + suffix), {
         fold: union,
         expires,
       });
@@ -497,6 +497,10 @@ function expected(gives: Expectation): unknown {
     return { keys: gives.keys?.sort() ?? [], deleted: gives.deleted?.sort() ?? [] };
   }
   return Object.values(gives)[0];
+}
+
+function withEntry(list: string[], entry: string): string[] {
+  return list.includes(entry) ? list : [...list, entry];
 }
 
 function union(lists: string[][]): string[] {
