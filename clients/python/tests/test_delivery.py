@@ -69,6 +69,18 @@ def test_stored_edit_without_context_is_not_repeated() -> None:
     assert error.value.may_be_stored
 
 
+@pytest.mark.parametrize("code", [b"too_many_siblings", b"version_too_old"])
+def test_update_that_may_be_stored_is_not_repeated(code: bytes) -> None:
+    simulation = Simulation("a", "b")
+    update = TableCalls(simulation.delivery, "t").update("k", lambda count: (count or 0) + 1)
+    read = response(404, b'{"code": "not_found"}')
+    rejected = response(409, b'{"code": "%s", "stored": "no"}' % code)
+    script: list[ScriptedResult] = [read, response(504, MAYBE_STORED), rejected, read, OK]
+    with pytest.raises(Rejected, match=code.decode()) as error:
+        simulation.run(update, iter(script))
+    assert error.value.may_be_stored
+
+
 def test_rate_limit_backs_off_before_failover() -> None:
     simulation = Simulation("a", "b")
     assert simulation.send(PUT, [response(429, retry_after="2"), OK]).status == 200

@@ -26,6 +26,8 @@ fn max_attempts_for(problem: &Problem) -> usize {
     match &*problem.code {
         // Another client has changed the item of a strict table since the read.
         "precondition_failed" => MAX_CAS_ATTEMPTS,
+        // Another read could return this change, which would then be applied twice.
+        _ if problem.may_be_stored() => 0,
         // The next attempt reads and merges the siblings, or reads a version that is still available.
         "too_many_siblings" | "version_too_old" => MAX_UPDATE_ATTEMPTS,
         _ => 0,

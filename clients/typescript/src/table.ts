@@ -245,6 +245,8 @@ export class Table<T = unknown> {
         const code = error instanceof Rejected ? error.code : "";
         // The edit of a text or list is stored, and the caller needs no new context.
         if (code === "stored_before") return value;
+        // Another read could return this change, which would then be applied twice.
+        if (error instanceof Rejected && error.mayBeStored) throw error;
         const isRetryable = code === "too_many_siblings" || code === "version_too_old";
         const limit = isRetryable ? MAX_UPDATE_ATTEMPTS : 0;
         if (tries >= (code === "precondition_failed" ? MAX_STRICT_UPDATE_ATTEMPTS : limit))

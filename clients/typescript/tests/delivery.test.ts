@@ -118,6 +118,21 @@ test("an edit that is stored without a new context is not repeated", async () =>
   assert.equal(sent.filter(({ method }) => method === "PUT").length, 2);
 });
 
+test("an update that may be stored is not repeated", async () => {
+  for (const code of ["too_many_siblings", "version_too_old"]) {
+    let puts = 0;
+    const { table, sent } = mockClient(({ method }) => {
+      if (method === "GET") return problem(404, "not_found");
+      return puts++ === 0
+        ? problem(504, "timeout", { stored: "maybe" })
+        : problem(409, code, { stored: "no" });
+    });
+    const update = table.update("k", () => 1);
+    await assert.rejects(update, { code, mayBeStored: true });
+    assert.equal(sent.length, 3);
+  }
+});
+
 test("a final response is not retried", async () => {
   for (const status of [400, 401, 403, 409, 422, 500, 507]) {
     const { table, sent } = mockClient(() => problem(status, "no", { stored: "no" }));

@@ -257,6 +257,9 @@ class TableCalls:
                 if error.code == "stored_before":
                     # The edit of a text or list is stored, and the caller needs no new context.
                     return value
+                if error.may_be_stored:
+                    # Another read could return this change, which would then be applied twice.
+                    raise
                 tries += 1
                 is_retryable = error.code in ("too_many_siblings", "version_too_old")
                 limit = MAX_UPDATE_ATTEMPTS if is_retryable else 0

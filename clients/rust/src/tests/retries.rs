@@ -54,6 +54,26 @@ async fn stored_edit_without_context_is_not_repeated() {
 }
 
 #[tokio::test]
+async fn update_that_may_be_stored_is_not_repeated() {
+    for code in ["too_many_siblings", "version_too_old"] {
+        let has_timed_out = std::sync::atomic::AtomicBool::new(false);
+        let server = MockServer::new(move |request| {
+            if request.request_line.starts_with("GET") {
+                mock_response(200, &[(SIBLINGS, "1")], "[]")
+            } else if has_timed_out.swap(true, std::sync::atomic::Ordering::Relaxed) {
+                mock_response(409, &[], &format!(r#"{{"code":"{code}","stored":"no"}}"#))
+            } else {
+                mock_response(504, &[], r#"{"code":"timeout","stored":"maybe"}"#)
+            }
+        });
+        let table = Client::new(&server.url).unwrap().table("t");
+        let error = table.update("k", |_| vec![1]).await.expect_err("rejected");
+        assert!(matches!(error, ClientError::Refused(problem) if problem.may_be_stored()));
+        assert_eq!(server.requests().len(), 3, "{code}");
+    }
+}
+
+#[tokio::test]
 async fn retries_are_bounded_and_return_last_error() {
     let server = flaky_server(usize::MAX, 504);
     let client = Client::new(&server.url).unwrap();
