@@ -154,6 +154,17 @@ fn write_with_keep_changes_no_expiry_time_and_brings_back_no_expired_value() {
     let unconditional = format!("{}?expires=keep", item_url("leases", "new"));
     cluster.client(0).put(&unconditional, "1").assert_error(400, "bad_request");
 
+    // A newer value is not taken for a new item, whichever nodes coordinate the writes.
+    for number in 0..30 {
+        let path = item_url("raw", &format!("paid-{number}"));
+        let client = cluster.client(number % 3);
+        let read = client.put(&format!("{path}?expires=1h"), "1").assert_status(204);
+        client
+            .put_with_context(&format!("{path}?expires=never"), "3", &read.context_token())
+            .assert_status(204);
+        keep(&path, &read).assert_status(204);
+    }
+
     // A retry succeeds, although the value that it replaced has since been deleted.
     let path = item_url("raw", "2d");
     let put = Request::put(format!("{path}?expires=keep"), "4");

@@ -44,7 +44,9 @@ impl KeptExpiry {
         }
         let is_outdated = has_read_writes && set.siblings().any(|(dot, _)| !read.covers(dot));
         if !is_deleted(table, set) {
-            let is_recreated = is_outdated && set.created_at_us() > read_us;
+            // Only an operation's timestamp never precedes the creation time. A put's can, because they
+            // come from different clocks, and a coordinator that lacks the item sets a new creation time.
+            let is_recreated = table.is_editable() && is_outdated && set.created_at_us() > read_us;
             return if is_recreated { KeptExpiry::Unknown } else { KeptExpiry::At(expires_at_us) };
         }
         let may_have_had_ttl = table.definition.expire_after.is_some()
