@@ -1,8 +1,9 @@
 //! Finds the expiry time for a write with `expires=keep`.
 //!
-//! Guarantees: such a write never gives an existing item another expiry time. If the TTL of the
-//! version that its client read can no longer be found, the write is rejected: it would bring that
-//! value back with a new TTL, or with none.
+//! Guarantees: such a write gets the expiry time that the item has in the given state. If the version
+//! that its client read has expired or was deleted, and may have had a TTL, the write is rejected: it
+//! would bring that value back with a new TTL, or with none. Only editable types detect a delete after
+//! which the item was created again.
 
 use kinfold_causality::context::Context;
 use kinfold_causality::expiry::NEVER_EXPIRES_US;
@@ -44,8 +45,8 @@ impl KeptExpiry {
         }
         let is_outdated = has_read_writes && set.siblings().any(|(dot, _)| !read.covers(dot));
         if !is_deleted(table, set) {
-            // Only an operation's timestamp never precedes the creation time. A put's can, because they
-            // come from different clocks, and a coordinator that lacks the item sets a new creation time.
+            // An edit's timestamp is at least the item's creation time, so a later creation time means
+            // a new item. For a put it does not: the two times come from different clocks.
             let is_recreated = table.is_editable() && is_outdated && set.created_at_us() > read_us;
             return if is_recreated { KeptExpiry::Unknown } else { KeptExpiry::At(expires_at_us) };
         }

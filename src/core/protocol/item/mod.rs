@@ -288,11 +288,13 @@ impl ItemCoordinator {
             Err(rejection) => return origin.respond(io, Response::Rejected(rejection)),
         };
         match &mut item.operation {
-            // Its client has read nothing to delete, but a tombstone could win over a later creation.
+            // The client read a 404, so there is nothing to delete. A tombstone could remove an item
+            // that another client has created since.
             ItemOperation::Delete { client_context: Some(read) } if is_absent_context(read) => {
                 return origin.respond(io, Response::Written { context: read.clone() });
             }
-            // Only a document distinguishes that context from the empty one, which rows can store.
+            // Except for documents, the context of a 404 means the same as the empty one. Replace it,
+            // so that rows do not store its placeholder dot.
             ItemOperation::Put { client_context: read, .. }
             | ItemOperation::Edit(DocumentEdit { client_context: read, .. })
                 if is_absent_context(read) && !table.has_documents() =>

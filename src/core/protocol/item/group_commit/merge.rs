@@ -174,12 +174,14 @@ impl Group {
         // The module has received tombstones as empty states, if they record what they removed.
         let value = value.filter(|_| !inputs.is_absent() || !removes_observed_contents(table));
         let content_type = match &value {
-            Some(_)
-                if table.has_documents() && decimals::is_stored_in(&module_siblings(&inputs)) =>
-            {
-                decimals::STATE_CONTENT_TYPE.into()
+            Some(value) => {
+                let siblings = module_siblings(&inputs);
+                if table.has_documents() && decimals::is_stored_in(&siblings) {
+                    decimals::STATE_CONTENT_TYPE.into()
+                } else {
+                    merged_content_type(&siblings, value)
+                }
             }
-            Some(value) => merged_content_type(&module_siblings(&inputs), value),
             None if unmerged.is_empty() => tombstone_media_type(cx.io, table, inputs.context()),
             None => Arc::from(""),
         };
