@@ -156,7 +156,7 @@ fn write_with_keep_changes_no_expiry_time_and_brings_back_no_expired_value() {
 
     // A newer value is not taken for a new item, whichever nodes coordinate the writes.
     for number in 0..30 {
-        let path = item_url("raw", &format!("paid-{number}"));
+        let path = item_url("raw", format!("paid-{number}"));
         let client = cluster.client(number % 3);
         let read = client.put(&format!("{path}?expires=1h"), "1").assert_status(204);
         client
