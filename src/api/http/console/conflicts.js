@@ -23,18 +23,29 @@ function patchFor({ path, values, removed }, index) {
 }
 
 /**
- * Renders a document's conflicts. Returns null if it has none.
+ * Reads a document's conflicts, and the causal context needed to resolve them.
  * @param {string} name
  * @param {string[]} keys
  * @param {AbortSignal} signal
- * @param {() => Promise<void>} refresh
  */
-export async function renderConflicts(name, keys, signal, refresh) {
-  const itemPath = apiPath(name, keys);
-  const response = await send(`${itemPath}?view=conflicts`, { signal, allowedStatuses: [404] });
+export async function fetchConflicts(name, keys, signal) {
+  const path = `${apiPath(name, keys)}?view=conflicts`;
+  const response = await send(path, { signal, allowedStatuses: [404] });
   /** @type {Conflict[]} */
   const conflicts = response.ok ? parse(await response.text()) : [];
+  return { conflicts, context: response.headers.get('Kinfold-Context') ?? '' };
+}
+
+/**
+ * Renders a document's conflicts. Returns null if it has none.
+ * @param {string} name
+ * @param {string[]} keys
+ * @param {{ conflicts: Conflict[], context: string }} listed
+ * @param {() => Promise<void>} refresh
+ */
+export function renderConflicts(name, keys, { conflicts, context }, refresh) {
   if (conflicts.length === 0) return null;
+  const itemPath = apiPath(name, keys);
   const problems = h('div');
 
   /**
@@ -45,10 +56,10 @@ export async function renderConflicts(name, keys, signal, refresh) {
     const headers = {
       'Content-Type': 'application/json-patch+json',
       'Idempotency-Key': newIdempotencyKey(),
-      'Kinfold-Context': response.headers.get('Kinfold-Context') ?? '',
+      'Kinfold-Context': context,
     };
     const resolve = async () => {
-      await send(itemPath, { method: 'PATCH', headers, body: patchFor(conflict, index), signal });
+      await send(itemPath, { method: 'PATCH', headers, body: patchFor(conflict, index) });
       await refresh();
       announce('Conflict resolved.');
     };

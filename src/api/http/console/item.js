@@ -2,9 +2,9 @@
  * The item page: the value that reads return, the item's siblings and the state of each replica.
  */
 import { fetchJson, hasDotSegment, apiPath, send, sendJson } from './api.js';
-import { renderConflicts } from './conflicts.js';
+import { fetchConflicts, renderConflicts } from './conflicts.js';
 import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
-import { fetchTableDefinition, renderItemPreview } from './items.js';
+import { fetchTableDefinition, renderConflictBadge, renderItemPreview } from './items.js';
 import { compact, isJson } from './json.js';
 import {
   formatBytes,
@@ -62,7 +62,8 @@ async function readItem(name, keys, signal) {
   const type = response.headers.get('Content-Type') ?? '';
   const expires = response.headers.get('Kinfold-Expires') ?? '';
   const value = decodeUtf8(new Uint8Array(await response.arrayBuffer()));
-  return { value, type, expires, context, siblingCount };
+  const conflictCount = Number(response.headers.get('Kinfold-Conflicts') ?? 0);
+  return { value, type, expires, context, siblingCount, conflictCount };
 }
 
 /**
@@ -156,14 +157,13 @@ function renderReplicas({ replicas }) {
  * possible, because it has reordered fields and rounded numbers.
  * @param {Explanation} explanation
  * @param {StoredSibling | undefined} onlySibling the item's only sibling, if reads return it unchanged
- * @param {() => ReturnType<typeof readItem>} fetchItem
+ * @param {Awaited<ReturnType<typeof readItem>> | null} moduleOutput the read, if a module produces
+ *   the value
  */
-async function renderExactValue(explanation, onlySibling, fetchItem) {
+function renderExactValue(explanation, onlySibling, moduleOutput) {
   if (onlySibling)
     return renderBytesValue(decodeBase64(onlySibling.value ?? ''), onlySibling.content_type);
-  if (!['folded', 'rendered'].includes(explanation.outcome))
-    return renderEmbeddedValue(explanation);
-  const { value, type } = await fetchItem();
+  const { value, type } = moduleOutput ?? {};
   return value ? renderTextValue(value, type) : renderEmbeddedValue(explanation);
 }
 
@@ -189,8 +189,6 @@ async function showEventualItem(view, definition, keys, container) {
   ]);
   const isDataType = module.kind === 'data-type';
   const { siblings, outcome, reconciler, fuel, time_us: elapsedUs } = explanation;
-  const [severity, message] = OUTCOMES[outcome] ?? ['idle', outcome];
-  announce(message);
   const exists = !['absent', 'deleted', 'refused'].includes(outcome);
   const edit = async () => {
     await runOrShowError(problems, 'Failed to load the item', async () => {
@@ -251,10 +249,20 @@ async function showEventualItem(view, definition, keys, container) {
   const onlySibling =
     outcome === 'value' && siblings.length === 1 ? stored.siblings?.[0] : undefined;
   const hasValue = ['value', 'folded', 'rendered'].includes(outcome);
-  const value =
-    (isYjs && hasValue && (await renderYjsDocument(name, keys, signal))) ||
-    (await renderExactValue(explanation, onlySibling, () => readItem(name, keys, signal)));
-  const conflicts = module.document && hasValue && (await renderConflicts(name, keys, signal, refresh));
+  const yjsDocument = isYjs && hasValue && (await renderYjsDocument(name, keys, signal));
+  const usesModule = !yjsDocument && ['folded', 'rendered'].includes(outcome);
+  const moduleOutput = usesModule ? await readItem(name, keys, signal) : null;
+  const value = yjsDocument || renderExactValue(explanation, onlySibling, moduleOutput);
+  // A user who may not see the table's module learns of the conflicts only from the read.
+  const reportedCount = moduleOutput?.conflictCount ?? 0;
+  const mayHaveConflicts = hasValue && (module.document || reportedCount > 0);
+  const listed = mayHaveConflicts ? await fetchConflicts(name, keys, signal) : null;
+  const conflictCount = listed?.conflicts.length || reportedCount;
+  const [severity, message] =
+    conflictCount > 0
+      ? /** @type {const} */ (['warn', `The document has ${pluralize(conflictCount, 'conflict')}`])
+      : (OUTCOMES[outcome] ?? ['idle', outcome]);
+  announce(message);
   const expiresAt = stored.siblings?.find((sibling) => sibling.expires)?.expires;
   const resultSection = section(
     'Read result',
@@ -298,7 +306,7 @@ async function showEventualItem(view, definition, keys, container) {
     buttons,
     problems,
     resultSection,
-    conflicts,
+    listed && renderConflicts(name, keys, listed, refresh),
     siblingCards.length > 0 &&
       section(
         siblingCards.length === 1 ? 'Last write' : `${siblingCards.length} siblings`,
@@ -360,7 +368,11 @@ async function showFromBatch({ signal }, { name, consistency }, keys, container)
       { class: 'muted' },
       'Browsers cannot use this key in a URL, so only the value is shown. Use “kinfold get --explain” for details.',
     ),
-    section('Read result', exists ? value : (item.detail ?? renderItemPreview(item))),
+    section(
+      'Read result',
+      renderConflictBadge(item),
+      exists ? value : (item.detail ?? renderItemPreview(item)),
+    ),
     h(
       'div',
       { class: 'buttons' },

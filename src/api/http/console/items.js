@@ -42,12 +42,21 @@ export function itemLink(name, item) {
   return h('a', { href: itemUrl(name, keys) }, ...keyParts);
 }
 
+/**
+ * Renders the number of a JSON document's conflicts. Returns null if it has none.
+ * @param {Item} item
+ */
+export function renderConflictBadge({ conflicts }) {
+  return conflicts ? statusBadge('warn', pluralize(conflicts, 'conflict')) : null;
+}
+
 /** @param {Item} item */
 export function renderItemPreview(item) {
   if (item.deleted) return h('span', { class: 'muted' }, item.expired ? 'expired' : 'deleted');
   if (item.conflict)
     return statusBadge('warn', `${pluralize(item.conflict.length, 'sibling')} in conflict`);
-  return preview(item);
+  const badge = renderConflictBadge(item);
+  return badge ? h('span', {}, badge, ' ', preview(item)) : preview(item);
 }
 
 /**

@@ -50,6 +50,7 @@
  *   sort_key_base64?: string, value?: unknown, value_base64?: string, content_type?: string,
  *   conflict?: Version[], reason?: string, context?: string, etag?: string, siblings?: number,
  *   written_at?: string, expires?: string, deleted?: boolean, expired?: boolean, version?: number,
+ *   conflicts?: number,
  * }} Item
  *
  * A record of a table's history: the item after a change, and before it.
