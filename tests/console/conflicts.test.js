@@ -70,3 +70,97 @@ test('the item list flags a document with conflicts', async () => {
   assert.doesNotMatch(await rowText('agreed'), /conflict/u);
   await check();
 });
+
+/** Returns a list that receives the body of each write that the page sends. */
+function recordWrites(page) {
+  const bodies = [];
+  page.on('request', (request) => {
+    if (request.method() !== 'GET') bodies.push(request.postDataJSON());
+  });
+  return bodies;
+}
+
+/** Reloads an item page with a scripted list of conflicts. */
+async function showConflicts(page, conflicts) {
+  await page.route(/view=conflicts/u, async (route) => {
+    await route.fulfill({ response: await route.fetch(), json: conflicts });
+  });
+  await page.reload();
+  await page.getByRole('heading', { name: /^\d+ conflicts?$/u }).waitFor();
+}
+
+test('a value is written only after confirmation', async () => {
+  const markup = '<img src=x onerror=alert(1)>';
+  await saveConcurrently('confirm', { city: 'Rome' }, { city: markup }, { city: 'Oslo' });
+  const { page, check } = await openItem('confirm');
+  const writes = recordWrites(page);
+  const keep = page.getByRole('button', { name: 'Keep this value' }).last();
+  const dialog = page.getByRole('dialog');
+  const cancelButton = dialog.getByRole('button', { name: 'Cancel' });
+  for (const cancel of [() => cancelButton.click(), () => page.keyboard.press('Escape')]) {
+    await keep.click();
+    assert.equal(await dialog.count(), 1);
+    assert.ok((await dialog.textContent()).includes(`/city will be set to:"${markup}"`));
+    assert.deepEqual(await accessibilityViolations(page), []);
+    await cancel();
+    await page.locator('dialog').waitFor({ state: 'detached' });
+  }
+  assert.deepEqual(writes, []);
+
+  await keep.click();
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await page.locator('.lead .good').waitFor();
+  assert.deepEqual(writes, [[{ op: 'replace', path: '/city', value: markup }]]);
+  assert.deepEqual(await (await send(node, 'GET', itemPath('confirm'))).json(), { city: markup });
+  await check();
+});
+
+test('expanding a long value in the confirmation writes nothing', async () => {
+  await saveConcurrently('expand', { a: '' }, { a: 'x'.repeat(21_000) }, { a: 'y' });
+  const { page, check } = await openItem('expand');
+  const writes = recordWrites(page);
+  await page.getByRole('button', { name: 'Keep this value' }).last().click();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByRole('button', { name: 'Show all' }).click();
+  await dialog.getByRole('button', { name: 'Cancel' }).click();
+  assert.deepEqual(writes, []);
+  await check();
+});
+
+test('the removal of an array element is confirmed', async () => {
+  await saveConcurrently('element', { guests: ['Ada', 'Bob', 'Eve'] });
+  const { page, check } = await openItem('element');
+  await showConflicts(page, [{ path: '/guests/1', values: ['Bob', null], removed: 1 }]);
+  await page.getByRole('button', { name: 'Keep the removal' }).click();
+  const dialog = page.getByRole('dialog');
+  assert.equal(await dialog.getByText('/guests/1 will be removed.').count(), 1);
+  await dialog.getByRole('button', { name: 'Remove' }).click();
+  await dialog.waitFor({ state: 'detached' });
+  const stored = await (await send(node, 'GET', itemPath('element'))).json();
+  assert.deepEqual(stored, { guests: ['Ada', 'Eve'] });
+  await page.unrouteAll({ behavior: 'wait' });
+  await check();
+});
+
+test('an edit and a resolution show the warning of their write', async () => {
+  await saveConcurrently('warning', { a: 0 }, { a: 1 }, { a: 2 });
+  const { page, check } = await openItem('warning');
+  const warning = 'not_changed: "/a" keeps its value, because its policy allows no step backwards';
+  await page.route(/\/items\/warning/u, (route) =>
+    route.request().method() === 'GET'
+      ? route.continue()
+      : route.fulfill({ status: 204, headers: { 'Kinfold-Warning': warning } }),
+  );
+  page.removeAllListeners('dialog');
+  for (const name of ['Keep this value', 'Edit']) {
+    await page.reload();
+    await page.getByRole('button', { name }).first().click();
+    const shown = page.waitForEvent('dialog').then(async (alert) => {
+      await alert.accept();
+      return alert.message();
+    });
+    await page.getByRole('dialog').getByRole('button', { name: 'Save' }).click();
+    assert.equal(await shown, `Saved with a warning.\n\n${warning}`);
+  }
+  await check();
+});

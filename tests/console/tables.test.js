@@ -296,7 +296,7 @@ test('siblings are listed with their origin and can be resolved', async () => {
   await check();
 });
 
-test('the conflicts of a JSON document are resolved with a click', async () => {
+test('the conflicts of a JSON document are resolved one at a time', async () => {
   await send(a, 'PUT', 'v1/tables/players', { reconciler: 'json' });
   const path = itemPath('players', 'ada');
   const save = (document, headers) =>
@@ -310,11 +310,12 @@ test('the conflicts of a JSON document are resolved with a click', async () => {
   const choice = (text) => page.getByRole('listitem').filter({ hasText: text }).first();
   for (const [count, text] of [
     ['3 conflicts', '<b>Ada</b>'],
-    ['2 conflicts', 'The field was removed.'],
-    ['1 conflict', 'The field was removed.'],
+    ['2 conflicts', 'The value was removed.'],
+    ['1 conflict', 'The value was removed.'],
   ]) {
     await page.getByRole('heading', { name: count }).waitFor();
     await choice(text).getByRole('button').click();
+    await page.getByRole('dialog').getByRole('button', { name: /Save|Remove/u }).click();
   }
   await page.getByRole('heading', { name: '1 conflict' }).waitFor({ state: 'detached' });
   assert.deepEqual(await (await fetch(`${a.url}/${path}`)).json(), { name: '<b>Ada</b>' });

@@ -5,9 +5,9 @@ import { apiPath, send } from './api.js';
 import { announce, h } from './dom.js';
 import { compact, parse } from './json.js';
 import { pluralize, renderText } from './text.js';
-import { runOrShowError, section } from './ui.js';
+import { confirmAction, runOrShowError, section } from './ui.js';
 import { renderTextValue } from './value.js';
-import { newIdempotencyKey } from './write.js';
+import { newIdempotencyKey, sendWrite } from './write.js';
 
 /** @typedef {{ path: string, values: unknown[], removed?: number }} Conflict */
 
@@ -20,6 +20,27 @@ import { newIdempotencyKey } from './write.js';
 function patchFor({ path, values, removed }, index) {
   const write = { op: removed === 0 ? 'add' : 'replace', path, value: values[index] };
   return compact(index === removed ? [write, { op: 'remove', path }] : [write]);
+}
+
+/** @param {Conflict} conflict */
+const renderPath = ({ path }) => (path ? h('code', {}, renderText(path)) : 'The whole document');
+
+/** @param {unknown} value */
+const renderJson = (value) => renderTextValue(compact(value), 'application/json');
+
+/**
+ * Describes the write that chooses one of a conflict's values.
+ * @param {Conflict} conflict
+ * @param {number} index
+ */
+function describeChoice(conflict, index) {
+  const isRemoval = index === conflict.removed;
+  const discarded = conflict.values.length > 2 ? 'The other choices are' : 'The other choice is';
+  return [
+    h('p', {}, renderPath(conflict), isRemoval ? ' will be removed.' : ' will be set to:'),
+    !isRemoval && renderJson(conflict.values[index]),
+    h('p', { class: 'muted' }, `${discarded} discarded. This cannot be undone.`),
+  ];
 }
 
 /**
@@ -58,28 +79,40 @@ export function renderConflicts(name, keys, { conflicts, context }, refresh) {
       'Idempotency-Key': newIdempotencyKey(),
       'Kinfold-Context': context,
     };
-    const resolve = async () => {
-      await send(itemPath, { method: 'PATCH', headers, body: patchFor(conflict, index) });
+    const isRemoval = index === conflict.removed;
+    const showResult = async () => {
       await refresh();
       announce('Conflict resolved.');
     };
-    const onclick = () => void runOrShowError(problems, 'Failed to resolve the conflict', resolve);
-    const isRemoval = index === conflict.removed;
+    const onclick = () =>
+      confirmAction({
+        title: isRemoval ? 'Keep the removal?' : 'Keep this value?',
+        content: describeChoice(conflict, index),
+        submitLabel: isRemoval ? 'Remove' : 'Save',
+        isDanger: isRemoval,
+        errorTitle: 'Failed to resolve the conflict',
+        action: async (signal) => {
+          const body = patchFor(conflict, index);
+          await sendWrite(itemPath, { method: 'PATCH', headers, body, signal });
+          // The write has succeeded, so a failed read is not an error of the dialog.
+          void runOrShowError(problems, 'Failed to load the item', showResult);
+        },
+      });
     return h(
       'li',
       { class: 'sibling' },
       h('h4', {}, index === 0 ? 'Current' : 'Concurrent'),
       isRemoval
-        ? h('p', { class: 'muted' }, 'The field was removed.')
-        : renderTextValue(compact(conflict.values[index]), 'application/json'),
-      h('button', { onclick }, isRemoval ? 'Keep the removal' : 'Keep this value'),
+        ? h('p', { class: 'muted' }, 'The value was removed.')
+        : renderJson(conflict.values[index]),
+      h('button', { onclick }, isRemoval ? 'Keep the removal…' : 'Keep this value…'),
     );
   };
   return section(
     pluralize(conflicts.length, 'conflict'),
     problems,
     ...conflicts.flatMap((conflict) => [
-      h('h3', {}, conflict.path ? h('code', {}, renderText(conflict.path)) : 'The whole document'),
+      h('h3', {}, renderPath(conflict)),
       h(
         'ol',
         { class: 'siblings many' },

@@ -27,7 +27,9 @@ function textBlock(text) {
   }
   const container = h('div', {}, box);
   box.append(renderText(text.slice(0, MAX_SHOWN_CHARS), { lines: true }), '…');
-  const expandButton = h('button', {}, `Show all (${formatBytes(new Blob([text]).size)})`);
+  // In a form, a button without a type would submit it.
+  const label = `Show all (${formatBytes(new Blob([text]).size)})`;
+  const expandButton = h('button', { type: 'button' }, label);
   expandButton.addEventListener('click', () => {
     replace(box, renderText(text, { lines: true }));
     expandButton.remove();

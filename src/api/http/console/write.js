@@ -81,7 +81,7 @@ function condition(tag) {
  * Sends a write, and shows the node's warning if there is one.
  * @param {Parameters<typeof send>} request
  */
-async function sendWrite(...request) {
+export async function sendWrite(...request) {
   const warning = (await send(...request)).headers.get('Kinfold-Warning');
   // The caller navigates next, which would close one of the console's own dialogs.
   if (warning) window.alert(`Saved with a warning.\n\n${warning}`);
