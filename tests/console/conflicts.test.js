@@ -164,3 +164,74 @@ test('an edit and a resolution show the warning of their write', async () => {
   }
   await check();
 });
+
+/** Returns the marked elements of each conflicting value, as `[index] JSON label`. */
+const markedElements = (page) =>
+  page.locator('.sibling:has(h4)').evaluateAll((cards) =>
+    cards.map((card) =>
+      [...card.querySelectorAll('li:has(mark)')].map((row) =>
+        [...row.children].map((part) => part.textContent.trim()).join(' '),
+      ),
+    ),
+  );
+
+test('the differences between conflicting arrays are marked in words', async () => {
+  const markup = '<img src=x onerror=alert(1)>';
+  await saveConcurrently(
+    'arrays',
+    { seats: [] },
+    { seats: ['Ada', markup, 'Bob', { row: 1 }] },
+    { seats: ['Ada', 'Bob', { row: 2 }] },
+  );
+  const { page, check } = await openItem('arrays');
+  await page.getByRole('heading', { name: '1 conflict' }).waitFor();
+  assert.deepEqual(await markedElements(page), [
+    ['[2] {"row":2} only here'],
+    [`[1] "${markup}" only here`, '[3] {"row":1} only here'],
+  ]);
+  assert.deepEqual(await accessibilityViolations(page), []);
+
+  for (const [values, expected] of [
+    ['[[1,2,3], [2,3,1]]', [['[0] 1 moved'], ['[2] 1 moved']]],
+    ['[[5,5], [5,5,5]]', [[], ['[2] 5 only here']]],
+    [
+      '[[0,0,0], [1,0,"0"]]',
+      [
+        ['[0] 0 only here', '[2] 0 only here'],
+        ['[0] 1 only here', '[2] "0" only here'],
+      ],
+    ],
+    ['[[], [null]]', [[], ['[0] null only here']]],
+    ['[[1,2], [1], [1,2,3]]', [['[1] 2 not in all'], [], ['[2] 3 not in all']]],
+    ['["text", [1], [2]]', [[], ['[0] 1 only here'], ['[0] 2 only here']]],
+    ['[[1], "text"]', [[], []]],
+  ]) {
+    await showConflicts(page, [{ path: '/seats', values: JSON.parse(values) }]);
+    assert.deepEqual(await markedElements(page), expected, values);
+  }
+  await check();
+});
+
+test('the comparison of long arrays is bounded', async () => {
+  await saveConcurrently('long', { seats: [] });
+  const { page, check } = await openItem('long');
+  const compare = (...values) => showConflicts(page, [{ path: '/seats', values }]);
+  const range = (length, start = 0) => Array.from({ length }, (_, index) => start + index);
+  const numbers = range(30_000);
+
+  await compare(numbers, numbers.toSpliced(20_000, 0, 'new'));
+  assert.deepEqual(await markedElements(page), [[], ['[20000] "new" only here']]);
+  assert.equal(await page.getByText('Full value').count(), 2);
+
+  await compare(numbers, [...numbers.toReversed(), 'new']);
+  assert.deepEqual(await markedElements(page), [[], ['[30000] "new" only here']]);
+  assert.equal(await page.getByText('too long to compare their order').count(), 2);
+
+  await compare(numbers, range(30_000, 30_000));
+  assert.deepEqual((await markedElements(page)).map((rows) => rows.length), [100, 100]);
+  assert.equal(await page.getByText('29,900 elements not shown').count(), 2);
+
+  await compare(range(50_001), [1]);
+  assert.equal(await page.getByText('The arrays are too long to compare.').count(), 2);
+  await check();
+});
