@@ -25,6 +25,7 @@ from simulation import (
 
 from kinfold import DeduplicationExpired, OutcomeUnknown, PreconditionFailed, Rejected, Unavailable
 from kinfold.calls import TableCalls
+from kinfold.items import parse_write_result
 from kinfold.messages import Request, RequestKind
 from kinfold.raw import send_raw
 
@@ -196,14 +197,19 @@ def test_resend_on_closed_pooled_connection_counts_as_attempt(caller: type[Calle
         assert server.attempts == ["1", "1", "2", None]
 
 
-def test_index_warning_is_logged_for_each_call_and_keeps_attempt_headers(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize(
+    "code", ["not_indexed", "not_changed", "not_idempotent", "not_yet_defined"]
+)
+def test_write_warning_is_returned_and_logged_and_keeps_attempt_headers(
+    code: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     simulation = Simulation("a")
+    warning = f"{code}: the reason"
     for _ in range(3):
-        simulation.send(FRESH_PUT, [response(204, kinfold_warning="not_indexed: not JSON")])
+        reply = simulation.send(FRESH_PUT, [response(204, kinfold_warning=warning)])
+        assert parse_write_result(reply).warning == warning
     assert all(simulation.attempt_headers)
-    assert caplog.messages == ["not_indexed: not JSON"] * 3
+    assert caplog.messages == [warning] * 3
 
 
 def test_raw_write_fails_over_only_if_unsent() -> None:

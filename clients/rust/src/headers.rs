@@ -7,5 +7,5 @@ pub use kinfold_net::headers::{
 
 /// Returns true if a `Kinfold-Warning` value is about the effect of a write.
 pub(crate) fn is_write_warning(warning: &[u8]) -> bool {
-    warning.starts_with(b"not_indexed") || warning.starts_with(b"not_deleted")
+    warning.starts_with(b"not_")
 }

@@ -48,9 +48,13 @@ impl Context {
         self.version
     }
 
-    /// Returns the warning about the write that produced this context, if any. It starts with
-    /// `not_indexed` if the value was stored but is missing from the table's indexes, and with
-    /// `not_deleted` if concurrent operations have limited a delete or a clear.
+    /// Returns the warning about the write that produced this context, if any. It starts with a
+    /// code that has the prefix `not_`, and a colon. Later releases may add codes.
+    ///
+    /// - `not_indexed`: the value was stored, but is missing from the table's indexes.
+    /// - `not_deleted`: concurrent operations have limited a delete or a clear.
+    /// - `not_changed`: a field of a JSON document kept its value because of its policy.
+    /// - `not_idempotent`: a PUT without an idempotency key has changed a `sum` field.
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }

@@ -50,7 +50,7 @@ export function mayBeStored(status: number, body: Problem): boolean {
 /** Returns a response's warning about a write, if it has one. */
 export function writeWarning(headers: Headers): string | undefined {
   const warning = headers.get("kinfold-warning");
-  return warning && /^not_(indexed|deleted)/.test(warning) ? warning : undefined;
+  return warning?.startsWith("not_") ? warning : undefined;
 }
 
 export const SORT_KEY_HINT =

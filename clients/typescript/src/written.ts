@@ -12,8 +12,13 @@ export interface Written {
   /** The item version. Increases with every write, even across deletes, so it can serve as a
    * fencing token. Undefined in eventual tables. */
   version: number | undefined;
-  /** Starts with `not_indexed` if the write stored a value that the table's indexes omit, and with
-   * `not_deleted` if concurrent operations have limited a delete or a clear. */
+  /** The warning about the write. It starts with a code that has the prefix `not_`, and a colon.
+   * Later releases may add codes.
+   *
+   * - `not_indexed`: the write stored a value that the table's indexes omit.
+   * - `not_deleted`: concurrent operations have limited a delete or a clear.
+   * - `not_changed`: a field of a JSON document kept its value because of its policy.
+   * - `not_idempotent`: a PUT without an idempotency key has changed a `sum` field. */
   warning?: string;
 }
 

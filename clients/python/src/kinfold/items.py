@@ -75,8 +75,14 @@ class Written(str):
     """The item version (strict tables only). Increases with every write, so it can serve as a
     fencing token."""
     warning: str = ""
-    """Starts with `not_indexed` if the write stored a value that the table's indexes omit, and with
-    `not_deleted` if concurrent operations have limited a delete or a clear."""
+    """The warning about the write, or "". It starts with a code that has the prefix `not_`, and a
+    colon. Later releases may add codes.
+
+    - `not_indexed`: the write stored a value that the table's indexes omit.
+    - `not_deleted`: concurrent operations have limited a delete or a clear.
+    - `not_changed`: a field of a JSON document kept its value because of its policy.
+    - `not_idempotent`: a PUT without an idempotency key has changed a `sum` field.
+    """
 
     def __new__(
         cls, context: str = "", etag: str = "", version: int | None = None, warning: str = ""

@@ -69,7 +69,7 @@ def check_headers(headers: Mapping[str, str]) -> None:
 def write_warning(headers: Mapping[str, str]) -> str:
     """Returns a response's warning about a write, or "" if it has none."""
     warning = headers.get("kinfold-warning", "")
-    return warning if warning.startswith(("not_indexed", "not_deleted")) else ""
+    return warning if warning.startswith("not_") else ""
 
 
 @dataclass(slots=True)

@@ -245,10 +245,14 @@ async fn write_to_hung_node_has_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn retry_headers_are_still_sent_after_index_warning() {
-    let (client, server) = client_with_response(204, &[(WARNING, "not_indexed: not JSON")], "");
-    for _ in 0..2 {
-        client.table("t").put("k", "v").await.expect("written");
+async fn write_warning_is_returned_and_keeps_retry_headers() {
+    for code in ["not_indexed", "not_changed", "not_idempotent", "not_yet_defined"] {
+        let warning = format!("{code}: the reason");
+        let (client, server) = client_with_response(204, &[(WARNING, &warning)], "");
+        for _ in 0..2 {
+            let context = client.table("t").put("k", "v").await.expect("written");
+            assert_eq!(context.warning(), Some(warning.as_str()));
+        }
+        assert!(retry_headers(&server).iter().all(|(number, _)| number.is_some()));
     }
-    assert!(retry_headers(&server).iter().all(|(number, _)| number.is_some()));
 }
