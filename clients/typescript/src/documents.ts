@@ -7,11 +7,13 @@ export type MergePatch<T> = T extends readonly unknown[]
     ? { [Field in keyof T]?: MergePatch<T[Field]> | null }
     : T;
 
-/** One operation of a JSON Patch. Its paths are JSON Pointers. */
+/** One operation of a JSON Patch. Its paths are JSON Pointers. `incr` is an extension that adds to
+ * a number. In an eventual table, it requires the policy `sum`. */
 export type PatchOperation =
   | { op: "add" | "replace" | "test"; path: string; value: unknown }
   | { op: "move" | "copy"; path: string; from: string }
-  | { op: "remove"; path: string };
+  | { op: "remove"; path: string }
+  | { op: "incr"; path: string; value: number };
 
 /** A field that clients have changed concurrently. Writing the field resolves it. */
 export interface FieldConflict {

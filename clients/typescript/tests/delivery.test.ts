@@ -547,13 +547,27 @@ test("a data type handle requests the value that it returns", async () => {
   assert.equal(sent[0]?.headers.get("prefer"), null);
 });
 
-test("an index warning is logged for each call and keeps the attempt headers", async (context) => {
-  const warn = context.mock.method(console, "warn", () => {});
-  const headers = { "kinfold-warning": "not_indexed: not JSON", "kinfold-context": "c" };
-  const { table, sent } = mockClient(() => new Response(null, { status: 204, headers }));
-  for (let count = 0; count < 9; count++) await table.put("k", 1);
-  assert.ok(sent.every(({ headers }) => headers.has("kinfold-attempt")));
-  assert.equal(warn.mock.callCount(), 9);
+for (const code of ["not_indexed", "not_changed", "not_idempotent", "not_yet_defined"]) {
+  test(`${code} is returned and logged, and keeps the attempt headers`, async (context) => {
+    const warn = context.mock.method(console, "warn", () => {});
+    const warning = `${code}: the reason`;
+    const headers = { "kinfold-warning": warning, "kinfold-context": "c" };
+    const { table, sent } = mockClient(() => new Response(null, { status: 204, headers }));
+    for (let count = 0; count < 9; count++) {
+      assert.equal((await table.put("k", 1, { version: true })).warning, warning);
+    }
+    assert.ok(sent.every(({ headers }) => headers.has("kinfold-attempt")));
+    assert.equal(warn.mock.callCount(), 9);
+  });
+}
+
+test("a JSON Patch can increment a field of a typed document", async () => {
+  const headers = { "content-type": "application/json", "kinfold-context": "c" };
+  const { client, sent } = mockClient(() => new Response('{"coins":15}', { headers }));
+  const players = client.table<{ coins: number }>("t");
+  const item = await players.patch("k", [{ op: "incr", path: "/coins", value: 5 }]);
+  assert.equal(item.value?.coins, 15);
+  assert.equal(sent[0]?.headers.get("content-type"), "application/json-patch+json");
 });
 
 test("a raw write is validated and sent once", async () => {
