@@ -79,6 +79,49 @@ impl Diagnostics {
     }
 }
 
+/// A node's warning about an item that an import has written.
+pub struct WriteWarning {
+    /// The item's place in the source.
+    pub number: u64,
+    /// The item's file and line.
+    pub position: String,
+    pub text: String,
+}
+
+/// The number of warnings with each code, such as `not_changed`, and the first of them in the source.
+#[derive(Default)]
+pub struct WriteWarnings(BTreeMap<String, (u64, WriteWarning)>);
+
+impl WriteWarnings {
+    pub fn add(&mut self, warning: WriteWarning) {
+        let code = warning_code(&warning.text);
+        let Some((count, first)) = self.0.get_mut(code) else {
+            self.0.insert(code.to_owned(), (1, warning));
+            return;
+        };
+        *count += 1;
+        if warning.number < first.number {
+            *first = warning;
+        }
+    }
+
+    /// Returns one line for each code, except for the codes that validation has already `reported`.
+    pub fn into_lines(mut self, reported: &[String]) -> Vec<String> {
+        for warning in reported {
+            self.0.remove(warning_code(warning));
+        }
+        let format = |(count, WriteWarning { text, position, .. })| match count {
+            1 => format!("{text} ({position})"),
+            _ => format!("{text} ({count} times, first in {position})"),
+        };
+        self.0.into_values().map(format).collect()
+    }
+}
+
+fn warning_code(warning: &str) -> &str {
+    warning.split_once(':').map_or(warning, |(code, _)| code)
+}
+
 /// Prints the warnings of an import or export of `table` to standard error.
 pub fn print_warnings(table: &str, warnings: &[String]) {
     for warning in warnings {

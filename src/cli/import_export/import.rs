@@ -151,10 +151,10 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
     source.rules = table.as_ref().map(Rules::of).unwrap_or_default();
     let already_imported = progress.items;
     let load = Load { source, definition, table_exists, checkpoint, progress };
-    let (load, summary) = load.validate(progress_bar(&output, "checking", None)).await?;
+    let (load, mut summary) = load.validate(progress_bar(&output, "checking", None)).await?;
     print_warnings(&args.table, &summary.warnings);
     let bar = progress_bar(&output, "writing", Some(summary.items)).with_position(already_imported);
-    load.write(&client, &summary, bar).await?;
+    load.write(&client, &mut summary, bar).await?;
     let written = summary.items - summary.expired;
     if output.json {
         return output.json(&json!({

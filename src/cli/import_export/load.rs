@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use indicatif::ProgressBar;
-use kinfold_client::{Client, Request};
+use kinfold_client::{Client, Reply, Request};
 use kinfold_cluster::catalog::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::definition::{Definition, TtlSetting};
-use super::diagnostics::Diagnostics;
+use super::diagnostics::{Diagnostics, WriteWarning, WriteWarnings, print_warnings};
 use super::files::DataFile;
 use super::rules::RULES_MEMBER;
 use super::source::{Source, Summary};
@@ -108,11 +108,28 @@ impl Load {
     }
 
     /// Creates the table if needed, and writes the items. `summary` is the result of validation.
+    /// Prints the warnings of the writes and adds them to `summary`, even if the import fails.
     pub async fn write(
         self,
         client: &Client,
-        summary: &Summary,
+        summary: &mut Summary,
         bar: ProgressBar,
+    ) -> Result<(), CliError> {
+        let (table, mut warnings) = (self.source.table.clone(), WriteWarnings::default());
+        let result = self.write_items(client, summary, &bar, &mut warnings).await;
+        bar.finish_and_clear();
+        let warnings = warnings.into_lines(&summary.warnings);
+        print_warnings(&table, &warnings);
+        summary.warnings.extend(warnings);
+        result
+    }
+
+    async fn write_items(
+        self,
+        client: &Client,
+        summary: &Summary,
+        bar: &ProgressBar,
+        warnings: &mut WriteWarnings,
     ) -> Result<(), CliError> {
         let Load { source, definition, table_exists, checkpoint, mut progress } = self;
         let definition = definition.filter(|_| progress.creates_table);
@@ -146,7 +163,7 @@ impl Load {
         let mut written = 0;
         while let Some(round) = rounds.recv().await {
             progress.items += round.len() as u64;
-            let outcome = writer.write_round(round).await?;
+            let outcome = writer.write_round(round, warnings).await?;
             written += outcome.written;
             if let Some(rejection) = outcome.rejection {
                 return Err(rejection.with_written_count(written));
@@ -159,7 +176,6 @@ impl Load {
             bar.set_message("indexing");
             definition.add_indexes(client).await?;
         }
-        bar.finish_and_clear();
         checkpoint.remove()
     }
 }
@@ -178,6 +194,7 @@ struct Outcome {
     written: u64,
     /// The first rejected item in the source.
     rejection: Option<Rejection>,
+    warnings: Vec<WriteWarning>,
 }
 
 /// The reason why the table rejected an item.
@@ -191,6 +208,7 @@ struct Rejection {
 impl Outcome {
     fn add(&mut self, other: Outcome) {
         self.written += other.written;
+        self.warnings.extend(other.warnings);
         let rejections = self.rejection.take().into_iter().chain(other.rejection);
         self.rejection = rejections.min_by_key(|rejection| rejection.number);
     }
@@ -198,12 +216,12 @@ impl Outcome {
     /// Returns the outcome of one write. Fails if the error is temporary.
     fn of(numbered: &NumberedItem, result: Result<(), CliError>) -> Result<Self, CliError> {
         match result {
-            Ok(()) => Ok(Outcome { written: 1, rejection: None }),
+            Ok(()) => Ok(Outcome { written: 1, ..Outcome::default() }),
             Err(error @ CliError::Rejected { .. }) if error.exit_code() != EXIT_UNAVAILABLE => {
                 let item = format!("{}: the item {}", numbered.position, numbered.item.name());
                 Ok(Outcome {
-                    written: 0,
                     rejection: Some(Rejection { number: numbered.number, item, error }),
+                    ..Outcome::default()
                 })
             }
             Err(error) => Err(error),
@@ -264,7 +282,12 @@ struct Writer {
 }
 
 impl Writer {
-    async fn write_round(&self, round: Vec<NumberedItem>) -> Result<Outcome, CliError> {
+    /// Writes a round's batches concurrently. Adds their warnings to `warnings`, even if one fails.
+    async fn write_round(
+        &self,
+        round: Vec<NumberedItem>,
+        warnings: &mut WriteWarnings,
+    ) -> Result<Outcome, CliError> {
         let (mut tasks, mut round) = (JoinSet::new(), round.into_iter().peekable());
         while round.peek().is_some() {
             let (writer, items) = (self.clone(), Vec::from_iter(round.by_ref().take(BATCH_SIZE)));
@@ -275,12 +298,16 @@ impl Writer {
                     None => writer
                         .write_dynamodb(&items)
                         .await
-                        .map(|()| Outcome { written: items.len() as u64, rejection: None }),
+                        .map(|()| Outcome { written: items.len() as u64, ..Outcome::default() }),
                 }
             });
         }
         let mut outcome = Outcome::default();
-        for batch_outcome in tasks.join_all().await {
+        let mut batch_outcomes = tasks.join_all().await;
+        for batch_outcome in batch_outcomes.iter_mut().flatten() {
+            batch_outcome.warnings.drain(..).for_each(|warning| warnings.add(warning));
+        }
+        for batch_outcome in batch_outcomes {
             outcome.add(batch_outcome?);
         }
         Ok(outcome)
@@ -342,22 +369,41 @@ impl Writer {
         {
             return Err(retryable_error("unprocessed", "an item expired in transit".to_owned()));
         }
+        let warnings = batch_warnings(&reply, &live_items);
         if reply.problem().code != "batch_incomplete" {
             expect_success(reply)?;
-            return Ok(Outcome { written: live_items.len() as u64, rejection: None });
+            return Ok(Outcome { written: live_items.len() as u64, rejection: None, warnings });
         }
         let response: Value = reply.json()?;
         let responses = array_field(&response, "answers");
         if responses.len() != live_items.len() {
             return Err(CliError::from_problem(&response));
         }
-        let mut outcome = Outcome::default();
+        let mut outcome = Outcome { warnings, ..Outcome::default() };
         for (numbered, response) in live_items.into_iter().zip(responses) {
             let error = response["code"].is_string().then(|| CliError::from_problem(response));
             outcome.add(Outcome::of(numbered, error.map_or(Ok(()), Err))?);
         }
         Ok(outcome)
     }
+}
+
+/// Returns the warnings in the response to a native batch of `items`.
+fn batch_warnings(reply: &Reply, items: &[&NumberedItem]) -> Vec<WriteWarning> {
+    #[derive(Deserialize)]
+    struct Batch {
+        answers: Vec<Entry>,
+    }
+    #[derive(Deserialize)]
+    struct Entry {
+        warning: Option<String>,
+    }
+    let entries = reply.json::<Batch>().map(|batch| batch.answers).unwrap_or_default();
+    let warnings = items.iter().zip(entries).filter_map(|(numbered, entry)| {
+        let text = entry.warning?;
+        Some(WriteWarning { number: numbered.number, position: numbered.position.clone(), text })
+    });
+    warnings.collect()
 }
 
 /// Returns a digest of `arguments` and of the files' sizes and modification times, which identifies

@@ -157,7 +157,7 @@ pub async fn load(
         // The other tables of a batch-write request have their own loads.
         summary.warnings.retain(|warning| !warning.starts_with(OTHER_TABLES_WARNING));
         print_warnings(&load.source.table, &summary.warnings);
-        load.write(client, &summary, ProgressBar::hidden()).await?;
+        load.write(client, &mut summary, ProgressBar::hidden()).await?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::definition::{Definition, TtlSetting};
-use super::diagnostics::Diagnostics;
+use super::diagnostics::{Diagnostics, WriteWarning, WriteWarnings};
 use super::files::InputFiles;
 use super::read::MAX_RECORD_BYTES;
 use super::source::{ParseArgs, Source};
@@ -343,4 +343,22 @@ fn seed_files_are_assigned_by_content_name_or_directory() {
     assert_rejected(seed::discover(directory(&files).path()), "no table definition matches");
     files.push(("again.json", create_table("Orders").to_string()));
     assert_rejected(seed::discover(directory(&files).path()), "define the table Orders");
+}
+
+#[test]
+fn write_warnings_are_reported_once_for_each_code() {
+    let mut warnings = WriteWarnings::default();
+    for (number, text) in [
+        (3, "not_changed: /b"),
+        (2, "not_changed: /a"),
+        (4, "not_indexed: not JSON"),
+        (5, "not_yet_defined: text"),
+    ] {
+        let position = format!("line {number}");
+        warnings.add(WriteWarning { number, position, text: text.to_owned() });
+    }
+    assert_eq!(
+        warnings.into_lines(&["not_indexed: not JSON (line 4)".to_owned()]),
+        ["not_changed: /a (2 times, first in line 2)", "not_yet_defined: text (line 5)"]
+    );
 }
