@@ -80,7 +80,7 @@ fn committed_bindings_match_wit() {
         ("sync-exporter", "sync.rs", "export_sync"),
         ("options-exporter", "options.rs", "export_options"),
         ("limits-exporter", "limits.rs", "export_limits"),
-        ("document-exporter", "document.rs", "export_document"),
+        ("detailed-document-exporter", "document.rs", "export_document"),
         ("sampling-exporter", "sampling.rs", "export_sampling"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);

@@ -45,6 +45,31 @@ pub struct Write {
     pub is_strict: bool,
 }
 
+/// What a node of release 0.8 or later adds to a [`Write`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Details {
+    /// The same in all attempts of a request that has an idempotency key.
+    pub operation_id: Option<u64>,
+    /// The writes that the request's context lists, in ascending order.
+    pub seen: Vec<Span>,
+    /// Whether the client may also have seen older writes, which its context no longer lists.
+    pub is_truncated: bool,
+    /// A format version that all nodes of the cluster support: 10 is release 0.8. 0 if unknown.
+    pub format_version: u32,
+}
+
+/// The result of a write, with what its client should know.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    pub state: Vec<u8>,
+    /// The JSON Pointer of a field whose policy has ignored the write.
+    pub kept_field: Option<String>,
+    /// Whether the write has changed a sum, and would do so again if it were repeated.
+    pub changes_sum: bool,
+    /// Whether a PUT without a context had all fields, so that its client has the whole new version.
+    pub is_copy_complete: bool,
+}
+
 /// Why a write is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteError {
@@ -84,6 +109,16 @@ pub struct DocumentView {
 pub trait DocumentType: DataType {
     /// Applies a write and returns the new state. A node calls this instead of [`DataType::apply`].
     fn write(state: Option<&[u8]>, write: &Write, event: &Event) -> Result<Vec<u8>, WriteError>;
+
+    /// Like [`Self::write`], which it replaces on nodes of release 0.8 and later.
+    fn write_with_details(
+        state: Option<&[u8]>,
+        write: &Write,
+        _details: &Details,
+        event: &Event,
+    ) -> Result<Report, WriteError> {
+        Ok(Report { state: Self::write(state, write, event)?, ..Report::default() })
+    }
 
     /// Returns the document. A node calls this instead of [`DataType::render`].
     fn read(state: &[u8]) -> Result<DocumentView, String>;

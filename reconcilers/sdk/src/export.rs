@@ -579,9 +579,71 @@ mod options {
 #[cfg(target_arch = "wasm32")]
 mod document {
     use super::Package;
-    use crate::bindings::document::exports::kinfold::reconciler::document as wit;
-    use crate::document::{Base, DocumentType, Format, Write, WriteError};
+    use crate::bindings::document::exports::kinfold::reconciler::{
+        document as wit, document_details,
+    };
+    use crate::document::{Base, Details, DocumentType, Format, Write, WriteError};
     use crate::{Dot, Event, Span};
+
+    fn to_spans(spans: Vec<wit::Span>) -> Vec<Span> {
+        let span = |wit::Span { actor, first, last }| Span { actor, first, last };
+        spans.into_iter().map(span).collect()
+    }
+
+    fn to_write(request: wit::Request) -> Write {
+        let wit::Request { body, format, base, incarnation, predates_deletion, is_strict } =
+            request;
+        let format = match format {
+            wit::Format::Whole => Format::Whole,
+            wit::Format::MergePatch => Format::MergePatch,
+            wit::Format::JsonPatch => Format::JsonPatch,
+            wit::Format::Patch => Format::Patch,
+        };
+        let base = match base {
+            wit::Base::Current => Base::Current,
+            wit::Base::Read(unseen) => Base::Read(to_spans(unseen)),
+            wit::Base::Lost => Base::Lost,
+        };
+        Write { body, format, base, incarnation, predates_deletion, is_strict }
+    }
+
+    fn to_failure(error: WriteError) -> wit::Failure {
+        match error {
+            WriteError::Invalid(reason) => wit::Failure::Invalid(reason),
+            WriteError::Conflict(reason) => wit::Failure::Conflict(reason),
+            WriteError::Unprocessable(reason) => wit::Failure::Unprocessable(reason),
+            WriteError::VersionTooOld => wit::Failure::VersionTooOld,
+            WriteError::Deleted => wit::Failure::Deleted,
+        }
+    }
+
+    impl<P: Package<Merge: DocumentType>> document_details::Guest for P {
+        fn write(
+            state: Option<Vec<u8>>,
+            request: wit::Request,
+            details: document_details::Details,
+            dot: Dot,
+            written_at: u64,
+        ) -> Result<document_details::Report, wit::Failure> {
+            #[cfg(feature = "words")]
+            crate::words::install_panic_hook();
+            let details = Details {
+                operation_id: details.operation_id,
+                seen: to_spans(details.seen),
+                is_truncated: details.is_truncated,
+                format_version: details.format_version,
+            };
+            let (write, event) = (to_write(request), Event { dot, written_at });
+            let report = P::Merge::write_with_details(state.as_deref(), &write, &details, &event)
+                .map_err(to_failure)?;
+            Ok(document_details::Report {
+                state: report.state,
+                kept_field: report.kept_field,
+                changes_sum: report.changes_sum,
+                is_copy_complete: report.is_copy_complete,
+            })
+        }
+    }
 
     impl<P: Package<Merge: DocumentType>> wit::Guest for P {
         fn write(
@@ -592,30 +654,8 @@ mod document {
         ) -> Result<Vec<u8>, wit::Failure> {
             #[cfg(feature = "words")]
             crate::words::install_panic_hook();
-            let wit::Request { body, format, base, incarnation, predates_deletion, is_strict } =
-                request;
-            let format = match format {
-                wit::Format::Whole => Format::Whole,
-                wit::Format::MergePatch => Format::MergePatch,
-                wit::Format::JsonPatch => Format::JsonPatch,
-                wit::Format::Patch => Format::Patch,
-            };
-            let span = |wit::Span { actor, first, last }| Span { actor, first, last };
-            let base = match base {
-                wit::Base::Current => Base::Current,
-                wit::Base::Read(unseen) => Base::Read(unseen.into_iter().map(span).collect()),
-                wit::Base::Lost => Base::Lost,
-            };
-            let write = Write { body, format, base, incarnation, predates_deletion, is_strict };
-            P::Merge::write(state.as_deref(), &write, &Event { dot, written_at }).map_err(|error| {
-                match error {
-                    WriteError::Invalid(reason) => wit::Failure::Invalid(reason),
-                    WriteError::Conflict(reason) => wit::Failure::Conflict(reason),
-                    WriteError::Unprocessable(reason) => wit::Failure::Unprocessable(reason),
-                    WriteError::VersionTooOld => wit::Failure::VersionTooOld,
-                    WriteError::Deleted => wit::Failure::Deleted,
-                }
-            })
+            P::Merge::write(state.as_deref(), &to_write(request), &Event { dot, written_at })
+                .map_err(to_failure)
         }
 
         fn read(state: Vec<u8>) -> Result<wit::View, String> {

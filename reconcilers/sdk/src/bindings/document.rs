@@ -699,6 +699,523 @@ pub mod exports {
                         * ::core::mem::size_of::<*const u8>()],
                 );
             }
+            /// Optional, with `document`: a write that receives more about its request, and reports what it did.
+            #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
+            pub mod document_details {
+                #[used]
+                #[doc(hidden)]
+                static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
+                use super::super::super::super::_rt;
+                pub type Dot = crate::Dot;
+                pub type Request = super::super::super::super::exports::kinfold::reconciler::document::Request;
+                pub type Span = super::super::super::super::exports::kinfold::reconciler::document::Span;
+                pub type Failure = super::super::super::super::exports::kinfold::reconciler::document::Failure;
+                #[derive(Clone)]
+                pub struct Details {
+                    /// The same in all attempts of a request that has an idempotency key.
+                    pub operation_id: ::core::option::Option<u64>,
+                    /// The writes that the request's context lists, in ascending order.
+                    pub seen: _rt::Vec<Span>,
+                    /// Whether the client may also have seen older writes, which its context no longer lists.
+                    pub is_truncated: bool,
+                    /// A format version that all nodes of the cluster support: 10 is release 0.8. 0 if unknown.
+                    pub format_version: u32,
+                }
+                impl ::core::fmt::Debug for Details {
+                    fn fmt(
+                        &self,
+                        f: &mut ::core::fmt::Formatter<'_>,
+                    ) -> ::core::fmt::Result {
+                        f.debug_struct("Details")
+                            .field("operation-id", &self.operation_id)
+                            .field("seen", &self.seen)
+                            .field("is-truncated", &self.is_truncated)
+                            .field("format-version", &self.format_version)
+                            .finish()
+                    }
+                }
+                #[derive(Clone)]
+                pub struct Report {
+                    pub state: _rt::Vec<u8>,
+                    /// The JSON Pointer of a field whose policy has ignored the write.
+                    pub kept_field: ::core::option::Option<_rt::String>,
+                    /// Whether the write has changed a sum, and would do so again if it were repeated.
+                    pub changes_sum: bool,
+                    /// Whether a PUT without a context had all fields, so that its client has the whole new version.
+                    pub is_copy_complete: bool,
+                }
+                impl ::core::fmt::Debug for Report {
+                    fn fmt(
+                        &self,
+                        f: &mut ::core::fmt::Formatter<'_>,
+                    ) -> ::core::fmt::Result {
+                        f.debug_struct("Report")
+                            .field("state", &self.state)
+                            .field("kept-field", &self.kept_field)
+                            .field("changes-sum", &self.changes_sum)
+                            .field("is-copy-complete", &self.is_copy_complete)
+                            .finish()
+                    }
+                }
+                #[doc(hidden)]
+                #[allow(non_snake_case, unused_unsafe)]
+                pub unsafe fn _export_write_cabi<T_: Guest>(arg0: *mut u8) -> *mut u8 {
+                    unsafe {
+                        #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
+                        let result38 = {
+                            let l0 = i32::from(*arg0.add(0).cast::<u8>());
+                            let l4 = *arg0
+                                .add(8 + 2 * ::core::mem::size_of::<*const u8>())
+                                .cast::<*mut u8>();
+                            let l5 = *arg0
+                                .add(8 + 3 * ::core::mem::size_of::<*const u8>())
+                                .cast::<usize>();
+                            let len6 = l5;
+                            let l7 = i32::from(
+                                *arg0
+                                    .add(8 + 4 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            let l8 = i32::from(
+                                *arg0
+                                    .add(8 + 5 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            use super::super::super::super::exports::kinfold::reconciler::document::Base as V17;
+                            let v17 = match l8 {
+                                0 => V17::Current,
+                                1 => {
+                                    let e17 = {
+                                        let l9 = *arg0
+                                            .add(8 + 6 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l10 = *arg0
+                                            .add(8 + 7 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        let base16 = l9;
+                                        let len16 = l10;
+                                        let mut result16 = _rt::Vec::with_capacity(len16);
+                                        for i in 0..len16 {
+                                            let base = base16
+                                                .add(i * (16 + 2 * ::core::mem::size_of::<*const u8>()));
+                                            let e16 = {
+                                                let l11 = *base.add(0).cast::<*mut u8>();
+                                                let l12 = *base
+                                                    .add(::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                let len13 = l12;
+                                                let l14 = *base
+                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>();
+                                                let l15 = *base
+                                                    .add(8 + 2 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>();
+                                                super::super::super::super::exports::kinfold::reconciler::document::Span {
+                                                    actor: <_ as From<
+                                                        _rt::Vec<_>,
+                                                    >>::from(
+                                                        _rt::Vec::from_raw_parts(l11.cast(), len13, len13),
+                                                    ),
+                                                    first: l14 as u64,
+                                                    last: l15 as u64,
+                                                }
+                                            };
+                                            result16.push(e16);
+                                        }
+                                        _rt::cabi_dealloc(
+                                            base16,
+                                            len16 * (16 + 2 * ::core::mem::size_of::<*const u8>()),
+                                            8,
+                                        );
+                                        result16
+                                    };
+                                    V17::Read(e17)
+                                }
+                                n => {
+                                    debug_assert_eq!(n, 2, "invalid enum discriminant");
+                                    V17::Lost
+                                }
+                            };
+                            let l18 = *arg0
+                                .add(8 + 8 * ::core::mem::size_of::<*const u8>())
+                                .cast::<i64>();
+                            let l19 = i32::from(
+                                *arg0
+                                    .add(16 + 8 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            let l20 = i32::from(
+                                *arg0
+                                    .add(17 + 8 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            let l21 = i32::from(
+                                *arg0
+                                    .add(24 + 8 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            let l23 = *arg0
+                                .add(40 + 8 * ::core::mem::size_of::<*const u8>())
+                                .cast::<*mut u8>();
+                            let l24 = *arg0
+                                .add(40 + 9 * ::core::mem::size_of::<*const u8>())
+                                .cast::<usize>();
+                            let base30 = l23;
+                            let len30 = l24;
+                            let mut result30 = _rt::Vec::with_capacity(len30);
+                            for i in 0..len30 {
+                                let base = base30
+                                    .add(i * (16 + 2 * ::core::mem::size_of::<*const u8>()));
+                                let e30 = {
+                                    let l25 = *base.add(0).cast::<*mut u8>();
+                                    let l26 = *base
+                                        .add(::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>();
+                                    let len27 = l26;
+                                    let l28 = *base
+                                        .add(2 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<i64>();
+                                    let l29 = *base
+                                        .add(8 + 2 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<i64>();
+                                    super::super::super::super::exports::kinfold::reconciler::document::Span {
+                                        actor: <_ as From<
+                                            _rt::Vec<_>,
+                                        >>::from(
+                                            _rt::Vec::from_raw_parts(l25.cast(), len27, len27),
+                                        ),
+                                        first: l28 as u64,
+                                        last: l29 as u64,
+                                    }
+                                };
+                                result30.push(e30);
+                            }
+                            _rt::cabi_dealloc(
+                                base30,
+                                len30 * (16 + 2 * ::core::mem::size_of::<*const u8>()),
+                                8,
+                            );
+                            let l31 = i32::from(
+                                *arg0
+                                    .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            let l32 = *arg0
+                                .add(44 + 10 * ::core::mem::size_of::<*const u8>())
+                                .cast::<i32>();
+                            let l33 = *arg0
+                                .add(48 + 10 * ::core::mem::size_of::<*const u8>())
+                                .cast::<*mut u8>();
+                            let l34 = *arg0
+                                .add(48 + 11 * ::core::mem::size_of::<*const u8>())
+                                .cast::<usize>();
+                            let len35 = l34;
+                            let l36 = *arg0
+                                .add(48 + 12 * ::core::mem::size_of::<*const u8>())
+                                .cast::<i64>();
+                            let l37 = *arg0
+                                .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                .cast::<i64>();
+                            T_::write(
+                                match l0 {
+                                    0 => None,
+                                    1 => {
+                                        let e = {
+                                            let l1 = *arg0
+                                                .add(::core::mem::size_of::<*const u8>())
+                                                .cast::<*mut u8>();
+                                            let l2 = *arg0
+                                                .add(2 * ::core::mem::size_of::<*const u8>())
+                                                .cast::<usize>();
+                                            let len3 = l2;
+                                            <_ as From<
+                                                _rt::Vec<_>,
+                                            >>::from(_rt::Vec::from_raw_parts(l1.cast(), len3, len3))
+                                        };
+                                        Some(e)
+                                    }
+                                    _ => _rt::invalid_enum_discriminant(),
+                                },
+                                super::super::super::super::exports::kinfold::reconciler::document::Request {
+                                    body: <_ as From<
+                                        _rt::Vec<_>,
+                                    >>::from(_rt::Vec::from_raw_parts(l4.cast(), len6, len6)),
+                                    format: super::super::super::super::exports::kinfold::reconciler::document::Format::_lift(
+                                        l7 as u8,
+                                    ),
+                                    base: v17,
+                                    incarnation: l18 as u64,
+                                    predates_deletion: _rt::bool_lift(l19 as u8),
+                                    is_strict: _rt::bool_lift(l20 as u8),
+                                },
+                                Details {
+                                    operation_id: match l21 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l22 = *arg0
+                                                    .add(32 + 8 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>();
+                                                l22 as u64
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
+                                    seen: result30,
+                                    is_truncated: _rt::bool_lift(l31 as u8),
+                                    format_version: l32 as u32,
+                                },
+                                crate::Dot {
+                                    actor: <_ as From<
+                                        _rt::Vec<_>,
+                                    >>::from(
+                                        _rt::Vec::from_raw_parts(l33.cast(), len35, len35),
+                                    ),
+                                    counter: l36 as u64,
+                                },
+                                l37 as u64,
+                            )
+                        };
+                        _rt::cabi_dealloc(
+                            arg0,
+                            64 + 12 * ::core::mem::size_of::<*const u8>(),
+                            8,
+                        );
+                        let ptr39 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result38 {
+                            Ok(e) => {
+                                *ptr39.add(0).cast::<u8>() = (0i32) as u8;
+                                let Report {
+                                    state: state40,
+                                    kept_field: kept_field40,
+                                    changes_sum: changes_sum40,
+                                    is_copy_complete: is_copy_complete40,
+                                } = e;
+                                let vec41 = <_ as Into<_rt::Vec<_>>>::into(state40)
+                                    .into_boxed_slice();
+                                let ptr41 = vec41.as_ptr().cast::<u8>();
+                                let len41 = vec41.len();
+                                ::core::mem::forget(vec41);
+                                *ptr39
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>() = len41;
+                                *ptr39
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>() = ptr41.cast_mut();
+                                match kept_field40 {
+                                    Some(e) => {
+                                        *ptr39
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (1i32) as u8;
+                                        let vec42 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr42 = vec42.as_ptr().cast::<u8>();
+                                        let len42 = vec42.len();
+                                        ::core::mem::forget(vec42);
+                                        *ptr39
+                                            .add(5 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len42;
+                                        *ptr39
+                                            .add(4 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>() = ptr42.cast_mut();
+                                    }
+                                    None => {
+                                        *ptr39
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (0i32) as u8;
+                                    }
+                                };
+                                *ptr39
+                                    .add(6 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>() = (match changes_sum40 {
+                                    true => 1,
+                                    false => 0,
+                                }) as u8;
+                                *ptr39
+                                    .add(1 + 6 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>() = (match is_copy_complete40 {
+                                    true => 1,
+                                    false => 0,
+                                }) as u8;
+                            }
+                            Err(e) => {
+                                *ptr39.add(0).cast::<u8>() = (1i32) as u8;
+                                use super::super::super::super::exports::kinfold::reconciler::document::Failure as V46;
+                                match e {
+                                    V46::Invalid(e) => {
+                                        *ptr39
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (0i32) as u8;
+                                        let vec43 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr43 = vec43.as_ptr().cast::<u8>();
+                                        let len43 = vec43.len();
+                                        ::core::mem::forget(vec43);
+                                        *ptr39
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len43;
+                                        *ptr39
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>() = ptr43.cast_mut();
+                                    }
+                                    V46::Conflict(e) => {
+                                        *ptr39
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (1i32) as u8;
+                                        let vec44 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr44 = vec44.as_ptr().cast::<u8>();
+                                        let len44 = vec44.len();
+                                        ::core::mem::forget(vec44);
+                                        *ptr39
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len44;
+                                        *ptr39
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>() = ptr44.cast_mut();
+                                    }
+                                    V46::Unprocessable(e) => {
+                                        *ptr39
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (2i32) as u8;
+                                        let vec45 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr45 = vec45.as_ptr().cast::<u8>();
+                                        let len45 = vec45.len();
+                                        ::core::mem::forget(vec45);
+                                        *ptr39
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len45;
+                                        *ptr39
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>() = ptr45.cast_mut();
+                                    }
+                                    V46::VersionTooOld => {
+                                        *ptr39
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (3i32) as u8;
+                                    }
+                                    V46::Deleted => {
+                                        *ptr39
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (4i32) as u8;
+                                    }
+                                }
+                            }
+                        };
+                        ptr39
+                    }
+                }
+                #[doc(hidden)]
+                #[allow(non_snake_case)]
+                pub unsafe fn __post_return_write<T_: Guest>(arg0: *mut u8) {
+                    unsafe {
+                        let l0 = i32::from(*arg0.add(0).cast::<u8>());
+                        match l0 {
+                            0 => {
+                                let l1 = *arg0
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l2 = *arg0
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let base3 = l1;
+                                let len3 = l2;
+                                _rt::cabi_dealloc(base3, len3 * 1, 1);
+                                let l4 = i32::from(
+                                    *arg0
+                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<u8>(),
+                                );
+                                match l4 {
+                                    0 => {}
+                                    _ => {
+                                        let l5 = *arg0
+                                            .add(4 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l6 = *arg0
+                                            .add(5 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        _rt::cabi_dealloc(l5, l6, 1);
+                                    }
+                                }
+                            }
+                            _ => {
+                                let l7 = i32::from(
+                                    *arg0.add(::core::mem::size_of::<*const u8>()).cast::<u8>(),
+                                );
+                                match l7 {
+                                    0 => {
+                                        let l8 = *arg0
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l9 = *arg0
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        _rt::cabi_dealloc(l8, l9, 1);
+                                    }
+                                    1 => {
+                                        let l10 = *arg0
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l11 = *arg0
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        _rt::cabi_dealloc(l10, l11, 1);
+                                    }
+                                    2 => {
+                                        let l12 = *arg0
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l13 = *arg0
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        _rt::cabi_dealloc(l12, l13, 1);
+                                    }
+                                    3 => {}
+                                    _ => {}
+                                }
+                            }
+                        }
+                    }
+                }
+                pub trait Guest {
+                    /// Called instead of `document.write`, by release 0.8 and later.
+                    #[allow(async_fn_in_trait)]
+                    fn write(
+                        state: ::core::option::Option<_rt::Vec<u8>>,
+                        request: Request,
+                        details: Details,
+                        dot: crate::Dot,
+                        written_at: u64,
+                    ) -> ::core::result::Result<Report, Failure>;
+                }
+                #[doc(hidden)]
+                #[macro_export]
+                macro_rules! __export_kinfold_reconciler_document_details_1_0_0_for_export_document {
+                    ($ty:ident with_types_in $($path_to_types:tt)*) => {
+                        const _ : () = { #[unsafe (export_name =
+                        "kinfold:reconciler/document-details@1.0.0#write")] unsafe extern
+                        "C" fn export_write(arg0 : * mut u8,) -> * mut u8 { unsafe {
+                        $($path_to_types)*:: _export_write_cabi::<$ty > (arg0) } }
+                        #[unsafe (export_name =
+                        "cabi_post_kinfold:reconciler/document-details@1.0.0#write")]
+                        unsafe extern "C" fn _post_return_write(arg0 : * mut u8,) {
+                        unsafe { $($path_to_types)*:: __post_return_write::<$ty > (arg0)
+                        } } };
+                    };
+                }
+                #[doc(hidden)]
+                pub use __export_kinfold_reconciler_document_details_1_0_0_for_export_document;
+                #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
+                #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
+                struct _RetArea(
+                    [::core::mem::MaybeUninit<
+                        u8,
+                    >; 7 * ::core::mem::size_of::<*const u8>()],
+                );
+                static mut _RET_AREA: _RetArea = _RetArea(
+                    [::core::mem::MaybeUninit::uninit(); 7
+                        * ::core::mem::size_of::<*const u8>()],
+                );
+            }
         }
     }
 }
@@ -819,7 +1336,7 @@ mod _rt {
 #[allow(unused_macros)]
 #[doc(hidden)]
 #[macro_export]
-macro_rules! __export_document_exporter_impl {
+macro_rules! __export_detailed_document_exporter_impl {
     ($ty:ident) => {
         self::export_document!($ty with_types_in self);
     };
@@ -827,14 +1344,17 @@ macro_rules! __export_document_exporter_impl {
         $($path_to_types_root)*::
         exports::kinfold::reconciler::document::__export_kinfold_reconciler_document_1_0_0_for_export_document!($ty
         with_types_in $($path_to_types_root)*:: exports::kinfold::reconciler::document);
-        const _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe
-        (link_section =
-        "component-type:wit-bindgen:0.61.1:kinfold:reconciler@1.0.0:document-exporter:imports and exports")]
+        $($path_to_types_root)*::
+        exports::kinfold::reconciler::document_details::__export_kinfold_reconciler_document_details_1_0_0_for_export_document!($ty
+        with_types_in $($path_to_types_root)*::
+        exports::kinfold::reconciler::document_details); const _ : () = {
+        #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe (link_section =
+        "component-type:wit-bindgen:0.61.1:kinfold:reconciler@1.0.0:detailed-document-exporter:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 953] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1327] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb1\x06\x01A\x02\x01\
-A\x05\x01B\x0c\x01p}\x01r\x02\x05actor\0\x07counterw\x04\0\x03dot\x03\0\x01\x01k\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x9e\x09\x01A\x02\x01\
+A\x0a\x01B\x0c\x01p}\x01r\x02\x05actor\0\x07counterw\x04\0\x03dot\x03\0\x01\x01k\
 \0\x01r\x03\x05tables\x0dpartition-key\0\x08sort-key\x03\x04\0\x04item\x03\0\x04\
 \x01r\x04\x05value\x03\x0ccontent-types\x0awritten-atw\x03dot\x02\x04\0\x07sibli\
 ng\x03\0\x06\x01q\x03\x06merged\x01\0\0\x07deleted\0\0\x0aunresolved\0\0\x04\0\x07\
@@ -851,32 +1371,42 @@ request\x03\0\x0a\x01q\x05\x07invalid\x01s\0\x08conflict\x01s\0\x0dunprocessable
 \x01@\x04\x05state\x10\x07request\x0b\x03dot\x01\x0awritten-atw\0\x11\x04\0\x05w\
 rite\x01\x12\x01j\x01\x0f\x01s\x01@\x01\x05state\x02\0\x13\x04\0\x04read\x01\x14\
 \x01j\x01\x02\x01s\x01@\x01\x05state\x02\0\x15\x04\0\x09conflicts\x01\x16\x04\0!\
-kinfold:reconciler/document@1.0.0\x05\x02\x04\0*kinfold:reconciler/document-expo\
-rter@1.0.0\x04\0\x0b\x17\x01\0\x11document-exporter\x03\0\0\0G\x09producers\x01\x0c\
-processed-by\x02\x0dwit-component\x070.258.3\x10wit-bindgen-rust\x060.61.1";
+kinfold:reconciler/document@1.0.0\x05\x02\x02\x03\0\x01\x07request\x02\x03\0\x01\
+\x04span\x02\x03\0\x01\x07failure\x01B\x14\x02\x03\x02\x01\x01\x04\0\x03dot\x03\0\
+\0\x02\x03\x02\x01\x03\x04\0\x07request\x03\0\x02\x02\x03\x02\x01\x04\x04\0\x04s\
+pan\x03\0\x04\x02\x03\x02\x01\x05\x04\0\x07failure\x03\0\x06\x01kw\x01p\x05\x01r\
+\x04\x0coperation-id\x08\x04seen\x09\x0cis-truncated\x7f\x0eformat-versiony\x04\0\
+\x07details\x03\0\x0a\x01p}\x01ks\x01r\x04\x05state\x0c\x0akept-field\x0d\x0bcha\
+nges-sum\x7f\x10is-copy-complete\x7f\x04\0\x06report\x03\0\x0e\x01k\x0c\x01j\x01\
+\x0f\x01\x07\x01@\x05\x05state\x10\x07request\x03\x07details\x0b\x03dot\x01\x0aw\
+ritten-atw\0\x11\x04\0\x05write\x01\x12\x04\0)kinfold:reconciler/document-detail\
+s@1.0.0\x05\x06\x04\03kinfold:reconciler/detailed-document-exporter@1.0.0\x04\0\x0b\
+\x20\x01\0\x1adetailed-document-exporter\x03\0\0\0G\x09producers\x01\x0cprocesse\
+d-by\x02\x0dwit-component\x070.258.3\x10wit-bindgen-rust\x060.61.1";
         };
     };
 }
 #[doc(inline)]
-pub use __export_document_exporter_impl as export_document;
+pub use __export_detailed_document_exporter_impl as export_document;
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.61.1:kinfold:reconciler@1.0.0:document-exporter-with-all-of-its-exports-removed:encoded world"
+    link_section = "component-type:wit-bindgen:0.61.1:kinfold:reconciler@1.0.0:detailed-document-exporter-with-all-of-its-exports-removed:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 518] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xde\x02\x01A\x02\x01\
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 536] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xe7\x02\x01A\x02\x01\
 A\x02\x01B\x0c\x01p}\x01r\x02\x05actor\0\x07counterw\x04\0\x03dot\x03\0\x01\x01k\
 \0\x01r\x03\x05tables\x0dpartition-key\0\x08sort-key\x03\x04\0\x04item\x03\0\x04\
 \x01r\x04\x05value\x03\x0ccontent-types\x0awritten-atw\x03dot\x02\x04\0\x07sibli\
 ng\x03\0\x06\x01q\x03\x06merged\x01\0\0\x07deleted\0\0\x0aunresolved\0\0\x04\0\x07\
 outcome\x03\0\x08\x01r\x03\x07summarys\x07versions\x05eager\x7f\x04\0\x0bdescrip\
-tion\x03\0\x0a\x03\0\x1ekinfold:reconciler/types@1.0.0\x05\0\x04\0Jkinfold:recon\
-ciler/document-exporter-with-all-of-its-exports-removed@1.0.0\x04\0\x0b7\x01\01d\
-ocument-exporter-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0c\
-processed-by\x02\x0dwit-component\x070.258.3\x10wit-bindgen-rust\x060.61.1";
+tion\x03\0\x0a\x03\0\x1ekinfold:reconciler/types@1.0.0\x05\0\x04\0Skinfold:recon\
+ciler/detailed-document-exporter-with-all-of-its-exports-removed@1.0.0\x04\0\x0b\
+@\x01\0:detailed-document-exporter-with-all-of-its-exports-removed\x03\0\0\0G\x09\
+producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.258.3\x10wit-bindgen-rus\
+t\x060.61.1";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {

@@ -2,6 +2,7 @@
 
 mod growth;
 mod histories;
+mod intent;
 mod merges;
 mod patches;
 mod replica;

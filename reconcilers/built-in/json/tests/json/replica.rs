@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use kinfold_document::{Document, Json};
-use kinfold_reconciler::document::{Base, DocumentType, Format, Write, WriteError};
+use kinfold_reconciler::document::{
+    Base, Details, DocumentType, Format, Report, Write, WriteError,
+};
 use kinfold_reconciler::{Event, Span, testing};
 use serde_json::Value;
 
@@ -33,6 +35,29 @@ pub struct Replica {
     counter: u64,
     pub state: Option<Vec<u8>>,
     pub context: Context,
+    /// The time of the latest deletion, or 0, and the writes that it has removed.
+    deletion: (u64, Context),
+    /// What the latest write has reported, without its state.
+    pub report: Report,
+}
+
+/// Converts ascending writes to ranges.
+fn to_spans<'c>(writes: impl IntoIterator<Item = &'c WriteId>) -> Vec<Span> {
+    let mut spans: Vec<Span> = Vec::new();
+    for &(actor, counter) in writes {
+        let actor = vec![actor; testing::ACTOR_BYTES];
+        match spans.last_mut() {
+            Some(span) if span.actor == actor && span.last + 1 == counter => span.last = counter,
+            _ => spans.push(Span { actor, first: counter, last: counter }),
+        }
+    }
+    spans
+}
+
+/// Returns the details of a write without an idempotency key, in a cluster of this release.
+pub fn details(seen: Option<&Context>) -> Details {
+    let seen = seen.map(to_spans).unwrap_or_default();
+    Details { seen, format_version: 10, ..Details::default() }
 }
 
 impl Replica {
@@ -52,38 +77,58 @@ impl Replica {
         Replica { actor, counter: 0, ..self.clone() }
     }
 
-    fn unseen(&self, seen: &Context) -> Vec<Span> {
-        let mut spans: Vec<Span> = Vec::new();
-        for &(actor, counter) in self.context.difference(seen) {
-            let actor = vec![actor; testing::ACTOR_BYTES];
-            match spans.last_mut() {
-                Some(span) if span.actor == actor && span.last + 1 == counter => {
-                    span.last = counter
-                }
-                _ => spans.push(Span { actor, first: counter, last: counter }),
-            }
-        }
-        spans
-    }
-
     pub fn write(
         &mut self,
         format: Format,
         body: &str,
         seen: Option<&Context>,
     ) -> Result<WriteId, WriteError> {
-        let base = seen.map_or(Base::Current, |seen| Base::Read(self.unseen(seen)));
-        self.submit(&Write { body: body.into(), format, base, ..Write::default() })
+        self.write_with(format, body, seen, &details(seen))
+    }
+
+    pub fn write_with(
+        &mut self,
+        format: Format,
+        body: &str,
+        seen: Option<&Context>,
+        details: &Details,
+    ) -> Result<WriteId, WriteError> {
+        let unseen = |seen| Base::Read(to_spans(self.context.difference(seen)));
+        let write = Write {
+            body: body.into(),
+            format,
+            base: seen.map_or(Base::Current, unseen),
+            incarnation: self.deletion.0,
+            predates_deletion: seen.is_some_and(|seen| !self.deletion.1.is_subset(seen)),
+            is_strict: false,
+        };
+        self.submit_with(&write, details)
     }
 
     pub fn submit(&mut self, write: &Write) -> Result<WriteId, WriteError> {
+        self.submit_with(write, &details(None))
+    }
+
+    pub fn submit_with(&mut self, write: &Write, details: &Details) -> Result<WriteId, WriteError> {
         CLOCK.set(CLOCK.get() + 1_000);
         let event =
             Event { written_at: CLOCK.get(), ..testing::event(self.actor, self.counter + 1) };
-        self.state = Some(Doc::write(self.state.as_deref(), write, &event)?);
+        self.report = Doc::write_with_details(self.state.as_deref(), write, details, &event)?;
+        self.state = Some(std::mem::take(&mut self.report.state));
+        Ok(self.mint())
+    }
+
+    fn mint(&mut self) -> WriteId {
         self.counter += 1;
         self.context.insert((self.actor, self.counter));
-        Ok((self.actor, self.counter))
+        (self.actor, self.counter)
+    }
+
+    /// Deletes the item.
+    pub fn delete(&mut self) {
+        CLOCK.set(CLOCK.get() + 10_000_000);
+        self.mint();
+        (self.state, self.deletion) = (None, (CLOCK.get(), self.context.clone()));
     }
 
     /// PUTs a document with the context `seen`.
@@ -111,10 +156,14 @@ impl Replica {
     }
 
     pub fn receive(&mut self, other: &Replica) {
-        self.state = match (self.state.take(), &other.state) {
-            (Some(ours), Some(theirs)) => Some(testing::join::<Doc>(&[&ours, theirs])),
-            (ours, theirs) => ours.or_else(|| theirs.clone()),
+        let is_deleted = |replica: &Replica, by: &Replica| replica.context.is_subset(&by.deletion.1);
+        let ours = self.state.take().filter(|_| !is_deleted(self, other));
+        let theirs = other.state.clone().filter(|_| !is_deleted(other, self));
+        self.state = match (ours, theirs) {
+            (Some(ours), Some(theirs)) => Some(testing::join::<Doc>(&[&ours, &theirs])),
+            (ours, theirs) => ours.or(theirs),
         };
+        self.deletion = self.deletion.clone().max(other.deletion.clone());
         self.context.extend(&other.context);
     }
 
