@@ -22,6 +22,8 @@ const HAS_STAMP: u8 = 0x80;
 const IS_LEAF: u8 = 0x80;
 /// The kind of a slot whose position is the previous one with the next ordinal.
 const NEXT_SLOT: u8 = 4;
+/// The depth of the deepest document's values, if it has become a predecessor.
+const MAX_TREE_DEPTH: usize = MAX_DEPTH + 3;
 
 /// Appends a stamp, whose time is relative to `base`.
 pub fn put_stamp(out: &mut Vec<u8>, stamp: Stamp, base: Stamp) {
@@ -30,28 +32,19 @@ pub fn put_stamp(out: &mut Vec<u8>, stamp: Stamp, base: Stamp) {
     varint::put_signed(out, stamp.time.wrapping_sub(base.time) as i64);
 }
 
-fn put_position(out: &mut Vec<u8>, position: &Position, previous: &mut Position) {
-    let shared = position.iter().zip(&*previous).take_while(|(a, b)| a == b).count();
+/// The position that the next one is encoded against.
+type Previous = Option<Position>;
+
+fn put_position(out: &mut Vec<u8>, position: &Position, previous: &mut Previous) {
+    let pairs = position.segments().zip(previous.iter().flat_map(Position::segments));
+    let shared = pairs.take_while(|(a, b)| a == b).count();
     varint::put(out, shared as u64);
-    varint::put(out, (position.len() - shared) as u64);
-    for segment in &position[shared..] {
-        varint::put_signed(out, i64::from(position::ordinal(*segment)) - i64::from(ORIGIN));
-        varint::put(out, u64::from(*segment as u32));
+    varint::put(out, (position.segments().count() - shared) as u64);
+    for segment in position.segments().skip(shared) {
+        varint::put_signed(out, i64::from(position::ordinal(segment)) - i64::from(ORIGIN));
+        varint::put(out, u64::from(segment as u32));
     }
-    previous.clone_from(position);
-}
-
-fn advance(position: &mut Position) {
-    position
-        .last_mut()
-        .into_iter()
-        .for_each(|last| *last = last.wrapping_add(position::segment(1, 0)));
-}
-
-fn is_next(position: &[u64], previous: &[u64]) -> bool {
-    position.split_last().zip(previous.split_last()).is_some_and(|(next, last)| {
-        *next.0 == last.0.wrapping_add(position::segment(1, 0)) && next.1 == last.1
-    })
+    *previous = Some(position.clone());
 }
 
 /// Writes an amount, in a short form if it is an integer.
@@ -68,7 +61,7 @@ fn put_amount(out: &mut Vec<u8>, amount: Amount) {
     }
 }
 
-fn put_entry(out: &mut Vec<u8>, entry: &Entry<'_>, base: Stamp, previous: &mut Position) {
+fn put_entry(out: &mut Vec<u8>, entry: &Entry<'_>, base: Stamp, previous: &mut Previous) {
     let start = out.len();
     out.push(0);
     if entry.stamp != base {
@@ -108,13 +101,15 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry<'_>, base: Stamp, previous: &mut P
     out[start] |= kind;
 }
 
-fn put_key(out: &mut Vec<u8>, key: &Key<'_>, flags: u8, previous: &mut Position) {
+fn put_key(out: &mut Vec<u8>, key: &Key<'_>, flags: u8, previous: &mut Previous) {
     let (kind, text) = match key {
         Key::Field(name) => (0, &**name),
         Key::Id(id) => (1, *id),
         Key::Member(value) => (2, *value),
-        Key::Slot(position) if is_next(position, previous) => {
-            advance(previous);
+        Key::Slot(position)
+            if previous.as_ref().is_some_and(|it| it.next().cmp(position).is_eq()) =>
+        {
+            *previous = Some(position.clone());
             return out.push(NEXT_SLOT | flags);
         }
         Key::Slot(position) => {
@@ -129,20 +124,20 @@ fn put_key(out: &mut Vec<u8>, key: &Key<'_>, flags: u8, previous: &mut Position)
 /// Appends the keys that lead to a node.
 pub fn put_path<'k>(out: &mut Vec<u8>, path: impl ExactSizeIterator<Item = &'k Key<'k>>) {
     varint::put(out, path.len() as u64);
-    path.for_each(|key| put_key(out, key, 0, &mut Position::new()));
+    path.for_each(|key| put_key(out, key, 0, &mut None));
 }
 
 /// Appends a tree. Its stamps are relative to `base`.
 pub fn put_tree(out: &mut Vec<u8>, root: &Node<'_>, base: Stamp) {
-    put_node(out, root, base, &mut Position::new());
+    put_node(out, root, base, &mut None);
 }
 
-fn put_node(out: &mut Vec<u8>, node: &Node<'_>, base: Stamp, previous: &mut Position) {
+fn put_node(out: &mut Vec<u8>, node: &Node<'_>, base: Stamp, previous: &mut Previous) {
     varint::put(out, node.entries.len() as u64);
     node.entries.iter().for_each(|entry| put_entry(out, entry, base, previous));
     let base = node.entries.first().map_or(base, |entry| entry.stamp);
     varint::put(out, node.children.len() as u64);
-    let previous = &mut Position::new();
+    let previous = &mut None;
     for (key, child) in &node.children {
         match (&child.entries[..], &child.children[..]) {
             ([Entry { stamp, content: Content::Json(json) }], []) if *stamp == base => {
@@ -186,13 +181,19 @@ impl<'a> Decoder<'a> {
         str::from_utf8(self.reader.bytes()?).map_err(|_| "a value is not UTF-8")
     }
 
-    fn position(&mut self, previous: &mut Position) -> Result<Position, Fault> {
-        previous.truncate(usize::try_from(self.reader.number()?).unwrap_or(usize::MAX));
+    fn position(&mut self, previous: &mut Previous) -> Result<Position, Fault> {
+        let shared = usize::try_from(self.reader.number()?).unwrap_or(usize::MAX);
+        let mut segments =
+            Vec::from_iter(previous.iter().flat_map(Position::segments).take(shared));
         for _ in 0..self.count()? {
             let ordinal = ORIGIN.wrapping_add(self.reader.signed()? as u32);
-            previous.push(position::segment(ordinal, self.reader.number()? as u32));
+            segments.push(position::segment(ordinal, self.reader.number()? as u32));
         }
-        Ok(previous.clone())
+        // The next position shares its parent, which saves memory.
+        let next = previous.as_ref().map(Position::next);
+        let next = next.filter(|next| next.segments().eq(segments.iter().copied()));
+        *previous = next.or_else(|| Position::from_segments(&segments));
+        previous.clone().ok_or("a position is empty")
     }
 
     fn amount(&mut self) -> Result<Amount, Fault> {
@@ -214,7 +215,7 @@ impl<'a> Decoder<'a> {
         Ok(sum)
     }
 
-    fn entry(&mut self, base: Stamp, previous: &mut Position) -> Result<Entry<'a>, Fault> {
+    fn entry(&mut self, base: Stamp, previous: &mut Previous) -> Result<Entry<'a>, Fault> {
         let kind = self.reader.byte()?;
         let stamp = if kind & HAS_STAMP == 0 { base } else { self.stamp(base)? };
         let content = match kind & !HAS_STAMP {
@@ -231,15 +232,15 @@ impl<'a> Decoder<'a> {
         Ok(Entry { stamp, content })
     }
 
-    fn key(&mut self, kind: u8, previous: &mut Position) -> Result<Key<'a>, Fault> {
+    fn key(&mut self, kind: u8, previous: &mut Previous) -> Result<Key<'a>, Fault> {
         Ok(match kind {
             0 => Key::Field(self.text()?.into()),
             1 => Key::Id(self.text()?),
             2 => Key::Member(self.text()?),
             3 => Key::Slot(self.position(previous)?),
             NEXT_SLOT => {
-                advance(previous);
-                Key::Slot(previous.clone())
+                *previous = previous.as_ref().map(Position::next);
+                Key::Slot(previous.clone().ok_or("a position is empty")?)
             }
             _ => return Err("a key has an unknown kind"),
         })
@@ -247,24 +248,24 @@ impl<'a> Decoder<'a> {
 
     pub fn path(&mut self) -> Result<Vec<Key<'a>>, Fault> {
         let mut path = Vec::new();
-        for _ in 0..self.count()?.min(MAX_DEPTH + 1) {
+        for _ in 0..self.count()?.min(MAX_TREE_DEPTH) {
             let kind = self.reader.byte()?;
-            path.push(self.key(kind, &mut Position::new())?);
+            path.push(self.key(kind, &mut None)?);
         }
         Ok(path)
     }
 
     pub fn tree(&mut self, base: Stamp) -> Result<Node<'a>, Fault> {
-        self.node(base, &mut Position::new(), 0)
+        self.node(base, &mut None, 0)
     }
 
     fn node(
         &mut self,
         base: Stamp,
-        previous: &mut Position,
+        previous: &mut Previous,
         depth: usize,
     ) -> Result<Node<'a>, Fault> {
-        if depth > MAX_DEPTH + 1 {
+        if depth > MAX_TREE_DEPTH {
             return Err("the tree is too deep");
         }
         let count = self.count()?;
@@ -274,7 +275,7 @@ impl<'a> Decoder<'a> {
         }
         let base = entries.first().map_or(base, |entry: &Entry<'_>| entry.stamp);
         let count = self.count()?;
-        let (mut children, previous) = (Vec::with_capacity(count), &mut Position::new());
+        let (mut children, previous) = (Vec::with_capacity(count), &mut None);
         for _ in 0..count {
             let kind = self.reader.byte()?;
             let key = self.key(kind & !IS_LEAF, previous)?;

@@ -3,27 +3,43 @@
 //! A change inside a value that was removed concurrently is an *orphan*. The removal wins, and the conflict
 //! shows the changed value, which the log completes for as long as it has the removal.
 
+use std::collections::BTreeSet;
+
 use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
 
+use crate::elements::inherited_family;
 use crate::history::Record;
 use crate::options;
+use crate::state::is_predecessor;
 use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
 use crate::view::{Candidate, Resolution, View};
 
-/// Returns whether each register of a tree has one entry that accounts for its children. A removal
-/// counts only if it is later than `horizon`.
+/// Returns whether each register of a tree has one entry that accounts for its children, and no element can
+/// have a copy. A removal counts only if it is later than `horizon`.
 pub fn is_settled(node: &Node<'_>, horizon: u64) -> bool {
     let mut entries = node.entries.iter().filter(|entry| !entry.is_position());
     match (entries.next(), entries.next()) {
-        (Some(Entry { content: Content::Container(container), .. }), None) => node
-            .children
-            .iter()
-            .all(|(key, child)| key.container() == *container && is_settled(child, horizon)),
+        (Some(Entry { content: Content::Container(container), .. }), None) => {
+            node.children.iter().all(|child| {
+                child.0.container() == *container
+                    && inherited_family(child).is_none()
+                    && is_settled(&child.1, horizon)
+            })
+        }
         (Some(Entry { content: Content::Removed, stamp }), None) if stamp.time <= horizon => false,
         (Some(_), None) => node.children.is_empty(),
         _ => false,
     }
+}
+
+/// What a value has lost against, or won over, outside of its own register.
+#[derive(Default)]
+struct Rivals {
+    /// The values of other copies of an element, or the predecessors of a document.
+    values: Vec<String>,
+    /// Whether the element was removed.
+    is_removed: bool,
 }
 
 /// Finds the conflicts of a tree.
@@ -39,7 +55,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
     /// Returns the number of paths that have a conflict.
     pub fn count(view: View<'a, 'v>, root: &Node<'a>) -> Result<u32, Fault> {
         let mut conflicts = Conflicts { view, removals: None, count: 0, json: Vec::new() };
-        conflicts.visit(root)?;
+        conflicts.visit_root(root)?;
         Ok(conflicts.count)
     }
 
@@ -57,44 +73,79 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         }
         let mut conflicts =
             Conflicts { view, removals: Some(removals), count: 0, json: vec![b'['] };
-        conflicts.visit(root)?;
+        conflicts.visit_root(root)?;
         conflicts.json.pop_if(|last| *last == b',');
         conflicts.json.push(b']');
         Ok(conflicts.json)
     }
 
-    fn visit(&mut self, node: &Node<'a>) -> Result<(), Fault> {
-        if is_settled(node, 0) {
+    fn visit_root(&mut self, root: &Node<'a>) -> Result<(), Fault> {
+        let mut values = Vec::new();
+        for (_, holder) in root.children.iter().filter(|(key, _)| is_predecessor(key)).rev() {
+            for (_, predecessor) in &holder.children {
+                values.extend(self.view.json(predecessor)?);
+            }
+        }
+        self.visit(root, Rivals { values, is_removed: false })
+    }
+
+    fn visit(&mut self, node: &Node<'a>, mut rivals: Rivals) -> Result<(), Fault> {
+        if !rivals.values.is_empty() {
+            let mut known = BTreeSet::from_iter(self.view.json(node)?);
+            rivals.values.retain(|json| known.insert(json.clone()));
+        }
+        if rivals.values.is_empty() && !rivals.is_removed && is_settled(node, 0) {
             return Ok(());
         }
         let resolution = self.view.resolve(node)?;
-        let orphans =
-            [Container::Object, Container::Array].map(|kind| self.has_orphans(node, kind));
-        let is_removed = node.entries.iter().any(|entry| entry.content == Content::Removed);
+        let has_orphans =
+            [Container::Object, Container::Array].iter().any(|kind| self.has_orphans(node, *kind));
+        let has_change = node.entries.iter().any(|entry| entry.is_value() && !entry.is_filler());
+        rivals.is_removed |=
+            has_change && node.entries.iter().any(|entry| entry.content == Content::Removed);
         if !resolution.losers.is_empty()
-            || orphans.contains(&true)
-            || is_removed && resolution.winner.is_some()
+            || has_orphans
+            || rivals.is_removed
+            || !rivals.values.is_empty()
         {
             self.count += 1;
             if self.removals.is_some() {
-                self.describe(node, &resolution, is_removed)?;
+                self.describe(node, &resolution, rivals)?;
             }
         }
-        let children = match resolution.container() {
-            Some(Container::Array) => {
-                Vec::from_iter(self.view.elements(node).into_iter().map(|(_, child)| child))
+        match resolution.container() {
+            Some(Container::Array) => self.visit_elements(node),
+            Some(Container::Object) => {
+                let mut fields =
+                    node.children.iter().filter(|(key, _)| matches!(key, Key::Field(_)));
+                fields.try_for_each(|child| self.visit_child(child, 0, Rivals::default()))
             }
-            Some(Container::Object) => (0..node.children.len())
-                .filter(|child| matches!(node.children[*child].0, Key::Field(_)))
-                .collect(),
-            None => Vec::new(),
-        };
-        for (index, child) in children.into_iter().enumerate() {
-            let (key, child) = &node.children[child];
-            self.view.path.push((key.clone(), index));
-            self.visit(child)?;
-            self.view.path.pop();
+            None => Ok(()),
         }
+    }
+
+    fn visit_elements(&mut self, node: &Node<'a>) -> Result<(), Fault> {
+        let elements = self.view.elements(node)?;
+        for (index, element) in elements.shown.iter().enumerate() {
+            let is_removed = elements.removals.contains_key(&element.child);
+            let mut rivals = Rivals { values: Vec::new(), is_removed };
+            for copy in elements.copies.get(&element.child).into_iter().flatten() {
+                rivals.values.push(self.view.element_json(&node.children[*copy], index)?.into());
+            }
+            self.visit_child(&node.children[element.child], index, rivals)?;
+        }
+        Ok(())
+    }
+
+    fn visit_child(
+        &mut self,
+        (key, child): &(Key<'a>, Node<'a>),
+        index: usize,
+        rivals: Rivals,
+    ) -> Result<(), Fault> {
+        self.view.path.push((key.clone(), index));
+        self.visit(child, rivals)?;
+        self.view.path.pop();
         Ok(())
     }
 
@@ -103,9 +154,10 @@ impl<'a, 'v> Conflicts<'a, 'v> {
     fn has_orphans(&self, node: &Node<'a>, kind: Container) -> bool {
         let is_held = node.entries.iter().any(|entry| entry.content == Content::Container(kind));
         let mut children = node.children.iter().filter(|(key, _)| key.container() == kind);
-        children.any(|(_, child)| {
+        children.any(|(key, child)| {
             (!is_held || kind == Container::Array && !self.view.is_present(child))
-                && child.has_value()
+                && child.has_change()
+                && !is_predecessor(key)
         })
     }
 
@@ -113,21 +165,23 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         &mut self,
         node: &Node<'a>,
         resolution: &Resolution<'a>,
-        is_removed: bool,
+        rivals: Rivals,
     ) -> Result<(), Fault> {
         let mut values = vec![self.view.json(node)?];
         for loser in &resolution.losers {
             values.push(Some(self.view.json_of(node, *loser)?));
         }
+        values.extend(rivals.values.into_iter().map(Some));
         for kind in [Container::Object, Container::Array] {
             if self.has_orphans(node, kind) {
                 let mut path = Vec::from_iter(self.view.path.iter().map(|(key, _)| key.clone()));
                 let mut revived = node.clone();
+                revived.children.retain(|(key, _)| !is_predecessor(key));
                 self.revive(&mut revived, &mut path, Some(kind));
                 values.push(Some(self.view.json_of(&revived, Candidate::Container(kind))?));
             }
         }
-        if is_removed && resolution.winner.is_some() {
+        if rivals.is_removed {
             values.push(None);
         }
         self.json.extend_from_slice(br#"{"path":"#);
@@ -145,7 +199,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let orphan = || {
             node.children
                 .iter()
-                .find(|(_, child)| child.has_value())
+                .find(|(_, child)| child.has_change())
                 .map(|(key, _)| key.container())
         };
         let Some(kind) = kind.or_else(|| orphan().filter(|_| !self.view.is_present(node))) else {

@@ -4,7 +4,10 @@
 //! client has not seen stays, unless a sum or a text includes it. Each removal is logged.
 
 mod arrays;
+mod evidence;
 mod limits;
+mod pairing;
+mod sums;
 
 use std::borrow::Cow;
 
@@ -16,12 +19,13 @@ use kinfold_sequence::embedded;
 
 use crate::conflicts::is_settled;
 use crate::history::RecordWriter;
-use crate::options::{self, Policy};
+use crate::options::{self, ElementKey, Policy};
 use crate::patch::Intent;
 use crate::state::{Actor, invalid_state};
-use crate::sum::{self, Part, Sum};
+use crate::texts;
 use crate::tree::{Container, Content, Entry, Key, Node, Stamp, sort_children, unquote};
-use crate::view::{Candidate, Resolution, View, join_texts};
+use crate::version::SeenRemovals;
+use crate::view::{Candidate, Resolution, View};
 
 /// Why an edit has failed.
 pub struct Failure(pub WriteError);
@@ -37,11 +41,21 @@ type Outcome = Result<(), Failure>;
 /// One edit in progress.
 pub struct Editor<'a, 'v> {
     pub view: View<'a, 'v>,
-    pub actors: &'v [Actor<'v>],
     pub stamp: Stamp,
     /// Makes the positions of inserted elements unique. Without it, they follow from the values.
     pub tag: Option<u32>,
+    /// Whether elements may be stored under a key other than `id`.
+    pub has_other_keys: bool,
+    /// Whether the value takes the place of an old element. Its sums then start as plain numbers, which do
+    /// not add up if another client writes the same copy.
+    pub is_copy: bool,
+    pub removals: SeenRemovals<'a, 'v>,
     pub record: RecordWriter,
+    /// The actors that the edit adds to those of the view.
+    pub new_actors: Vec<Actor<'v>>,
+    /// The first field whose policy has ignored the write.
+    pub kept_field: Option<String>,
+    pub changes_sum: bool,
 }
 
 /// The children of a node during an edit. New ones are sorted in at the end.
@@ -65,6 +79,7 @@ impl<'a, 'n> Children<'a, 'n> {
 
     fn finish(self) {
         if !self.added.is_empty() {
+            self.node.children.reserve_exact(self.added.len());
             self.node.children.extend(self.added);
             sort_children(&mut self.node.children);
         }
@@ -86,6 +101,8 @@ impl<'a> Editor<'a, '_> {
     }
 
     fn add(&self, node: &mut Node<'a>, content: Content<'a>) {
+        // Most registers have one entry, and a `Vec` would grow to four.
+        node.entries.reserve_exact(1);
         node.entries.push(Entry { stamp: self.stamp, content });
     }
 
@@ -124,39 +141,55 @@ impl<'a> Editor<'a, '_> {
         if is_unchanged(node, new, intent) {
             return Ok(());
         }
+        if matches!(intent, Intent::Rewrite) && !self.record.is_paused {
+            // One tree takes less of the log than each of its entries with a path.
+            self.log(node);
+            self.record.is_paused = true;
+            self.write(node, new, intent)?;
+            self.record.is_paused = false;
+            return Ok(());
+        }
         node.unpack();
         let (policy, old) = (self.view.policy(), self.view.resolve(node)?);
-        let is_rewritten = matches!(intent, Intent::Rewrite);
         if let Some(container) = old.container()
             && Container::of(new) == Some(container)
             && *policy != Policy::Whole
-            && !is_rewritten
         {
-            if matches!(intent, Intent::Fields { is_rewritten: true, .. }) {
-                self.remove_entries(node, |entry| entry.content == Content::Container(container));
-                self.add(node, Content::Container(container));
-            }
             if intent.resolves() {
                 self.remove_losers(node, &old, &mut |_, _| true);
             }
-            return self.write_children(node, container, new, intent);
+            self.write_children(node, container, new, intent)?;
+            if intent.rewrites() {
+                self.remove_entries(node, |entry| entry.content == Content::Container(container));
+                self.add(node, Content::Container(container));
+            }
+            return Ok(());
         }
         let old_json = self.view.json(node)?;
         let is_forced = match intent {
-            Intent::Assign | Intent::Rewrite | Intent::Fields { is_rewritten: true, .. } => true,
+            Intent::Assign => true,
             Intent::Resolve => !is_settled(node, 0),
-            _ => false,
+            _ => intent.rewrites(),
         };
         if old_json.as_deref() == Some(new) && !is_forced {
             return Ok(());
         }
+        let is_field = matches!(self.view.path.last(), Some((Key::Field(_), _)));
+        if new == "null" && is_field && old_json.as_deref().is_none_or(|old| old == "null") {
+            match intent.resolves() {
+                true => self.remove_value(node),
+                false => self.remove_entries(node, |entry| entry.content == Content::Removed),
+            }
+            node.entries.push(Entry::filler(self.stamp));
+            return Ok(());
+        }
         match (policy, old_json) {
-            (Policy::Sum, old_json) => return self.write_sum(node, &old, old_json.as_deref(), new),
+            (Policy::Sum, _) => return self.write_sum(node, &old, new),
             (Policy::Text, Some(old_json))
                 if old_json.starts_with('"')
                     && new.starts_with('"')
                     && old.ruling.is_none()
-                    && !is_rewritten =>
+                    && !intent.rewrites() =>
             {
                 return self.write_text(node, &old, new);
             }
@@ -166,18 +199,28 @@ impl<'a> Editor<'a, '_> {
                     return Err(self.unprocessable(new, &format!("one of {}", order.join(", "))));
                 }
                 if old_json.and_then(|json| rank(&json)) > rank(new) {
+                    self.kept_field.get_or_insert_with(|| options::pointer(&self.view.path));
                     return Ok(());
                 }
             }
             _ => {}
         }
         self.remove_value(node);
+        self.create(node, new)
+    }
+
+    /// Adds the value `new` to a register in which the client sees none.
+    fn create(&mut self, node: &mut Node<'a>, new: &'a str) -> Outcome {
+        let policy = self.view.policy();
+        // Unpacking knows neither policies nor keys other than `id`.
+        let needs_unpacking = || {
+            matches!(policy, Policy::Set | Policy::Key(_))
+                || self.view.options.has_policy_below(&self.view.path)
+                || self.has_other_keys && ElementKey::may_occur_in(new)
+        };
         match Container::of(new) {
             Some(_) if *policy == Policy::Whole => self.add(node, Content::Whole(new)),
-            Some(container)
-                if *policy == Policy::Set
-                    || self.view.options.has_policy_below(&self.view.path) =>
-            {
+            Some(container) if needs_unpacking() => {
                 self.add(node, Content::Container(container));
                 // Equal values that are created concurrently must get equal positions.
                 let tag = self.tag.take();
@@ -239,72 +282,28 @@ impl<'a> Editor<'a, '_> {
         Ok(())
     }
 
-    fn write_sum(
-        &mut self,
-        node: &mut Node<'a>,
-        old: &Resolution<'a>,
-        old_json: Option<&str>,
-        new: &str,
-    ) -> Outcome {
-        let amount = sum::parse(new).ok_or_else(|| self.unprocessable(new, sum::RANGE))?;
-        let old_amount = old_json.and_then(sum::parse);
-        let mut total = Sum::default();
-        for entry in &node.entries {
-            let (Stamp { actor, counter, .. }, is_visible) =
-                (entry.stamp, self.view.is_visible(entry));
-            match &entry.content {
-                Content::Sum(sum) if !is_visible || old.winner == Some(Candidate::Sum) => {
-                    sum.parts.iter().for_each(|part| total.include(*part));
-                    let missed =
-                        sum.missed.map(|(stamp, _)| stamp).into_iter().chain([entry.stamp]);
-                    let mut missed = missed.filter(|stamp| !self.view.version.has_seen(*stamp));
-                    total.missed = total.missed.or(missed.next().map(|stamp| (stamp, amount)));
-                }
-                // A number from before the policy is the first change. Of equal ones, only one counts.
-                Content::Json(_) if Some(entry) == oldest_of(node, old.winner) => {
-                    total.include(Part { actor, counter, amount: old_amount.unwrap_or(0) });
-                }
-                _ => {}
-            }
-        }
-        let seen = match old.winner {
-            Some(Candidate::Sum) => self.view.sum(node),
-            _ => old_amount.unwrap_or(0),
-        };
-        total.add(self.stamp, amount.wrapping_sub(seen));
-        self.remove_entries(node, |entry| matches!(entry.content, Content::Sum(_)));
-        self.remove_value(node);
-        self.add(node, Content::Sum(Box::new(total)));
-        Ok(())
-    }
-
     fn write_text(&mut self, node: &mut Node<'a>, old: &Resolution<'a>, new: &str) -> Outcome {
-        // Every replica converts a string to the same state.
-        let mut seed = None;
+        let (actors, mut text, mut converted) = (self.view.actors, old.winner, None);
         if let (Some(Candidate::Json(json)), Some(entry)) =
-            (old.winner, oldest_of(node, old.winner))
+            (old.winner, oldest_of(&self.view, node, old.winner))
         {
-            let actor =
-                [&self.actors[entry.stamp.actor].id[..], &entry.stamp.counter.to_le_bytes()]
-                    .concat();
-            seed = Some(
-                embedded::save_text(None, &unquote(json), &[], &Dot { actor, counter: 1 })?.into(),
-            );
+            let state = texts::from_string(&unquote(json), entry.stamp, actors)?;
+            text = Some(Candidate::Text(texts::seed_of(&state, actors)));
+            converted = Some(state.into());
         }
-        let is_seeded = seed.is_some();
+        // The new state includes the concurrent edits of the same text.
+        let is_converted = converted.is_some();
+        let is_included = |entry: &Entry<'a>| {
+            self.view.candidate(entry) == text && !(is_converted && self.view.is_visible(entry))
+        };
+        let state = texts::join(node.entries.iter().filter(|entry| is_included(entry)), converted)?;
+        let dot = Dot { actor: actors[self.stamp.actor].id.to_vec(), counter: self.stamp.counter };
+        let unseen = self.view.version.unseen(actors);
+        let state = embedded::save_text(state.as_deref(), &unquote(new), &unseen, &dot)?;
+        let included = node.entries.extract_if(.., |entry| is_included(entry));
         let entries =
-            node.entries.iter().filter(|entry| !is_seeded || !self.view.is_visible(entry));
-        let state = join_texts(entries, seed)?;
-        let dot =
-            Dot { actor: self.actors[self.stamp.actor].id.to_vec(), counter: self.stamp.counter };
-        let state =
-            embedded::save_text(state.as_deref(), &unquote(new), &self.view.version.unseen, &dot)?;
-        for entry in &mut node.entries {
-            if let Content::Text(included) = &mut entry.content {
-                *included = Cow::default();
-            }
-        }
-        self.remove_entries(node, |entry| matches!(entry.content, Content::Text(_)));
+            included.map(|entry| Entry { content: Content::Text(Cow::default()), ..entry });
+        self.log(&Node { entries: entries.collect(), children: Vec::new() });
         self.remove_value(node);
         self.add(node, Content::Text(state.into()));
         Ok(())
@@ -313,9 +312,12 @@ impl<'a> Editor<'a, '_> {
 
 /// Returns the first entry that was written with this value.
 fn oldest_of<'n, 'a>(
+    view: &View<'a, '_>,
     node: &'n Node<'a>,
     candidate: Option<Candidate<'a>>,
 ) -> Option<&'n Entry<'a>> {
-    let entries = node.entries.iter().filter(|entry| Candidate::of(entry) == candidate);
-    entries.min_by_key(|entry| (entry.stamp.time, entry.stamp.counter))
+    let entries = node.entries.iter().filter(|entry| view.candidate(entry) == candidate);
+    entries.min_by_key(|entry| {
+        (entry.stamp.time, entry.stamp.counter, view.actors[entry.stamp.actor].key())
+    })
 }

@@ -35,6 +35,8 @@ pub enum ClientCopy {
 pub struct RecordWriter {
     stamp: Stamp,
     bytes: Vec<u8>,
+    /// Whether the record already has all that the edit is removing.
+    pub is_paused: bool,
 }
 
 impl RecordWriter {
@@ -52,7 +54,7 @@ impl RecordWriter {
                 }
             }
         }
-        RecordWriter { stamp, bytes }
+        RecordWriter { stamp, bytes, is_paused: false }
     }
 
     /// Records that the edit has removed these entries.
@@ -61,7 +63,8 @@ impl RecordWriter {
         path: impl ExactSizeIterator<Item = &'k Key<'k>>,
         removed: &Node<'_>,
     ) {
-        if !removed.is_empty() {
+        // The log drops a larger record anyway.
+        if !removed.is_empty() && !self.is_paused && self.bytes.len() <= MAX_BYTES {
             codec::put_path(&mut self.bytes, path);
             codec::put_tree(&mut self.bytes, removed, self.stamp);
         }

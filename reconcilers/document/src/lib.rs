@@ -7,14 +7,41 @@
 //! the tree needs no tombstones. Beside it, a bounded log of what each edit removed restores the version
 //! that a client read.
 //!
+//! # An example
+//!
+//! Actor A creates `{"city":"Rome","name":"Ada"}` with its first write, A1. Two clients read that. One saves
+//! the city Oslo, which becomes A2. The write unpacks the object, replaces one entry, and logs the old one:
+//!
+//! ```text
+//! tree   {} A1 ─┬─ city   "Oslo" A2          log   A1: nothing
+//!               └─ name   "Ada"  A1                A2: city "Rome" A1
+//! ```
+//!
+//! The other client then saves `{"city":"Graz","name":"Ada"}` through actor B. Its context lacks A2.
+//!
+//! 1. `version` restores its tree: it drops `"Oslo" A2`, and takes `"Rome" A1` from A2's record.
+//! 2. `edit` compares that tree with the document. The name is equal, so it gets no entry. Without the log,
+//!    an unchanged `"Rome"` could not be told from a change either. The city becomes `"Graz" B1`.
+//! 3. `write` joins the result with the current tree. `"Oslo" A2` stays, because the client has not seen it.
+//!
+//! ```text
+//! tree   {} A1 ─┬─ city   "Oslo" A2, "Graz" B1      log   A1: nothing
+//!               └─ name   "Ada"  A1                       A2: city "Rome" A1
+//!                                                         B1: city "Rome" A1
+//! ```
+//!
+//! `view` shows the later entry, `{"city":"Graz","name":"Ada"}`, and `conflicts` lists both cities. If B had
+//! not yet received A2, a join of the two states would give the same tree: A's state keeps `"Graz" B1`
+//! because its version vector lacks B1, and both have removed `"Rome" A1`.
+//!
 //! | module | contents |
 //! | --- | --- |
 //! | `tree` | registers, and the join of two trees |
-//! | `position` | the order of array elements |
-//! | `sum` | fields whose changes add up |
+//! | `position`, `elements` | the order of array elements, and concurrent copies of one |
+//! | `sum`, `texts` | fields whose changes add up, or merge as text |
 //! | `history` | the log of removed entries |
 //! | `state`, `codec` | whole states, their join and their encoding |
-//! | `version` | the version that a client read |
+//! | `base`, `version` | the version that a client read |
 //! | `options` | the table's policies |
 //! | `view`, `conflicts` | what a read returns |
 //! | `patch` | JSON Merge Patch and JSON Patch |
@@ -23,19 +50,22 @@
 //! | `types` | the module's interface |
 //!
 //! The merge laws hold because trees form a join semilattice, as in an observed-remove map, and logs
-//! are joined by union above the later horizon. Options and rules affect only edits and views.
+//! are joined by union above the later horizon. Policies and rules affect only edits and views.
 
 #![forbid(unsafe_code)]
 
+mod base;
 mod codec;
 mod conflicts;
 mod edit;
+mod elements;
 mod history;
 mod options;
 mod patch;
 mod position;
 mod state;
 mod sum;
+mod texts;
 mod tree;
 mod types;
 mod version;

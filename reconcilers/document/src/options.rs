@@ -6,8 +6,32 @@ use crate::patch::parse_pointer;
 use crate::state::parse_json;
 use crate::tree::{Container, Key, unquote};
 
-const POLICIES: &str =
-    r#""latest", "sum", "max", "min", "set", "text", "whole" or {"order": [first, second, …]}"#;
+const POLICIES: &str = r#""latest", "sum", "max", "min", "set", "text", "whole", {"key": field} or {"order": [first, second, …]}"#;
+/// The fields that identify an array element without a policy, as JSON. The first that it has counts.
+const DEFAULT_KEYS: [&str; 3] = [r#""id""#, r#""_id""#, r#""uuid""#];
+
+/// The field that identifies the elements of an array.
+#[derive(Clone, Copy)]
+pub struct ElementKey<'k>(Option<&'k str>);
+
+impl ElementKey<'_> {
+    /// Returns the key of an element, or `None` unless it is an object whose key is not null.
+    pub fn of<'e>(self, element: &'e str) -> Option<&'e str> {
+        if Container::of(element) != Some(Container::Object) {
+            return None;
+        }
+        let names = self.0.as_ref().map_or(&DEFAULT_KEYS[..], std::slice::from_ref);
+        let keys = text::members(element).filter(|(_, value)| *value != "null");
+        let keys = keys
+            .filter_map(|(name, value)| Some((names.iter().position(|it| *it == name)?, value)));
+        keys.min().map(|(_, value)| value)
+    }
+
+    /// Returns false if no array in `json` has an element with a default key other than `id`.
+    pub fn may_occur_in(json: &str) -> bool {
+        json.contains('[') && DEFAULT_KEYS[1..].iter().any(|name| json.contains(name))
+    }
+}
 
 /// How concurrent changes of a field merge.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,12 +42,19 @@ pub enum Policy {
     Min,
     /// The permitted values as canonical JSON, from first to furthest.
     Order(Vec<String>),
+    /// The name of the field that identifies an array's elements, as canonical JSON.
+    Key(String),
     Set,
     Text,
     Whole,
 }
 
 impl Policy {
+    /// Returns what identifies the elements of an array with this policy.
+    pub fn key(&self) -> ElementKey<'_> {
+        ElementKey(if let Policy::Key(name) = self { Some(name) } else { None })
+    }
+
     fn parse(json: &str) -> Result<Policy, String> {
         Ok(match json {
             r#""latest""# => Policy::Latest,
@@ -33,6 +64,13 @@ impl Policy {
             r#""set""# => Policy::Set,
             r#""text""# => Policy::Text,
             r#""whole""# => Policy::Whole,
+            _ if json.starts_with(r#"{"key":"#) && text::members(json).count() == 1 => {
+                let name = text::members(json).map(|(_, name)| name).next().unwrap_or_default();
+                if !name.starts_with('"') || name.starts_with("\"/") {
+                    return Err(r#"a key is the name of one field, like {"key": "sku"}"#.into());
+                }
+                Policy::Key(name.into())
+            }
             _ if json.starts_with(r#"{"order":["#) && text::members(json).count() == 1 => {
                 let list = text::members(json).flat_map(|(_, list)| text::items(list));
                 let values = Vec::from_iter(list.map(str::to_owned));

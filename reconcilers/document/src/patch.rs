@@ -1,7 +1,7 @@
 //! Applies JSON Merge Patch (RFC 7396) and JSON Patch (RFC 6902) to canonical JSON.
 //!
-//! A patch also yields the fields that it names. Writing a field resolves its conflict, even if the value
-//! stays the same.
+//! A patch also yields the fields that it names, and what it does to array elements. Writing a field resolves
+//! its conflict, even if the value stays the same.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use kinfold_reconciler::document::WriteError;
 use kinfold_reconciler::json::text::{self, MAX_DEPTH};
 
+use crate::sum;
 use crate::tree::{Container, unquote};
 
 /// Maximum number of operations in a JSON Patch. Each can take time linear in the document.
@@ -16,6 +17,27 @@ const MAX_OPERATIONS: usize = 1_000;
 /// Maximum total size of the values that a JSON Patch copies or tests. A few copies could
 /// otherwise exhaust the memory.
 const MAX_COPIED_BYTES: usize = 4 << 20;
+
+/// Where an element of a new array comes from. An index is that of an element in the client's version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Source {
+    New,
+    /// It is that element, perhaps edited.
+    Kept(usize),
+    /// The same, and the client has moved it.
+    Moved(usize),
+    /// It takes the place of that element, and no concurrent edit of that one applies to it.
+    Replaces(usize),
+}
+
+impl Source {
+    pub fn index(self) -> Option<usize> {
+        match self {
+            Source::New => None,
+            Source::Kept(index) | Source::Moved(index) | Source::Replaces(index) => Some(index),
+        }
+    }
+}
 
 /// What a write says about a value, beyond its difference from the client's version.
 #[derive(Debug)]
@@ -29,19 +51,17 @@ pub enum Intent<'a> {
     /// The value is written again, although it may be unchanged.
     Rewrite,
     /// Some fields have an intent. If `is_rewritten`, the object itself is written again.
-    Fields {
-        fields: Vec<(Cow<'a, str>, Intent<'a>)>,
-        is_rewritten: bool,
-    },
-    Elements(Vec<Intent<'a>>),
+    Fields { fields: Vec<(Cow<'a, str>, Intent<'a>)>, is_rewritten: bool },
+    /// A JSON Patch has changed the array of the client's version.
+    Elements(Vec<(Source, Intent<'a>)>),
 }
 
 impl Intent<'_> {
     fn inherited(&self) -> &Self {
-        if matches!(self, Intent::Resolve | Intent::Assign) {
-            &Intent::Resolve
-        } else {
-            &Intent::None
+        match self {
+            Intent::Resolve | Intent::Assign => &Intent::Resolve,
+            Intent::Rewrite => &Intent::Rewrite,
+            _ => &Intent::None,
         }
     }
 
@@ -51,9 +71,25 @@ impl Intent<'_> {
         index.map_or(&Intent::None, |index| &fields[index].1)
     }
 
-    pub fn of_element(&self, index: usize) -> &Self {
+    /// Returns the intent of the element at `index`, if that stems from `source`.
+    pub fn of_element(&self, index: usize, source: Source) -> &Self {
         let Intent::Elements(elements) = self else { return self.inherited() };
-        elements.get(index).unwrap_or(&Intent::None)
+        let (stated, intent) = &elements[index];
+        // The indexes inside an intent refer to the stated source.
+        if stated.index() == source.index() || intent.resolves() { intent } else { &Intent::None }
+    }
+
+    /// Returns whether the write names the element at `index`.
+    pub fn names_element(&self, index: usize) -> bool {
+        match self {
+            Intent::Elements(elements) => matches!(elements[index].1, Intent::Assign),
+            _ => matches!(self, Intent::Rewrite),
+        }
+    }
+
+    /// Returns whether the value's own entry is written again, although it may be unchanged.
+    pub fn rewrites(&self) -> bool {
+        matches!(self, Intent::Rewrite | Intent::Fields { is_rewritten: true, .. })
     }
 
     /// Returns whether the write decides among the value's concurrent versions.
@@ -71,7 +107,13 @@ enum Draft<'a> {
     },
     /// `None` is a removed field.
     Object(BTreeMap<Cow<'a, str>, Option<Draft<'a>>>),
-    Array(Vec<Draft<'a>>),
+    /// The sources are those of the client's version, unless the array is assigned.
+    Array {
+        elements: Vec<(Source, Draft<'a>)>,
+        is_assigned: bool,
+    },
+    /// The result of an increment.
+    Number(Box<str>),
 }
 
 impl<'a> Draft<'a> {
@@ -89,10 +131,27 @@ impl<'a> Draft<'a> {
                     *self = Draft::Object(fields.collect());
                 }
                 Some(Container::Array) => {
-                    *self = Draft::Array(text::items(json).map(child).collect())
+                    let elements = (0..).map(Source::Kept).zip(text::items(json).map(child));
+                    *self = Draft::Array { elements: elements.collect(), is_assigned };
                 }
                 None => {}
             }
+        }
+        self
+    }
+
+    /// Marks a value that is moved or copied to another parent, whose old value it has nothing to do with.
+    fn into_assigned(mut self) -> Self {
+        match &mut self {
+            Draft::Json { is_assigned, .. } | Draft::Array { is_assigned, .. } => {
+                *is_assigned = true
+            }
+            Draft::Object(object) => {
+                object
+                    .values_mut()
+                    .for_each(|field| *field = field.take().map(Draft::into_assigned));
+            }
+            Draft::Number(_) => {}
         }
         self
     }
@@ -125,14 +184,18 @@ impl<'a> Draft<'a> {
                 }
                 (Intent::Fields { fields, is_rewritten }, b'}')
             }
-            Draft::Array(array) => {
+            Draft::Array { elements, is_assigned } => {
                 out.push(b'[');
-                let mut elements = Vec::with_capacity(array.len());
-                for value in array {
-                    elements.push(value.finish(out, is_rewritten));
+                let mut intents = Vec::with_capacity(elements.len());
+                for (source, value) in elements {
+                    intents.push((source, value.finish(out, is_rewritten)));
                     out.push(b',');
                 }
-                (Intent::Elements(elements), b']')
+                (if is_assigned { Intent::Assign } else { Intent::Elements(intents) }, b']')
+            }
+            Draft::Number(json) => {
+                out.extend_from_slice(json.as_bytes());
+                return Intent::Assign;
             }
         };
         out.pop_if(|last| *last == b',');
@@ -153,7 +216,10 @@ impl<'a> Draft<'a> {
             Draft::Object(object) => {
                 object.values().flatten().map(|value| 1 + value.depth()).max().unwrap_or(0)
             }
-            Draft::Array(array) => array.iter().map(|value| 1 + value.depth()).max().unwrap_or(0),
+            Draft::Array { elements, .. } => {
+                elements.iter().map(|(_, value)| 1 + value.depth()).max().unwrap_or(0)
+            }
+            Draft::Number(_) => 0,
         }
     }
 
@@ -178,37 +244,46 @@ impl<'a> Draft<'a> {
     fn get(&mut self, path: &[String]) -> Option<&mut Self> {
         path.iter().try_fold(self, |parent, token| match parent.open() {
             Draft::Object(object) => object.get_mut(&token[..])?.as_mut(),
-            Draft::Array(array) => array.get_mut(parse_index(token)?),
-            Draft::Json { .. } => None,
+            Draft::Array { elements, .. } => Some(&mut elements.get_mut(parse_index(token)?)?.1),
+            _ => None,
         })
     }
 
-    fn add(&mut self, path: &[String], value: Draft<'a>) -> Option<()> {
+    /// Adds a value. `source` counts only if it becomes an array element.
+    fn add(&mut self, path: &[String], source: Source, value: Draft<'a>) -> Option<()> {
         let Some((token, parent)) = path.split_last() else {
             *self = value;
             return Some(());
         };
         match self.get(parent)?.open() {
             Draft::Object(object) => drop(object.insert(token.clone().into(), Some(value))),
-            Draft::Array(array) if token == "-" => array.push(value),
-            Draft::Array(array) => {
-                let index = parse_index(token).filter(|index| *index <= array.len())?;
-                array.insert(index, value);
+            Draft::Array { elements, .. } => {
+                let index = if token == "-" { elements.len() } else { parse_index(token)? };
+                (index <= elements.len()).then(|| elements.insert(index, (source, value)))?;
             }
-            Draft::Json { .. } => return None,
+            _ => return None,
         }
         Some(())
     }
 
-    fn remove(&mut self, path: &[String]) -> Option<Draft<'a>> {
+    /// Removes a value. Its source is [`Source::New`] unless it is an element of the client's version.
+    fn remove(&mut self, path: &[String]) -> Option<(Source, Draft<'a>)> {
         let (token, parent) = path.split_last()?;
         match self.get(parent)?.open() {
-            Draft::Object(object) => object.get_mut(&token[..])?.take(),
-            Draft::Array(array) => parse_index(token)
-                .filter(|index| *index < array.len())
-                .map(|index| array.remove(index)),
-            Draft::Json { .. } => None,
+            Draft::Object(object) => Some((Source::New, object.get_mut(&token[..])?.take()?)),
+            Draft::Array { elements, .. } => parse_index(token)
+                .filter(|index| *index < elements.len())
+                .map(|index| elements.remove(index)),
+            _ => None,
         }
+    }
+
+    fn replace(&mut self, path: &[String], value: Draft<'a>) -> Option<()> {
+        let source = match path {
+            [] => None,
+            _ => self.remove(path)?.0.index(),
+        };
+        self.add(path, source.map_or(Source::New, Source::Replaces), value)
     }
 }
 
@@ -264,6 +339,13 @@ fn parse_index(token: &str) -> Option<usize> {
     token.parse().ok().filter(|_| is_canonical)
 }
 
+fn is_number(json: &str) -> bool {
+    json.starts_with(|first: char| first == '-' || first.is_ascii_digit())
+}
+
+/// Says whether `incr` is permitted at a path.
+pub type IncrementRule<'r> = &'r dyn Fn(&[String]) -> bool;
+
 enum Action<'a> {
     Add(&'a str),
     Remove,
@@ -271,6 +353,7 @@ enum Action<'a> {
     Move(Vec<String>),
     Copy(Vec<String>),
     Test(&'a str),
+    Increment(&'a str),
 }
 
 /// One operation of a JSON Patch.
@@ -307,9 +390,11 @@ impl<'a> Operation<'a> {
             r#""move""# => Action::Move(pointer("from")?),
             r#""copy""# => Action::Copy(pointer("from")?),
             r#""test""# => Action::Test(value()?),
+            r#""incr""# if is_number(value()?) => Action::Increment(value()?),
+            r#""incr""# => return Err("the value of incr must be a number".into()),
             op => {
                 return Err(format!(
-                    "op is {}; use add, remove, replace, move, copy or test",
+                    "op is {}; use add, remove, replace, move, copy, test or incr",
                     text::clipped(op)
                 ));
             }
@@ -325,12 +410,18 @@ impl<'a> Operation<'a> {
         }
     }
 
-    fn apply(self, draft: &mut Draft<'a>, copied_bytes: &mut usize) -> Result<(), WriteError> {
+    fn apply(
+        self,
+        draft: &mut Draft<'a>,
+        copied_bytes: &mut usize,
+        can_increment: IncrementRule<'_>,
+    ) -> Result<(), WriteError> {
         let Operation { action, path, json } = self;
-        let conflict = |member, problem| {
+        let describe = |member, problem: &str| {
             let pointer = text::clipped(Operation::member(json, member).unwrap_or_default());
-            WriteError::Conflict(format!("{member} {pointer} {problem}"))
+            format!("{member} {pointer} {problem}")
         };
+        let conflict = |member, problem| WriteError::Conflict(describe(member, problem));
         let missing = |member| conflict(member, "does not exist in the document");
         let mut read = |value: &Draft<'a>| {
             let (json, _) = value.clone().into_patched(false);
@@ -343,24 +434,59 @@ impl<'a> Operation<'a> {
             }
             Ok(json)
         };
-        let value = match action {
-            Action::Add(value) => Draft::assigned(value),
+        let (source, value) = match action {
+            Action::Add(value) => (Source::New, Draft::assigned(value)),
             Action::Remove => return draft.remove(&path).map(drop).ok_or_else(|| missing("path")),
             Action::Replace(value) if path.len() + text::depth(value) > MAX_DEPTH => {
                 return Err(too_deep());
             }
             Action::Replace(value) => {
-                *draft.get(&path).ok_or_else(|| missing("path"))? = Draft::assigned(value);
-                return Ok(());
+                return draft.replace(&path, Draft::assigned(value)).ok_or_else(|| missing("path"));
             }
             Action::Move(from) if from == path => {
                 return draft.get(&from).map(drop).ok_or_else(|| missing("from"));
             }
-            Action::Move(from) => draft.remove(&from).ok_or_else(|| missing("from"))?,
+            Action::Move(from) => {
+                let (source, value) = draft.remove(&from).ok_or_else(|| missing("from"))?;
+                let [old_parent, parent] =
+                    [&from, &path].map(|it| it.split_last().map(|(_, it)| it));
+                match source {
+                    Source::Kept(index) | Source::Moved(index) if old_parent == parent => {
+                        (Source::Moved(index), value)
+                    }
+                    Source::Replaces(_) if old_parent == parent => (source, value),
+                    _ => (Source::New, value.into_assigned()),
+                }
+            }
             Action::Copy(from) => {
                 let value = draft.get(&from).ok_or_else(|| missing("from"))?;
                 read(value)?;
-                value.clone()
+                (Source::New, value.clone().into_assigned())
+            }
+            Action::Increment(_) if !can_increment(&path) => {
+                let problem = "needs the policy \"sum\" for incr, or a concurrent change would be lost; \
+                               add it to the table's reconciler_options";
+                return Err(WriteError::Unprocessable(describe("path", problem)));
+            }
+            Action::Increment(amount) => {
+                let old = draft.get(&path).map(|old| read(old)).transpose()?;
+                let number = old.as_deref().filter(|old| *old != "null").unwrap_or("0");
+                if !is_number(number) {
+                    return Err(conflict("path", "is not a number"));
+                }
+                let problem = || format!("cannot be incremented exactly; use {}", sum::EXACT_RANGE);
+                let result = sum::add_exactly(number, amount)
+                    .ok_or_else(|| WriteError::Unprocessable(describe("path", &problem())))?;
+                let value = Draft::Number(result.into());
+                let Some(old) = draft.get(&path) else {
+                    let parent = draft.get(&path[..path.len() - 1]).map(Draft::open);
+                    let is_field = matches!(parent, Some(Draft::Object(_)));
+                    let added = if is_field { draft.add(&path, Source::New, value) } else { None };
+                    return added
+                        .ok_or_else(|| conflict("path", "is not in an object of the document"));
+                };
+                *old = value;
+                return Ok(());
             }
             Action::Test(value) => {
                 let is_equal = read(draft.get(&path).ok_or_else(|| missing("path"))?)? == value;
@@ -370,14 +496,18 @@ impl<'a> Operation<'a> {
         if path.len() + value.depth() > MAX_DEPTH {
             return Err(too_deep());
         }
-        draft.add(&path, value).ok_or_else(|| {
+        draft.add(&path, source, value).ok_or_else(|| {
             conflict("path", "has no parent in the document, or is past an array's end")
         })
     }
 }
 
 /// Applies a JSON Patch.
-pub fn json_patch<'a>(json: &'a str, patch: &'a str) -> Result<Patched<'a>, WriteError> {
+pub fn json_patch<'a>(
+    json: &'a str,
+    patch: &'a str,
+    can_increment: IncrementRule<'_>,
+) -> Result<Patched<'a>, WriteError> {
     if !patch.starts_with('[') || text::items(patch).nth(MAX_OPERATIONS).is_some() {
         return Err(WriteError::Invalid(format!(
             "a JSON Patch is an array of at most {MAX_OPERATIONS} operations"
@@ -390,10 +520,15 @@ pub fn json_patch<'a>(json: &'a str, patch: &'a str) -> Result<Patched<'a>, Writ
     let operations = operations.collect::<Result<Vec<_>, _>>()?;
     let (mut draft, mut copied_bytes) = (Draft::Json { json, is_assigned: false }, 0);
     for (index, operation) in operations.into_iter().enumerate() {
-        operation.apply(&mut draft, &mut copied_bytes).map_err(|error| match error {
-            WriteError::Conflict(message) => WriteError::Conflict(locate(index, &message)),
-            error => error,
-        })?;
+        operation.apply(&mut draft, &mut copied_bytes, can_increment).map_err(
+            |error| match error {
+                WriteError::Unprocessable(message) => {
+                    WriteError::Unprocessable(locate(index, &message))
+                }
+                WriteError::Conflict(message) => WriteError::Conflict(locate(index, &message)),
+                error => error,
+            },
+        )?;
     }
     Ok(draft.into_patched(false))
 }

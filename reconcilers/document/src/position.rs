@@ -2,14 +2,14 @@
 //!
 //! A position is a path in a tree, and positions compare lexicographically. A new element becomes the
 //! first child of its predecessor, so what different clients insert at one place does not interleave.
-//! A saved document derives its positions from the values, so equal concurrent insertions count once.
+//! A write without a tag derives its positions from the values, so repeating it inserts nothing more.
 //!
 //! Packed arrays do not store their positions, which makes [`allocate`] part of the state format.
 
-use kinfold_reconciler::bytes::hash;
+use std::cmp::Ordering;
+use std::rc::Rc;
 
-/// Each segment has an ordinal in its high half, and a tag that separates concurrent insertions.
-pub type Position = Vec<u64>;
+use kinfold_reconciler::bytes::hash;
 
 /// The ordinal of the first child that is inserted. Earlier ones count down from it.
 pub const ORIGIN: u32 = 1 << 31;
@@ -18,36 +18,108 @@ pub const ORIGIN: u32 = 1 << 31;
 const MAX_SEGMENTS: usize = 32;
 /// The number of leading values that two concurrent insertions share, as far as they are equal.
 const SHARED_VALUES: usize = 8;
+/// The number of leading zero bits of a [`Family`]. Counting down from [`ORIGIN`] never gets that low.
+const FAMILY_ZEROS: u32 = 2;
+
+/// Identifies an element together with all that have replaced it. It is a position's last segment.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Family(u64);
+
+impl Family {
+    pub fn from_hash(hash: u64) -> Self {
+        Family(hash >> FAMILY_ZEROS)
+    }
+}
+
+/// One or more segments. Each has an ordinal in its high half, and a tag that separates concurrent
+/// insertions. The elements of one insertion share their parent, so a long array needs little memory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Position {
+    parent: Rc<[u64]>,
+    last: u64,
+}
+
+impl Position {
+    /// Returns `None` if there is no segment.
+    pub fn from_segments(segments: &[u64]) -> Option<Self> {
+        segments.split_last().map(|(last, parent)| Position { parent: parent.into(), last: *last })
+    }
+
+    pub fn segments(&self) -> impl Iterator<Item = u64> {
+        self.parent.iter().copied().chain([self.last])
+    }
+
+    pub fn child(&self, last: u64) -> Self {
+        Position { parent: self.segments().collect(), last }
+    }
+
+    /// Returns the position with the next ordinal.
+    pub fn next(&self) -> Self {
+        Position { parent: self.parent.clone(), last: self.last.wrapping_add(segment(1, 0)) }
+    }
+
+    /// Returns a position in the same place, which names the family of its element.
+    pub fn with_family(&self, family: Family) -> Self {
+        self.child(family.0)
+    }
+
+    /// Returns the family that [`Self::with_family`] has added.
+    pub fn family(&self) -> Option<Family> {
+        (self.last.leading_zeros() >= FAMILY_ZEROS).then_some(Family(self.last))
+    }
+
+    pub fn hash(&self) -> u64 {
+        self.segments().fold(0, |seed, segment| hash(seed, &segment.to_le_bytes()))
+    }
+}
+
+impl Ord for Position {
+    fn cmp(&self, other: &Self) -> Ordering {
+        if Rc::ptr_eq(&self.parent, &other.parent) {
+            return self.last.cmp(&other.last);
+        }
+        self.segments().cmp(other.segments())
+    }
+}
+
+impl PartialOrd for Position {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 /// A place between two elements.
 #[derive(Clone, Copy)]
 pub struct Gap<'p> {
-    /// Empty at the start of the array.
-    pub left: &'p [u64],
-    pub right: Option<&'p [u64]>,
+    /// `None` at the start of the array.
+    pub left: Option<&'p Position>,
+    pub right: Option<&'p Position>,
     /// Whether the new elements replace `left`, and so precede what others insert after it.
     pub replaces_left: bool,
 }
 
 impl Gap<'_> {
-    pub const EMPTY_ARRAY: Gap<'static> = Gap { left: &[], right: None, replaces_left: false };
+    pub const EMPTY_ARRAY: Gap<'static> = Gap { left: None, right: None, replaces_left: false };
 
     /// Returns the parent and the ordinal of a position in the gap.
-    fn parent_and_ordinal(&self) -> (&[u64], u32) {
+    fn parent_and_ordinal(&self) -> (Vec<u64>, u32) {
+        let [mut left, right] = [self.left, self.right]
+            .map(|position| Vec::from_iter(position.into_iter().flat_map(Position::segments)));
         let next_ordinal = |depth: usize| {
-            let right = self.right.filter(|right| right.starts_with(&self.left[..depth]))?;
-            right.get(depth).map(|segment| ordinal(*segment))
+            let segment = right.get(depth).filter(|_| right.starts_with(&left[..depth]));
+            segment.map(|segment| ordinal(*segment))
         };
-        if self.left.len() >= MAX_SEGMENTS {
-            for (depth, segment) in self.left.iter().enumerate() {
+        if left.len() >= MAX_SEGMENTS {
+            for (depth, segment) in left.iter().enumerate() {
                 let candidate = ordinal(*segment).wrapping_add(1);
                 if next_ordinal(depth).is_none_or(|next| candidate < next) {
-                    return (&self.left[..depth], candidate);
+                    left.truncate(depth);
+                    return (left, candidate);
                 }
             }
         }
-        let next = next_ordinal(self.left.len()).unwrap_or(ORIGIN + 1);
-        (self.left, next.wrapping_sub(1 + u32::from(self.replaces_left)))
+        let next = next_ordinal(left.len()).unwrap_or(ORIGIN + 1);
+        (left, next.wrapping_sub(1 + u32::from(self.replaces_left)))
     }
 }
 
@@ -59,13 +131,15 @@ pub fn ordinal(segment: u64) -> u32 {
     (segment >> 32) as u32
 }
 
-/// Returns ascending positions for `values`. With a `tag`, they differ from those of any other edit.
+/// Returns ascending positions for `values`. With a `tag`, they differ from those of any other tag.
 pub fn allocate(gap: Gap<'_>, values: &[&str], tag: Option<u32>) -> Vec<Position> {
-    let (parent, mut next_ordinal) = gap.parent_and_ordinal();
-    let (mut position, mut positions) = (parent.to_vec(), Vec::with_capacity(values.len()));
+    let (mut parent, mut next_ordinal) = gap.parent_and_ordinal();
+    let mut positions = Vec::with_capacity(values.len());
     let mut extend = |tag: u32| {
-        position.push(segment(std::mem::replace(&mut next_ordinal, ORIGIN), tag));
-        position.clone()
+        let last = segment(std::mem::replace(&mut next_ordinal, ORIGIN), tag);
+        let position = Position { parent: parent[..].into(), last };
+        parent.push(last);
+        position
     };
     let hash_all =
         |values: &[&str]| values.iter().fold(0, |seed, value| hash(seed, value.as_bytes())) as u32;
@@ -74,10 +148,10 @@ pub fn allocate(gap: Gap<'_>, values: &[&str], tag: Option<u32>) -> Vec<Position
     positions.extend(shared.iter().map(|value| extend(hash_all(&[value]))));
     if !rest.is_empty() {
         let head = extend(tag.unwrap_or_else(|| hash_all(rest)));
-        let children =
-            (1..rest.len() as u32).map(|index| [&head[..], &[segment(ORIGIN + index, 0)]].concat());
-        positions.push(head.clone());
-        positions.extend(children);
+        let first_child = head.child(segment(ORIGIN + 1, 0));
+        let children = std::iter::successors(Some(first_child), |child| Some(child.next()));
+        positions.push(head);
+        positions.extend(children.take(rest.len() - 1));
     }
     positions
 }

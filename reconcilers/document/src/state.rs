@@ -8,6 +8,7 @@
 //! switch to this type, and a strict table stores nothing else.
 
 use std::borrow::Cow;
+use std::mem;
 
 use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::json::text;
@@ -16,7 +17,8 @@ use kinfold_reconciler::{Dot, Event};
 
 use crate::codec::{self, Decoder};
 use crate::history::History;
-use crate::tree::{Content, Entry, Node, Stamp};
+use crate::position::Position;
+use crate::tree::{Content, Entry, Key, Node, Stamp, sort_children};
 
 const MAGIC: u8 = 0xf5;
 const FORMAT_VERSION: u8 = 1;
@@ -40,6 +42,11 @@ impl Actor<'_> {
 
     pub fn is_import(&self) -> bool {
         self.first == 0
+    }
+
+    /// Returns false for an actor that only names parts of sums.
+    pub fn has_writes(&self) -> bool {
+        self.last > 0
     }
 
     pub fn forget(&mut self, counter: u64) {
@@ -92,10 +99,16 @@ impl<'a> Stored<'a> {
     }
 }
 
+/// Returns whether a child of the root holds a *predecessor*: an earlier item with the same key, which was
+/// edited while it was deleted. Its tree is the child's only child, so to release 0.7 it is an orphan.
+pub fn is_predecessor(key: &Key<'_>) -> bool {
+    matches!(key, Key::Slot(position) if position.segments().next() == Some(0))
+}
+
 /// A decoded state.
 #[derive(Clone, Debug, Default)]
 pub struct State<'a> {
-    /// Rises when an item in which deletes win is created again. A join discards the lower one.
+    /// Rises when an item is created again. States of different incarnations never merge by field.
     pub incarnation: u64,
     /// The time of the newest edit.
     pub clock: u64,
@@ -161,13 +174,31 @@ impl<'a> State<'a> {
         Stamp { time: self.clock, actor, counter: *counter }
     }
 
-    /// Merges another state into this one.
-    pub fn join(&mut self, mut other: State<'a>) -> Result<(), Fault> {
-        if self.incarnation != other.incarnation {
-            if self.incarnation < other.incarnation {
-                *self = other;
+    /// Turns the document into a [predecessor](is_predecessor) of a later incarnation.
+    fn retire(&mut self, incarnation: u64) {
+        let mut root = mem::take(&mut self.root);
+        let mut children =
+            Vec::from_iter(root.children.extract_if(.., |(key, _)| is_predecessor(key)));
+        let position = Position::from_segments(&[0, self.incarnation]).expect("it has segments");
+        let holder = Node { entries: Vec::new(), children: vec![(Key::Field("".into()), root)] };
+        children.push((Key::Slot(position), holder));
+        sort_children(&mut children);
+        (self.incarnation, self.root.children) = (incarnation, children);
+        // No write can refer to one of its versions any more.
+        self.history = History::default();
+        self.actors.iter_mut().for_each(|actor| actor.forgotten = 0);
+    }
+
+    /// Merges another state into this one. An earlier incarnation becomes a conflict, unless `deletes_win`.
+    pub fn join(&mut self, mut other: State<'a>, deletes_win: bool) -> Result<(), Fault> {
+        if self.incarnation < other.incarnation {
+            mem::swap(self, &mut other);
+        }
+        if other.incarnation < self.incarnation {
+            if deletes_win {
+                return Ok(());
             }
-            return Ok(());
+            other.retire(self.incarnation);
         }
         let mut indexes = Vec::with_capacity(other.actors.len());
         for actor in &other.actors {
@@ -201,7 +232,7 @@ impl<'a> State<'a> {
             Vec::from_iter(self.actors.iter().map(|actor| Actor { last: 0, ..actor.clone() }));
         actors.sort_by(|one, other| one.key().cmp(&other.key()));
         let mut sorted = State { incarnation: self.incarnation, actors, ..State::default() };
-        sorted.join(self)?;
+        sorted.join(self, false)?;
         sorted.root.normalize();
         Ok(sorted.encode(0))
     }

@@ -13,16 +13,45 @@ const DECIMALS: usize = 18;
 /// The amount of the number 1.
 pub const ONE: Amount = Amount::pow(10, DECIMALS as u32);
 /// What a sum may hold, for error messages.
-pub const RANGE: &str = "a number below 10^19 with at most 18 decimals";
+pub const RANGE: &str = "a number below 10^19";
+/// What an increment may read and add.
+pub const EXACT_RANGE: &str = "a number below 10^19 with at most 18 decimals";
 
-/// Parses a canonical JSON number. Returns `None` for any other value, or one outside [`RANGE`].
-pub fn parse(json: &str) -> Option<Amount> {
-    let (mantissa, exponent) = json.split_once('e').unwrap_or((json, "0"));
+/// Returns the nearest amount to a canonical JSON number, and whether it is exact. Returns `None` for any
+/// other value, or one outside [`RANGE`].
+fn parse(json: &str) -> Option<(Amount, bool)> {
+    let (sign, magnitude) = json.strip_prefix('-').map_or((1, json), |magnitude| (-1, magnitude));
+    let (mantissa, exponent) = magnitude.split_once('e').unwrap_or((magnitude, "0"));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let digits: Amount = [integer, fraction].concat().parse().ok()?;
-    let shift = (DECIMALS as i64 - fraction.len() as i64).checked_add(exponent.parse().ok()?)?;
-    let amount = digits.checked_mul(Amount::checked_pow(10, shift.try_into().ok()?)?)?;
-    (amount.unsigned_abs() < 10_u128.pow(19 + DECIMALS as u32)).then_some(amount)
+    let digits = [integer, fraction].concat();
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    // The number of digits before the amount's decimal point.
+    let length = ((integer.len() + DECIMALS) as i64).checked_add(exponent.parse().ok()?)?;
+    let (whole, rest) = digits.split_at(length.clamp(0, digits.len() as i64) as usize);
+    let zeros = (length - whole.len() as i64).max(0).try_into().ok()?;
+    let truncated = if whole.is_empty() { 0 } else { whole.parse::<Amount>().ok()? };
+    let rounds_up = length >= 0 && rest >= "5";
+    let amount =
+        truncated.checked_mul(Amount::checked_pow(10, zeros)?)?.checked_add(rounds_up.into())?;
+    let is_exact = rest.bytes().all(|digit| digit == b'0');
+    is_in_range(amount).then_some((sign * amount, is_exact))
+}
+
+fn is_in_range(amount: Amount) -> bool {
+    amount.unsigned_abs() < 10_u128.pow(19 + DECIMALS as u32)
+}
+
+/// Parses a number within [`RANGE`], and rounds away further decimals, such as floating-point residue.
+pub fn parse_rounded(json: &str) -> Option<Amount> {
+    parse(json).map(|(amount, _)| amount)
+}
+
+/// Adds two canonical JSON numbers. Returns `None` unless they and their sum are within [`EXACT_RANGE`].
+pub fn add_exactly(one: &str, other: &str) -> Option<String> {
+    let ((one, true), (other, true)) = (parse(one)?, parse(other)?) else { return None };
+    is_in_range(one + other).then(|| format(one + other))
 }
 
 /// Returns an amount as canonical JSON.

@@ -21,12 +21,19 @@ pub struct Stamp {
     pub counter: u64,
 }
 
+impl Stamp {
+    /// Returns whether two stamps have the same dot. An entry may have an earlier time than its edit.
+    pub fn is_same_write(self, other: Stamp) -> bool {
+        (self.actor, self.counter) == (other.actor, other.counter)
+    }
+}
+
 /// What identifies a child among its siblings.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Key<'a> {
     /// An object's field.
     Field(Cow<'a, str>),
-    /// An array element with this `id`. Its position is an entry, so that it can move.
+    /// An array element with this key, such as its `id`. Its position is an entry, so that it can move.
     Id(&'a str),
     /// Any other array element.
     Slot(Position),
@@ -70,7 +77,7 @@ pub enum Content<'a> {
     /// inside a value that a concurrent edit has removed.
     Container(Container),
     Position(Position),
-    /// The field was removed. This only serves to report a concurrent change as a conflict.
+    /// The value was removed. This only serves to report a concurrent change as a conflict.
     Removed,
     Sum(Box<Sum>),
     /// A state of the type `text`. It is empty in the log, if a later state includes it.
@@ -85,6 +92,16 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
+    /// Creates a null that replaces nothing, as a typed model writes for a missing field. Its time is 0,
+    /// so it loses to any concurrent value.
+    pub fn filler(stamp: Stamp) -> Self {
+        Entry { stamp: Stamp { time: 0, ..stamp }, content: Content::Json("null") }
+    }
+
+    pub fn is_filler(&self) -> bool {
+        self.stamp.time == 0 && self.content == Content::Json("null")
+    }
+
     pub fn is_position(&self) -> bool {
         matches!(self.content, Content::Position(_))
     }
@@ -99,10 +116,18 @@ impl<'a> Entry<'a> {
         matches!(self.content, Content::Sum(_) | Content::Text(_))
     }
 
+    /// Returns the size of the value, apart from its children.
+    pub fn size(&self) -> usize {
+        match &self.content {
+            Content::Json(json) | Content::Whole(json) => json.len(),
+            Content::Text(state) => state.len(),
+            _ => 0,
+        }
+    }
+
     /// Returns whether two entries of one register are the same write.
     fn is_same(&self, other: &Entry<'_>) -> bool {
-        (self.stamp.actor, self.stamp.counter) == (other.stamp.actor, other.stamp.counter)
-            && self.is_position() == other.is_position()
+        self.stamp.is_same_write(other.stamp) && self.is_position() == other.is_position()
     }
 
     fn packed(&self) -> Option<(Container, &'a str)> {
@@ -130,7 +155,7 @@ pub fn unquote(quoted: &str) -> Cow<'_, str> {
 }
 
 /// Returns the `id` of each element of an array, unless an earlier element has the same.
-pub fn unique_ids<'a>(values: &[&'a str]) -> Vec<Option<&'a str>> {
+fn unique_ids<'a>(values: &[&'a str]) -> Vec<Option<&'a str>> {
     let mut seen = BTreeSet::new();
     values.iter().map(|value| entry_id(value).filter(|id| seen.insert(*id))).collect()
 }
@@ -151,6 +176,12 @@ impl<'a> Node<'a> {
             || self.children.iter().any(|(_, child)| child.has_value())
     }
 
+    /// Like [`Self::has_value`], but ignores [fillers](Entry::filler).
+    pub fn has_change(&self) -> bool {
+        self.entries.iter().any(|entry| entry.is_value() && !entry.is_filler())
+            || self.children.iter().any(|(_, child)| child.has_change())
+    }
+
     /// Returns the only entry apart from positions, if the node has no children either.
     pub fn sole_entry(&self) -> Option<&Entry<'a>> {
         let mut entries = self.entries.iter().filter(|entry| !entry.is_position());
@@ -169,7 +200,11 @@ impl<'a> Node<'a> {
             let Some((container, json)) = entry.packed() else { continue };
             entry.content = Content::Container(container);
             let children = unpacked_children(container, json, entry.stamp);
-            self.join_children(children, &|_| true, &|_| true);
+            if self.children.is_empty() {
+                self.children = children;
+            } else {
+                self.join_children(children, &|_| true, &|_| true);
+            }
         }
     }
 
@@ -213,6 +248,15 @@ impl<'a> Node<'a> {
             !child.is_empty()
         });
         Node { entries, children }
+    }
+
+    /// Returns the newest time and the total size of the tree's values.
+    pub fn time_and_size(&self) -> (u64, usize) {
+        let (mut time, mut size) = (0, 0);
+        self.for_each(&mut |entry| {
+            (time, size) = (time.max(entry.stamp.time), size + entry.size())
+        });
+        (time, size)
     }
 
     /// Calls `visit` with each entry of the tree.
@@ -325,8 +369,12 @@ impl<'a> Node<'a> {
 fn unpacked_children(container: Container, json: &str, stamp: Stamp) -> Vec<(Key<'_>, Node<'_>)> {
     let leaf = |value| Node::new(stamp, Content::Json(value));
     if container == Container::Object {
+        let field = |value| match value {
+            "null" => Node { entries: vec![Entry::filler(stamp)], children: Vec::new() },
+            _ => leaf(value),
+        };
         let fields = text::members(json);
-        return fields.map(|(name, value)| (Key::Field(unquote(name)), leaf(value))).collect();
+        return fields.map(|(name, value)| (Key::Field(unquote(name)), field(value))).collect();
     }
     let values = Vec::from_iter(text::items(json));
     let positions = position::allocate(Gap::EMPTY_ARRAY, &values, None);
@@ -343,5 +391,6 @@ fn unpacked_children(container: Container, json: &str, stamp: Stamp) -> Vec<(Key
 
 /// Sorts children by key.
 pub fn sort_children(children: &mut [(Key<'_>, Node<'_>)]) {
-    children.sort_by(|one, other| one.0.cmp(&other.0));
+    // Keys are distinct, and a stable sort would allocate as much memory again.
+    children.sort_unstable_by(|one, other| one.0.cmp(&other.0));
 }

@@ -4,7 +4,9 @@
 
 use std::marker::PhantomData;
 
-use kinfold_reconciler::document::{Base, DocumentType, DocumentView, Format, Write, WriteError};
+use kinfold_reconciler::document::{
+    Base, Details, DocumentType, DocumentView, Format, Report, Write, WriteError,
+};
 use kinfold_reconciler::json::text;
 use kinfold_reconciler::options::Configurable;
 use kinfold_reconciler::{
@@ -71,8 +73,10 @@ impl<R: Rule> Document<R> {
     ) -> Result<T, String> {
         let (options, version, stored) =
             (&Options::current()?, &Version::default(), Stored::new(bytes)?);
-        let view = || view::View { options, rule: Self::RULE, version, path: Vec::new() };
-        read(&stored.open(0)?, &view).map_err(invalid_state)
+        let state = &stored.open(0)?;
+        let (rule, actors) = (Self::RULE, &state.actors[..]);
+        let view = || view::View { options, rule, actors, version, path: Vec::new() };
+        read(state, &view).map_err(invalid_state)
     }
 
     fn write_simply(
@@ -97,13 +101,14 @@ impl<R: Rule> DataType for Document<R> {
         let size_hint = values.clone().map(|(value, _)| value.len()).max().unwrap_or(0);
         let stored = values.map(|(value, time)| Ok((Stored::new(value)?, time)));
         let stored = stored.collect::<Result<Vec<_>, String>>()?;
-        if stored.len() < siblings.len() && Options::current()?.delete_wins {
+        let deletes_win = Options::current()?.delete_wins;
+        if stored.len() < siblings.len() && deletes_win {
             return Ok(Outcome::Deleted);
         }
         let mut states = stored.iter().map(|(stored, time)| stored.open(*time));
         let Some(mut joined) = states.next().transpose()? else { return Ok(Outcome::Deleted) };
         for state in states {
-            joined.join(state?).map_err(invalid_state)?;
+            joined.join(state?, deletes_win).map_err(invalid_state)?;
         }
         Ok(Outcome::Merged(joined.encode(size_hint)))
     }
@@ -161,7 +166,16 @@ impl<R: Rule> Editable for Document<R> {
 
 impl<R: Rule> DocumentType for Document<R> {
     fn write(state: Option<&[u8]>, write: &Write, event: &Event) -> Result<Vec<u8>, WriteError> {
-        crate::write::apply(state, write, event, Self::RULE).map_err(|failure| failure.0)
+        Ok(Self::write_with_details(state, write, &Details::default(), event)?.state)
+    }
+
+    fn write_with_details(
+        state: Option<&[u8]>,
+        write: &Write,
+        details: &Details,
+        event: &Event,
+    ) -> Result<Report, WriteError> {
+        crate::write::apply(state, (write, details), event, Self::RULE).map_err(|failure| failure.0)
     }
 
     fn read(bytes: &[u8]) -> Result<DocumentView, String> {

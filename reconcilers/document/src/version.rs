@@ -1,72 +1,133 @@
 //! Restores the version that a client read: the entries that it has seen, and whose removal it has not.
+//!
+//! The node passes the writes that the client has *not* seen. Suppose that actor A has made the writes A1 to
+//! A1200, so that the log has dropped the records up to A200:
+//!
+//! | the client has seen | restorable | why |
+//! | --- | --- | --- |
+//! | A1 to A900 | yes | The log has all that A901 to A1200 have removed |
+//! | A1 to A100 | no | A101 may have removed one of the client's entries, and its record is gone |
+//! | only A1100, its own PUT without a context | yes | Only later, logged writes can have removed its entries |
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use kinfold_reconciler::Span;
 use kinfold_reconciler::varint::Fault;
 
-use crate::history::{ClientCopy, Record};
+use crate::history::{ClientCopy, History, Record};
+use crate::options::Step;
 use crate::state::Actor;
-use crate::tree::{Content, Entry, Node, Stamp};
+use crate::texts;
+use crate::tree::{Content, Entry, Key, Node, Stamp};
 
 /// The writes of a state that a client has not seen. By default, there are none.
 #[derive(Default)]
 pub struct Version {
-    /// The same as `by_actor`, in the form that texts need.
-    pub unseen: Vec<Span>,
-    /// Ascending, inclusive ranges of counters.
+    /// For each actor of the state, ascending and inclusive ranges of counters.
     by_actor: Vec<Vec<(u64, u64)>>,
 }
 
+/// Returns whether all of these writes are edits in the state. The others are plain values from before the
+/// table had this type, deletions, and merges.
+pub fn are_edits(spans: &[Span], actors: &[Actor<'_>]) -> bool {
+    spans.iter().all(|span| {
+        let has_span = |actor: &Actor<'_>| actor.first <= span.first && span.last <= actor.last;
+        actors.iter().any(|actor| *actor.id == span.actor && has_span(actor))
+    })
+}
+
 impl Version {
-    /// Returns `None` if the log no longer has what the client saw.
-    pub fn new(unseen: &[Span], actors: &[Actor<'_>], records: &[Record<'_>]) -> Option<Self> {
+    /// Returns the version that has all writes but these.
+    pub fn without(unseen: &[Span], actors: &[Actor<'_>]) -> Self {
         let ranges = |actor: &Actor<'_>| {
             let spans = unseen.iter().filter(|span| span.actor == *actor.id);
             let ranges = spans.map(|span| (span.first.max(actor.first), span.last.min(actor.last)));
             ranges.filter(|(first, last)| first <= last).collect()
         };
-        let mut version =
-            Version { unseen: Vec::new(), by_actor: actors.iter().map(ranges).collect() };
-        let is_edit = |span: &Span| {
-            actors.iter().any(|actor| {
-                *actor.id == span.actor && actor.first <= span.first && span.last <= actor.last
-            })
-        };
-        // Only the first write in a context can lack the earlier ones.
-        let first_seen = records.iter().find(|record| version.has_seen(record.stamp));
-        let mut imports = (0..actors.len()).filter(|actor| actors[*actor].is_import()).peekable();
-        let may_lack_import = imports.peek().is_some() && !unseen.iter().all(is_edit);
-        match first_seen.map(|record| &record.copy) {
-            Some(ClientCopy::Complete(counters)) => {
-                counters.iter().for_each(|(actor, counter)| version.mark_seen(*actor, *counter));
-            }
-            Some(ClientCopy::Rewritten) if may_lack_import => {
-                imports.for_each(|actor| version.by_actor[actor] = vec![(1, 1)]);
-            }
-            // The client has read an earlier plain value.
-            _ if may_lack_import => return None,
-            _ => {}
-        }
-
-        let (mut lacks_forgotten, mut has_forgotten) = (false, false);
-        for (actor, ranges) in actors.iter().zip(&version.by_actor) {
-            let spans =
-                ranges.iter().map(|&(first, last)| Span { actor: actor.id.to_vec(), first, last });
-            version.unseen.extend(spans);
-            let (first, last) = ranges.first().copied().unwrap_or((u64::MAX, 0));
-            lacks_forgotten |= first <= actor.forgotten;
-            has_forgotten |= actor.forgotten > 0 && (first > actor.first || last < actor.forgotten)
-                || actor.is_import() && ranges.is_empty();
-        }
-        version.unseen.sort_by_key(|span| span.first);
-        // A client that has seen only logged edits needs no older record.
-        (!lacks_forgotten || !has_forgotten).then_some(version)
+        Version { by_actor: actors.iter().map(ranges).collect() }
     }
 
-    fn mark_seen(&mut self, actor: usize, counter: u64) {
-        self.by_actor[actor].retain_mut(|(first, last)| {
-            *first = counter.saturating_add(1).max(*first);
-            first <= last
+    /// Returns the version that has only these writes.
+    pub fn with_only(seen: &[Span], actors: &[Actor<'_>]) -> Self {
+        let ranges = |actor: &Actor<'_>| {
+            let (mut ranges, mut next) = (Vec::new(), actor.first.max(1));
+            for span in seen.iter().filter(|span| span.actor == *actor.id) {
+                ranges.push((next, span.first.saturating_sub(1).min(actor.last)));
+                next = next.max(span.last.saturating_add(1));
+            }
+            ranges.push((next, actor.last));
+            ranges.retain(|(first, last)| first <= last);
+            ranges
+        };
+        Version { by_actor: actors.iter().map(ranges).collect() }
+    }
+
+    /// Returns what the client had after the first logged write that it has seen.
+    pub fn first_copy<'r>(&self, records: &'r [Record<'_>]) -> Option<&'r ClientCopy> {
+        records.iter().find(|record| self.has_seen(record.stamp)).map(|record| &record.copy)
+    }
+
+    /// Adds each actor's writes up to a counter.
+    pub fn add_writes(&mut self, counters: &[(usize, u64)]) {
+        for (actor, counter) in counters {
+            self.by_actor[*actor].retain_mut(|(first, last)| {
+                *first = counter.saturating_add(1).max(*first);
+                first <= last
+            });
+        }
+    }
+
+    /// Takes away the imported plain values.
+    pub fn remove_imports(&mut self, actors: &[Actor<'_>]) {
+        let imports = self.by_actor.iter_mut().zip(actors).filter(|(_, actor)| actor.is_import());
+        imports.for_each(|(ranges, _)| *ranges = vec![(1, 1)]);
+    }
+
+    /// Returns whether the client has seen all writes.
+    pub fn is_current(&self) -> bool {
+        self.by_actor.iter().all(Vec::is_empty)
+    }
+
+    /// Returns whether the client has seen none of the state's writes.
+    pub fn is_empty(&self, actors: &[Actor<'_>]) -> bool {
+        let mut writers = actors.iter().zip(&self.by_actor).filter(|(actor, _)| actor.has_writes());
+        writers.all(|(actor, unseen)| unseen[..] == [(actor.first.max(1), actor.last)])
+    }
+
+    /// Returns whether the client has seen a write whose record the log has dropped.
+    pub fn has_forgotten_writes(&self, actors: &[Actor<'_>]) -> bool {
+        actors.iter().zip(&self.by_actor).any(|(actor, unseen)| {
+            let lacks_all =
+                |&(first, last): &(u64, u64)| first <= actor.first && actor.forgotten <= last;
+            match actor.is_import() {
+                // An import has never had a record.
+                true => unseen.is_empty(),
+                false => actor.forgotten > 0 && !unseen.first().is_some_and(lacks_all),
+            }
+        })
+    }
+
+    /// Returns whether the log still has all that was removed from this version.
+    pub fn is_restorable(&self, actors: &[Actor<'_>]) -> bool {
+        let lacks_forgotten_write = actors.iter().zip(&self.by_actor).any(|(actor, unseen)| {
+            unseen.first().is_some_and(|(first, _)| *first <= actor.forgotten)
         });
+        !(lacks_forgotten_write && self.has_forgotten_writes(actors))
+    }
+
+    /// Returns the unseen writes in the form that texts need.
+    pub fn unseen(&self, actors: &[Actor<'_>]) -> Vec<Span> {
+        let mut spans = Vec::new();
+        for (actor, ranges) in actors.iter().zip(&self.by_actor) {
+            spans.extend(ranges.iter().map(|&(first, last)| Span {
+                actor: actor.id.to_vec(),
+                first,
+                last,
+            }));
+        }
+        spans.sort_by_key(|span| span.first);
+        spans
     }
 
     pub fn has_seen(&self, stamp: Stamp) -> bool {
@@ -80,13 +141,14 @@ impl Version {
         self.has_seen(entry.stamp) || entry.is_cumulative()
     }
 
-    /// Returns the client's tree. It also has the [cumulative](Entry::is_cumulative) entries that the
-    /// client has not seen.
+    /// Returns the client's tree, or `None` if one of its texts is ambiguous. The tree also has the
+    /// [cumulative](Entry::is_cumulative) entries that the client has not seen.
     pub fn restore<'a>(
         &self,
         current: &Node<'a>,
         records: Vec<Record<'a>>,
-    ) -> Result<Node<'a>, Fault> {
+        actors: &[Actor<'_>],
+    ) -> Result<Option<Node<'a>>, Fault> {
         let (seen, unseen): (Vec<_>, Vec<_>) =
             records.into_iter().partition(|record| self.has_seen(record.stamp));
         let mut restored = Node::default();
@@ -115,6 +177,50 @@ impl Version {
         let mut tree = current.clone();
         tree.retain(&|entry| self.includes(entry));
         tree.union(restored);
-        Ok(tree)
+        Ok(texts::complete(&mut tree, self, actors).map(|()| tree))
+    }
+}
+
+/// Removed trees by their paths.
+type TreesByPath<'a> = BTreeMap<Vec<Key<'a>>, Node<'a>>;
+
+/// The entries whose removal a client has seen. The log is decoded only if they are needed.
+pub struct SeenRemovals<'a, 'v> {
+    history: &'a History<'a>,
+    version: &'v Version,
+    actor_count: usize,
+    trees: OnceCell<TreesByPath<'a>>,
+}
+
+impl<'a, 'v> SeenRemovals<'a, 'v> {
+    pub fn new(history: &'a History<'a>, version: &'v Version, actor_count: usize) -> Self {
+        SeenRemovals { history, version, actor_count, trees: OnceCell::new() }
+    }
+
+    fn decode(&self) -> Result<TreesByPath<'a>, Fault> {
+        let mut trees = TreesByPath::new();
+        for mut record in self.history.records(self.actor_count)? {
+            while self.version.has_seen(record.stamp)
+                && let Some((path, removed)) = record.next_removal()?
+            {
+                trees.entry(path).or_default().union(removed);
+            }
+        }
+        Ok(trees)
+    }
+
+    /// Returns the entries that were removed from one register.
+    pub fn at(&mut self, path: &[Step<'a>]) -> Result<Vec<Entry<'a>>, Fault> {
+        if self.trees.get().is_none() {
+            self.trees = self.decode()?.into();
+        }
+        let (keys, mut entries) =
+            (Vec::from_iter(path.iter().map(|(key, _)| key.clone())), Vec::new());
+        for depth in 0..=keys.len() {
+            let tree = self.trees.get_mut().and_then(|trees| trees.get_mut(&keys[..depth]));
+            let register = tree.and_then(|tree| tree.get_mut(&keys[depth..]));
+            entries.extend(register.into_iter().flat_map(|node| node.entries.iter().cloned()));
+        }
+        Ok(entries)
     }
 }

@@ -8,7 +8,9 @@ use kinfold_reconciler::varint::Fault;
 use kinfold_sequence::embedded;
 
 use crate::options::{self, Options, Policy, Step};
+use crate::state::Actor;
 use crate::sum::{self, Sum};
+use crate::texts::{self, Seed};
 use crate::tree::{Container, Content, Entry, Key, Node};
 use crate::version::Version;
 
@@ -21,19 +23,7 @@ pub enum Candidate<'a> {
     Json(&'a str),
     Container(Container),
     Sum,
-    Text,
-}
-
-impl<'a> Candidate<'a> {
-    pub fn of(entry: &Entry<'a>) -> Option<Self> {
-        Some(match entry.content {
-            Content::Json(json) | Content::Whole(json) => Candidate::Json(json),
-            Content::Container(container) => Candidate::Container(container),
-            Content::Sum(_) => Candidate::Sum,
-            Content::Text(_) => Candidate::Text,
-            Content::Position(_) | Content::Removed => return None,
-        })
-    }
+    Text(Seed),
 }
 
 /// The outcome of a register.
@@ -57,13 +47,12 @@ impl Resolution<'_> {
     }
 }
 
-/// An array element: its position, and its index among the children.
-pub type Element<'n> = (&'n [u64], usize);
-
 /// Walks a tree as one client sees it.
+#[derive(Clone)]
 pub struct View<'a, 'v> {
     pub options: &'v Options,
     pub rule: Option<RuleFn>,
+    pub actors: &'v [Actor<'v>],
     pub version: &'v Version,
     /// The path of the node that is being visited.
     pub path: Vec<Step<'a>>,
@@ -76,6 +65,17 @@ impl<'a, 'v> View<'a, 'v> {
 
     pub fn is_visible(&self, entry: &Entry<'_>) -> bool {
         self.version.has_seen(entry.stamp)
+    }
+
+    /// Returns the value to which an entry contributes, if any.
+    pub fn candidate(&self, entry: &Entry<'a>) -> Option<Candidate<'a>> {
+        Some(match &entry.content {
+            Content::Json(json) | Content::Whole(json) => Candidate::Json(json),
+            Content::Container(container) => Candidate::Container(*container),
+            Content::Sum(_) => Candidate::Sum,
+            Content::Text(state) => Candidate::Text(texts::seed_of(state, self.actors)),
+            Content::Position(_) | Content::Removed => return None,
+        })
     }
 
     /// Returns whether a register has a value.
@@ -98,15 +98,15 @@ impl<'a, 'v> View<'a, 'v> {
 
     /// Chooses a register's value.
     pub fn resolve(&mut self, node: &Node<'a>) -> Result<Resolution<'a>, Fault> {
-        let visible = node.entries.iter().filter(|entry| self.is_visible(entry));
-        let mut candidates =
-            visible.filter_map(|entry| Some((Reverse(entry.stamp.time), Candidate::of(entry)?)));
-        let (Some(first), Some(second)) = (candidates.next(), candidates.next()) else {
-            let winner =
-                node.entries.iter().filter(|entry| self.is_visible(entry)).find_map(Candidate::of);
+        let values =
+            || node.entries.iter().filter(|entry| entry.is_value() && self.is_visible(entry));
+        let changes = || values().filter(|entry| !entry.is_filler());
+        if changes().nth(1).is_none() {
+            let winner = changes().chain(values()).next().and_then(|entry| self.candidate(entry));
             return Ok(Resolution { winner, ..Resolution::default() });
-        };
-        let mut by_age = Vec::from_iter([first, second].into_iter().chain(candidates));
+        }
+        let by_age = changes().filter_map(|it| Some((Reverse(it.stamp.time), self.candidate(it)?)));
+        let mut by_age = Vec::from_iter(by_age);
         by_age.sort_unstable();
         let mut distinct: Vec<(Candidate<'a>, Option<Cow<'a, str>>)> = Vec::new();
         for (_, candidate) in by_age {
@@ -163,10 +163,15 @@ impl<'a, 'v> View<'a, 'v> {
             Candidate::Json(json) => json.into(),
             Candidate::Container(_) => return Ok(None),
             Candidate::Sum => sum::format(self.sum(node)).into(),
-            Candidate::Text => {
-                let state = join_texts(node.entries.iter(), None)?.ok_or("a text has no state")?;
+            Candidate::Text(_) => {
+                let entries =
+                    node.entries.iter().filter(|it| self.candidate(it) == Some(candidate));
+                let state = texts::join(entries, None)?.ok_or("a text has no state")?;
                 let mut json = Vec::new();
-                text::put_string(&mut json, &embedded::text(&state, &self.version.unseen)?);
+                text::put_string(
+                    &mut json,
+                    &embedded::text(&state, &self.version.unseen(self.actors))?,
+                );
                 String::from_utf8(json).expect("escaping preserves UTF-8").into()
             }
         }))
@@ -191,6 +196,18 @@ impl<'a, 'v> View<'a, 'v> {
         self.put(&mut out, node)?;
         let json = String::from_utf8(out).map_err(|_| "a value is not UTF-8")?;
         Ok(Some(json).filter(|json| !json.is_empty()))
+    }
+
+    /// Returns the value of an array's child that has one, and is at `index`.
+    pub fn element_json(
+        &mut self,
+        (key, child): &(Key<'a>, Node<'a>),
+        index: usize,
+    ) -> Result<Cow<'a, str>, Fault> {
+        if let Some(Entry { content: Content::Json(json), .. }) = child.sole_entry() {
+            return Ok(Cow::Borrowed(json));
+        }
+        Ok(self.enter(key, index, |view| view.json(child))?.unwrap_or_default().into())
     }
 
     /// Returns the JSON of one of a register's values.
@@ -250,8 +267,8 @@ impl<'a, 'v> View<'a, 'v> {
             members.dedup();
             members.iter().for_each(|json| out.extend(json.bytes().chain([b','])));
         } else {
-            for (index, (_, child)) in self.elements(node).into_iter().enumerate() {
-                self.put_child(out, &node.children[child], index)?;
+            for (index, element) in self.elements(node)?.shown.into_iter().enumerate() {
+                self.put_child(out, &node.children[element.child], index)?;
             }
         }
         out.pop_if(|last| *last == b',');
@@ -279,42 +296,4 @@ impl<'a, 'v> View<'a, 'v> {
         }
         Ok(members)
     }
-
-    /// Returns the elements of an array, in order. One that was moved twice is at its later destination.
-    pub fn elements<'n>(&self, node: &'n Node<'a>) -> Vec<Element<'n>> {
-        let children =
-            node.children.iter().enumerate().filter(|(_, (_, child))| self.is_present(child));
-        let mut elements = Vec::from_iter(children.filter_map(|(index, (key, child))| {
-            let positions = child.entries.iter().filter_map(|entry| match &entry.content {
-                Content::Position(position) => Some((entry.stamp.time, &position[..])),
-                _ => None,
-            });
-            match key {
-                Key::Slot(position) => Some((&position[..], index)),
-                Key::Id(_) => Some((positions.max().unwrap_or_default().1, index)),
-                Key::Field(_) | Key::Member(_) => None,
-            }
-        }));
-        elements.sort();
-        elements
-    }
-}
-
-/// Joins the states of the texts among `entries` with `first`. Returns `None` if there is none.
-pub fn join_texts<'e>(
-    entries: impl Iterator<Item = &'e Entry<'e>>,
-    first: Option<Cow<'e, [u8]>>,
-) -> Result<Option<Cow<'e, [u8]>>, Fault> {
-    let mut joined = first;
-    for entry in entries {
-        if let Content::Text(state) = &entry.content
-            && !state.is_empty()
-        {
-            joined = Some(match joined {
-                Some(joined) => embedded::join_texts(&joined, state)?.into(),
-                None => Cow::Borrowed(state),
-            });
-        }
-    }
-    Ok(joined)
 }

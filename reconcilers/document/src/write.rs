@@ -4,16 +4,23 @@ use std::mem;
 
 use kinfold_reconciler::Event;
 use kinfold_reconciler::bytes::hash;
-use kinfold_reconciler::document::{Base, Format, Write, WriteError};
+use kinfold_reconciler::document::{Base, Details, Format, Report, Write, WriteError};
 
+use crate::base::Item;
 use crate::edit::{Editor, Failure};
 use crate::history::{ClientCopy, RecordWriter};
-use crate::options::Options;
+use crate::options::{Options, Policy};
 use crate::patch::{self, Intent};
 use crate::state::{State, Stored, parse_json};
-use crate::tree::Container;
-use crate::version::Version;
+use crate::tree::{Container, Entry, Key};
+use crate::version::{SeenRemovals, Version};
 use crate::view::{RuleFn, View};
+
+/// The format version of release 0.8. Earlier nodes rewrite an array whose elements are stored under a key
+/// other than `id`, and discard all but the latest incarnation even if edits win.
+const KEYS_AND_SUCCESSORS_VERSION: u32 = 10;
+/// The number of incarnations that restored copies of an item choose from, which makes equal ones unlikely.
+const RESTORED_INCARNATIONS: u64 = 1 << 20;
 
 impl From<WriteError> for Failure {
     fn from(error: WriteError) -> Self {
@@ -32,62 +39,102 @@ fn patch_format(body: &str) -> Result<Format, WriteError> {
     }
 }
 
+fn hash_of_dot(event: &Event) -> u64 {
+    hash(event.dot.counter, &event.dot.actor)
+}
+
+/// Returns the state in which a write to an absent item starts, unless it must not create the item.
+fn empty_state(
+    (write, details): (&Write, &Details),
+    is_whole: bool,
+    options: &Options,
+    event: &Event,
+) -> Result<State<'static>, WriteError> {
+    let is_blind_patch_of_deleted =
+        write.incarnation > 0 && write.base == Base::Current && !is_whole;
+    if write.predates_deletion && !is_whole || options.delete_wins && is_blind_patch_of_deleted {
+        return Err(WriteError::Deleted);
+    }
+    if write.base == Base::Lost {
+        return Err(WriteError::VersionTooOld);
+    }
+    let incarnation = match write.incarnation {
+        _ if !options.delete_wins && details.format_version < KEYS_AND_SUCCESSORS_VERSION => 0,
+        // The client's copy restores the item. It must merge neither with another client's, which has the
+        // same contents, nor with a new item.
+        incarnation if write.predates_deletion => {
+            incarnation.saturating_sub(1 + hash_of_dot(event) % RESTORED_INCARNATIONS).max(1)
+        }
+        incarnation => incarnation,
+    };
+    Ok(State { incarnation, ..State::default() })
+}
+
+/// Returns the tag of the positions that a write inserts, or `None` if they follow from the values.
+fn insertion_tag(
+    (write, details): (&Write, &Details),
+    format: Format,
+    event: &Event,
+) -> Option<u32> {
+    let tag = match format {
+        Format::JsonPatch => Some(details.operation_id.unwrap_or_else(|| hash_of_dot(event))),
+        // Without a context, a document says what the array is, and not what its client has added.
+        _ if write.base == Base::Current => None,
+        _ => details.operation_id,
+    };
+    tag.map(|tag| tag as u32)
+}
+
 /// Applies a write, and returns the new state.
 pub fn apply(
     stored: Option<&[u8]>,
-    write: &Write,
+    request: (&Write, &Details),
     event: &Event,
     rule: Option<RuleFn>,
-) -> Result<Vec<u8>, Failure> {
+) -> Result<Report, Failure> {
+    let (write, details) = request;
     let options = &Options::current().map_err(WriteError::Invalid)?;
     let body = parse_json(&write.body).map_err(WriteError::Invalid)?;
     let format = if write.format == Format::Patch { patch_format(&body)? } else { write.format };
     let is_whole = format == Format::Whole;
-    let is_blind_patch_of_deleted =
-        stored.is_none() && write.incarnation > 0 && write.base == Base::Current && !is_whole;
-    if options.delete_wins && (write.predates_deletion || is_blind_patch_of_deleted) {
+    if options.delete_wins && write.predates_deletion {
         return Err(WriteError::Deleted.into());
     }
     let size_hint = stored.map_or(body.len(), <[u8]>::len);
     let stored = stored.map(Stored::new).transpose().map_err(WriteError::Invalid)?;
-    let incarnation = if options.delete_wins { write.incarnation } else { 0 };
     let mut state = match &stored {
         Some(stored) => stored.open(0).map_err(WriteError::Invalid)?,
-        None => State { incarnation, ..State::default() },
+        None => empty_state(request, is_whole, options, event)?,
     };
     let (mut tree, history) = (mem::take(&mut state.root), mem::take(&mut state.history));
 
-    // The current tree, if it is not the client's.
+    // Make `tree` the client's. `current` is the item's, if that differs.
     let (mut version, mut current) = (Version::default(), None);
-    let has_version = match &write.base {
-        Base::Read(_) if write.predates_deletion && !is_whole => false,
-        Base::Read(unseen) if !unseen.is_empty() => {
-            let records = history.records(state.actors.len())?;
-            let restored = Version::new(unseen, &state.actors, &records);
-            if let Some(restored) = &restored {
-                let client_tree = restored.restore(&tree, records)?;
-                current = Some(mem::replace(&mut tree, client_tree));
-            }
-            restored.map(|restored| version = restored).is_some()
-        }
-        base => *base != Base::Lost,
-    };
-    if !has_version && format != Format::MergePatch {
-        return Err(WriteError::VersionTooOld.into());
+    let (incarnation, actors) = (state.incarnation, &state.actors);
+    let mut item = Item { incarnation, actors, history: &history, tree: &mut tree };
+    if stored.is_some()
+        && let Some((restored, client_tree)) = item.restore(request, (format, &body))?
+    {
+        (version, current) = (restored, Some(mem::replace(&mut tree, client_tree)));
     }
+    let counters = Vec::from_iter(state.actors.iter().map(|actor| actor.last).enumerate());
+    let stamp = state.begin_edit(event);
+    let view = |version| View { options, rule, actors: &state.actors, version, path: Vec::new() };
 
-    let view = |version| View { options, rule, version, path: Vec::new() };
+    // Find the client's new document.
     let sets_fields = is_whole && write.base == Base::Current && !write.is_strict;
     let old = if is_whole && !sets_fields { None } else { view(&version).json(&tree)? };
     let (old, mut copy) = (old.as_deref().unwrap_or("{}"), ClientCopy::Edited);
+    let can_increment = |path: &[String]| {
+        let path = Vec::from_iter(path.iter().map(|token| (Key::Field(token.into()), 0)));
+        write.is_strict || *options.policy(&path) == Policy::Sum
+    };
     let patched = match format {
         Format::MergePatch => Some(patch::merge_patch(old, &body)),
-        Format::JsonPatch => Some(patch::json_patch(old, &body)?),
+        Format::JsonPatch => Some(patch::json_patch(old, &body, &can_increment)?),
         _ if !sets_fields => None,
         _ if patch::has_all_fields(old, &body) => {
-            copy = ClientCopy::Complete(
-                state.actors.iter().map(|actor| actor.last).enumerate().collect(),
-            );
+            copy = ClientCopy::Complete(counters);
             None
         }
         _ => {
@@ -98,20 +145,40 @@ pub fn apply(
     let (new, intent) =
         patched.as_ref().map_or((&body, &Intent::None), |(new, intent)| (new, intent));
 
-    let stamp = state.begin_edit(event);
-    let tag = (format == Format::JsonPatch).then(|| hash(stamp.counter, &event.dot.actor) as u32);
-    let (record, everything) = (RecordWriter::new(stamp, &copy), Version::default());
-    let mut editor = Editor { view: view(&version), actors: &state.actors, stamp, tag, record };
+    let everything = Version::default();
+    let mut editor = Editor {
+        view: view(&version),
+        stamp,
+        tag: insertion_tag(request, format, event),
+        has_other_keys: details.format_version >= KEYS_AND_SUCCESSORS_VERSION,
+        is_copy: false,
+        removals: SeenRemovals::new(&history, &version, state.actors.len()),
+        record: RecordWriter::new(stamp, &copy),
+        new_actors: Vec::new(),
+        kept_field: None,
+        changes_sum: false,
+    };
     editor.write(&mut tree, new, intent)?;
     editor.view = view(&everything);
+    let report = Report {
+        state: Vec::new(),
+        kept_field: editor.kept_field.take(),
+        // Creating an item without a context is idempotent.
+        changes_sum: editor.changes_sum && (stored.is_some() || write.base != Base::Current),
+        is_copy_complete: matches!(copy, ClientCopy::Complete(_)),
+    };
     if write.is_strict {
-        return Ok(editor.view.json(&tree)?.unwrap_or_else(|| new.clone()).into_bytes());
+        let state = editor.view.json(&tree)?.unwrap_or_else(|| new.clone()).into_bytes();
+        return Ok(Report { state, changes_sum: false, ..report });
     }
     if let Some(current) = current {
         let edited = mem::replace(&mut tree, current);
-        tree.join(edited, &|entry| !version.includes(entry), &|entry| entry.stamp == stamp);
+        let is_new = |entry: &Entry<'_>| entry.stamp.is_same_write(stamp);
+        tree.join(edited, &|entry| !version.includes(entry), &is_new);
     }
     editor.enforce_limits(&mut tree, history.horizon)?;
-    let history = history.append(editor.record, &mut state.actors)?;
-    Ok(State { root: tree, history, ..state }.encode(size_hint))
+    let mut actors = [&state.actors[..], &editor.new_actors].concat();
+    let history = history.append(editor.record, &mut actors)?;
+    let state = State { incarnation, clock: state.clock, actors, history, root: tree };
+    Ok(Report { state: state.encode(size_hint), ..report })
 }

@@ -16,6 +16,11 @@ pub fn join_texts(one: &[u8], other: &[u8]) -> Result<Vec<u8>, Fault> {
     join(one, other, ElementKind::Char)
 }
 
+/// Returns the actors that have edited a text, or none if its state is malformed.
+pub fn actors(state: &[u8]) -> Vec<&[u8]> {
+    StateReader::open(state, ElementKind::Char).map(|reader| reader.actors).unwrap_or_default()
+}
+
 /// Returns the text of a client that has not seen these writes.
 pub fn text(state: &[u8], unseen: &[Span]) -> Result<String, Fault> {
     if unseen.is_empty() {

@@ -1,110 +1,119 @@
 //! Edits arrays, as lists or as sets.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 
+use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::json::text;
-use kinfold_sequence::embedded::{diff_lines, entry_id};
+use kinfold_sequence::embedded::entry_id;
 
+use super::pairing::Pairing;
 use super::{Children, Editor, Failure, Outcome};
-use crate::options::Policy;
-use crate::patch::Intent;
-use crate::position::{self, Gap, Position};
-use crate::tree::{Container, Content, Entry, Key, Node, unique_ids};
+use crate::elements::{self, Elements};
+use crate::patch::{Intent, Source};
+use crate::position::{self, Family, Gap, Position};
+use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
 
-/// How many removed elements may precede one that was edited in place. Keeps the search linear.
-const MAX_SKIPPED_ELEMENTS: usize = 4;
-
-/// An element of the client's version.
-struct OldElement<'a> {
-    key: Key<'a>,
-    position: Position,
-    /// `None` if the element's key is its id.
-    json: Option<String>,
+/// An array in the client's version.
+struct OldList<'a> {
+    /// For each element, its index among the children and its value.
+    children: Vec<usize>,
+    values: Vec<Cow<'a, str>>,
+    /// The elements' positions, ascending and distinct.
+    positions: Vec<Position>,
+    /// As in [`Elements`].
+    copies: BTreeMap<usize, Vec<usize>>,
+    removals: BTreeMap<usize, Vec<usize>>,
 }
 
-/// Returns the line by which the diff aligns an element. No JSON value starts with `#`.
-fn line<'l>(id: Option<&'l str>, json: &'l str) -> [&'l str; 3] {
-    id.map_or(["", json, "\n"], |id| ["#", id, "\n"])
+/// What a write does to one element of the new array.
+#[derive(Clone, Copy)]
+enum Step {
+    /// It stays in this child, at the position with this index.
+    Stay {
+        child: usize,
+        rank: usize,
+    },
+    /// It has an id, and gets another position.
+    Move {
+        child: usize,
+    },
+    /// It gets a new child, which takes the place of this one in its family.
+    Succeed {
+        child: usize,
+    },
+    Insert,
 }
 
-/// Returns whether two objects have an equal field, or two arrays an equal first element.
-fn are_similar(old: &str, new: &str) -> bool {
-    if Container::of(old) == Some(Container::Array) {
-        return text::items(old).next() == text::items(new).next();
+/// Marks a longest ascending subsequence of the `ranks` that are not `None`.
+fn longest_ascending(ranks: &[Option<usize>]) -> Vec<bool> {
+    let (mut tails, mut predecessors) = (Vec::<usize>::new(), vec![None; ranks.len()]);
+    for (index, rank) in ranks.iter().enumerate().filter(|(_, rank)| rank.is_some()) {
+        let length = match tails.last() {
+            Some(last) if ranks[*last] < *rank => tails.len(),
+            _ => tails.partition_point(|tail| ranks[*tail] < *rank),
+        };
+        predecessors[index] = tails[..length].last().copied();
+        match tails.get_mut(length) {
+            Some(tail) => *tail = index,
+            None => tails.push(index),
+        }
     }
-    let old = BTreeMap::from_iter(text::members(old));
-    text::members(new).any(|(name, value)| old.get(name) == Some(&value))
+    let mut is_member = vec![false; ranks.len()];
+    let members = std::iter::successors(tails.last().copied(), |index| predecessors[*index]);
+    members.for_each(|index| is_member[index] = true);
+    is_member
+}
+
+impl OldList<'_> {
+    /// Returns the step for each source. As many kept elements as possible stay at their positions.
+    fn plan(&self, node: &Node<'_>, sources: &[Source]) -> Vec<Step> {
+        let rank = |source: &Source| {
+            let Source::Kept(old) = *source else { return None };
+            let position = elements::position_of(&node.children[self.children[old]])?;
+            match self.positions.get(old) == Some(position) {
+                true => Some(old),
+                false => self.positions.binary_search(position).ok(),
+            }
+        };
+        let ranks = Vec::from_iter(sources.iter().map(rank));
+        let stays = longest_ascending(&ranks);
+        let step = |((source, rank), stays): ((&Source, Option<usize>), bool)| {
+            let Some(child) = source.index().map(|old| self.children[old]) else {
+                return Step::Insert;
+            };
+            match (source, rank.filter(|_| stays), &node.children[child].0) {
+                (_, Some(rank), _) => Step::Stay { child, rank },
+                (Source::Kept(_) | Source::Moved(_), _, Key::Id(_)) => Step::Move { child },
+                _ => Step::Succeed { child },
+            }
+        };
+        sources.iter().zip(ranks).zip(stays).map(step).collect()
+    }
+
+    /// Returns the gap between two elements that stay, given the ranks after the one and of the other.
+    fn gap(&self, after_left: usize, right: usize) -> Gap<'_> {
+        let replaces_left = after_left < right;
+        let next = after_left + usize::from(replaces_left);
+        let left = next.checked_sub(1).map(|left| &self.positions[left]);
+        Gap { left, right: self.positions.get(next), replaces_left }
+    }
 }
 
 impl<'a> Editor<'a, '_> {
-    fn old_elements(&mut self, node: &Node<'a>) -> Result<Vec<OldElement<'a>>, Failure> {
-        let mut elements = Vec::new();
-        for (index, (position, child)) in self.view.elements(node).into_iter().enumerate() {
-            let (key, child) = &node.children[child];
-            let json = match key {
-                Key::Id(_) => None,
-                _ => self.view.enter(key, index, |view| view.json(child))?,
-            };
-            elements.push(OldElement { key: key.clone(), position: position.to_vec(), json });
+    fn old_list(&mut self, node: &Node<'a>) -> Result<OldList<'a>, Failure> {
+        let Elements { shown, copies, removals } = self.view.elements(node)?;
+        let mut values = Vec::with_capacity(shown.len());
+        for (index, element) in shown.iter().enumerate() {
+            values.push(self.view.element_json(&node.children[element.child], index)?);
         }
-        Ok(elements)
-    }
-
-    /// Returns, for each new element, the index of the old one that it continues in the same place.
-    fn align(
-        &mut self,
-        old: &[OldElement<'a>],
-        values: &[&str],
-        ids: &[Option<&str>],
-    ) -> Vec<Option<usize>> {
-        let old_lines = String::from_iter(old.iter().flat_map(|element| match &element.key {
-            Key::Id(id) => line(Some(id), ""),
-            _ => line(None, element.json.as_deref().unwrap_or_default()),
-        }));
-        let new_lines =
-            String::from_iter(ids.iter().zip(values).flat_map(|(id, json)| line(*id, json)));
-        let (mut sources, mut next) = (Vec::with_capacity(values.len()), 0);
-        for (removed, inserted) in diff_lines(&old_lines, &new_lines) {
-            sources.extend((next..removed.start).map(Some));
-            next = removed.end;
-            self.pair(old, removed, (inserted, values, ids), &mut sources);
-        }
-        sources.extend((next..old.len()).map(Some));
-        sources
-    }
-
-    /// Finds the elements without an id that were edited in place.
-    fn pair(
-        &mut self,
-        old: &[OldElement<'a>],
-        mut removed: Range<usize>,
-        (mut inserted, values, ids): (Range<usize>, &[&str], &[Option<&str>]),
-        sources: &mut Vec<Option<usize>>,
-    ) {
-        while let Some(index) = inserted.next() {
-            let is_balanced = removed.len() == inserted.len() + 1;
-            let mut continues = |source: &usize| {
-                let (Some(json), None) = (&old[*source].json, ids[index]) else { return false };
-                match Container::of(json) {
-                    None => {
-                        let policy =
-                            self.enter(&old[*source].key, index, |editor| editor.view.policy());
-                        is_balanced && *policy != Policy::Latest
-                    }
-                    container => {
-                        container == Container::of(values[index])
-                            && (is_balanced || are_similar(json, values[index]))
-                    }
-                }
-            };
-            let surplus =
-                removed.len().saturating_sub(inserted.len() + 1).min(MAX_SKIPPED_ELEMENTS);
-            let source = removed.clone().take(surplus + 1).find(&mut continues);
-            removed.start =
-                source.map_or(removed.start + usize::from(is_balanced), |source| source + 1);
-            sources.push(source);
-        }
+        let mut positions = Vec::with_capacity(shown.len());
+        positions.extend(shown.iter().filter_map(|element| element.position.cloned()));
+        positions.sort_unstable();
+        positions.dedup();
+        let children = shown.iter().map(|element| element.child).collect();
+        Ok(OldList { children, values, positions, copies, removals })
     }
 
     pub(super) fn write_list(
@@ -113,59 +122,89 @@ impl<'a> Editor<'a, '_> {
         new: &'a str,
         intent: &Intent<'_>,
     ) -> Outcome {
-        let values = Vec::from_iter(text::items(new));
-        let (ids, old) = (unique_ids(&values), self.old_elements(node)?);
-        // Members of a set, and elements whose id was a duplicate, get new keys only with a change.
-        let has_other_keys = self.view.is_set(node)
-            || old.iter().any(|old| old.json.as_deref().and_then(entry_id).is_some());
-        if has_other_keys && !intent.resolves() && self.view.json(node)?.as_deref() == Some(new) {
+        // The indexes of a patch refer to the sorted members, if the array has been a set.
+        let was_set = self.view.is_set(node);
+        let intent = if was_set && !intent.resolves() { &Intent::None } else { intent };
+        if matches!(intent, Intent::None) && self.view.json(node)?.as_deref() == Some(new) {
             return Ok(());
         }
-        let sources = self.align(&old, &values, &ids);
+        let (values, old) = (Vec::from_iter(text::items(new)), self.old_list(node)?);
+        let sources = {
+            let old_values = Vec::from_iter(old.values.iter().map(|json| &**json));
+            let pairing = Pairing::new(&old_values, &values, self.view.policy().key());
+            match intent {
+                Intent::Elements(stated) => {
+                    pairing.follow(stated.iter().map(|(source, _)| *source))
+                }
+                _ => pairing.infer(&mut self.view.clone()),
+            }
+        };
+        let intent_of = |index: usize| intent.of_element(index, sources[index]);
+        let steps = old.plan(node, &sources);
+        // Removing a child also removes the position that names its family.
+        let family = |step: &Step| match *step {
+            Step::Succeed { child } => Some(elements::family_of(&node.children[child])),
+            Step::Move { child } => elements::inherited_family(&node.children[child]),
+            _ => None,
+        };
+        let families =
+            steps.iter().enumerate().filter_map(|(index, it)| Some((index, family(it)?)));
+        let families = BTreeMap::from_iter(families);
+        let mut families_in_use = BTreeSet::from_iter(families.values().copied());
+        families_in_use.extend(node.children.iter().filter_map(elements::inherited_family));
 
-        let mut is_kept = vec![false; node.children.len()];
-        let sourced_keys = sources.iter().flatten().map(|source| old[*source].key.clone());
-        for key in sourced_keys.chain(ids.iter().flatten().map(|id| Key::Id(id))) {
-            node.find(&key).into_iter().for_each(|index| is_kept[index] = true);
-        }
-        self.remove_elements(node, &is_kept, intent);
+        let resolved = (0..sources.len()).filter(|index| intent_of(*index).resolves());
+        let resolved = resolved.filter_map(|index| Some(old.children[sources[index].index()?]));
+        self.remove_old_elements(node, &old, &steps, resolved, intent)?;
 
-        let (mut children, mut index, mut next_old) = (Children::new(node), 0, 0);
-        for run in sources.chunk_by(|one, next| one.is_none() && next.is_none()) {
+        let (mut children, mut index, mut after_left) = (Children::new(node), 0, 0);
+        let mut new_ids = BTreeSet::new();
+        let stays = |step: &Step| matches!(step, Step::Stay { .. });
+        for run in steps.chunk_by(|one, next| !stays(one) && !stays(next)) {
             let range = index..index + run.len();
             index = range.end;
-            if let Some(source) = run[0] {
-                let (key, index) = (&old[source].key, range.start);
-                let intent = match intent.of_element(index) {
-                    // A patch that inserts a duplicate need not mean this copy.
-                    Intent::Assign if Container::of(values[index]).is_none() => &Intent::Resolve,
-                    intent => intent,
-                };
-                self.enter(key, index, |editor| {
-                    editor.write(children.get(key), values[index], intent)
-                })?;
-                next_old = source + 1;
+            if let Step::Stay { child, rank } = run[0] {
+                let (key, child) = &mut children.node.children[child];
+                let (index, json) = (range.start, values[range.start]);
+                if !super::is_unchanged(child, json, intent_of(index)) {
+                    self.enter(key, index, |editor| {
+                        editor.write_in_place(child, json, intent_of(index))
+                    })?;
+                }
+                after_left = rank + 1;
                 continue;
             }
-            let next_kept = sources.get(range.end).copied().flatten().unwrap_or(old.len());
-            let replaces_left = next_old < next_kept;
-            let right = next_old + usize::from(replaces_left);
-            let gap = Gap {
-                left: right.checked_sub(1).map_or(&[], |left| &old[left].position),
-                right: old.get(right).map(|element| &element.position[..]),
-                replaces_left,
+            let right = match steps.get(range.end) {
+                Some(Step::Stay { rank, .. }) => *rank,
+                _ => old.positions.len(),
             };
-            for (index, position) in
-                range.clone().zip(position::allocate(gap, &values[range], self.tag))
-            {
-                let (key, position) = match ids[index] {
-                    Some(id) => (Key::Id(id), Some(position)),
-                    None => (Key::Slot(position), None),
+            let positions =
+                position::allocate(old.gap(after_left, right), &values[range.clone()], self.tag);
+            for (index, position) in range.zip(positions) {
+                let (json, family) = (values[index], families.get(&index).copied());
+                let id = match steps[index] {
+                    Step::Move { child } => Some(children.node.children[child].0.clone()),
+                    _ => self
+                        .free_id(children.node, json)
+                        .filter(|id| new_ids.insert(*id))
+                        .map(Key::Id),
                 };
+                // An element that returns must not count as a copy of the one that has replaced it.
+                let own_family =
+                    || elements::own_family(id.as_ref().unwrap_or(&Key::Slot(position.clone())));
+                let needs_new_family = matches!(steps[index], Step::Insert)
+                    && !families_in_use.is_empty()
+                    && families_in_use.contains(&own_family());
+                let new_family =
+                    || Family::from_hash(hash(self.stamp.time, &position.hash().to_le_bytes()));
+                let family = family.or(needs_new_family.then(new_family));
+                let position =
+                    family.map_or_else(|| position.clone(), |it| position.with_family(it));
+                let key = id.unwrap_or_else(|| Key::Slot(position.clone()));
                 let child = children.get(&key);
                 self.enter(&key, index, |editor| {
-                    editor.write(child, values[index], intent.of_element(index))?;
-                    if let Some(position) = position {
+                    editor.write_displaced(child, json, steps[index], intent_of(index))?;
+                    if matches!(key, Key::Id(_)) {
                         editor.remove_entries(child, Entry::is_position);
                         editor.add(child, Content::Position(position));
                     }
@@ -174,6 +213,103 @@ impl<'a> Editor<'a, '_> {
             }
         }
         children.finish();
+        Ok(())
+    }
+
+    /// Returns the id under which a new element is stored, or `None` if it needs a slot.
+    fn free_id(&self, node: &Node<'a>, json: &'a str) -> Option<&'a str> {
+        let id = self.view.policy().key().of(json)?;
+        let is_taken =
+            node.find(&Key::Id(id)).is_ok_and(|it| self.view.is_present(&node.children[it].1));
+        let is_supported = self.has_other_keys || entry_id(json) == Some(id);
+        (is_supported && !is_taken).then_some(id)
+    }
+
+    /// Writes an element that stays at its position.
+    fn write_in_place(
+        &mut self,
+        child: &mut Node<'a>,
+        new: &'a str,
+        intent: &Intent<'_>,
+    ) -> Outcome {
+        self.write(child, new, intent)?;
+        // A new value survives a concurrent removal, so its position must too. It keeps its time, so that
+        // it still loses to a concurrent move.
+        let is_replaced = child.entries.iter().any(|entry| entry.stamp == self.stamp);
+        let positions = child.entries.iter().filter_map(|entry| match &entry.content {
+            Content::Position(position) => Some((entry.stamp.time, position)),
+            _ => None,
+        });
+        if is_replaced && let Some((time, position)) = positions.max() {
+            let (stamp, content) =
+                (Stamp { time, ..self.stamp }, Content::Position(position.clone()));
+            self.remove_entries(child, Entry::is_position);
+            child.entries.push(Entry { stamp, content });
+        }
+        Ok(())
+    }
+
+    /// Writes an element that gets a new position.
+    fn write_displaced(
+        &mut self,
+        child: &mut Node<'a>,
+        new: &'a str,
+        step: Step,
+        intent: &Intent<'_>,
+    ) -> Outcome {
+        if matches!(step, Step::Move { .. }) {
+            return self.write(child, new, intent);
+        }
+        self.remove(child);
+        let is_copy = self.is_copy || matches!(step, Step::Succeed { .. });
+        let was_copy = mem::replace(&mut self.is_copy, is_copy);
+        self.write(child, new, &Intent::None)?;
+        self.is_copy = was_copy;
+        Ok(())
+    }
+
+    /// Removes the children that no step keeps, and the conflicts of the `resolved` children.
+    fn remove_old_elements(
+        &mut self,
+        node: &mut Node<'a>,
+        old: &OldList<'a>,
+        steps: &[Step],
+        resolved: impl Iterator<Item = usize>,
+        intent: &Intent<'_>,
+    ) -> Outcome {
+        let mut fates = vec![Fate::Removed; node.children.len()];
+        for step in steps {
+            match *step {
+                Step::Stay { child, .. } | Step::Move { child } => fates[child] = Fate::Kept,
+                Step::Succeed { child } => fates[child] = Fate::Dropped,
+                Step::Insert => {}
+            }
+        }
+        let has_conflict =
+            |child: &usize| old.copies.contains_key(child) || old.removals.contains_key(child);
+        let resolved = BTreeSet::from_iter(resolved.filter(has_conflict));
+        let mut keeps_copies = false;
+        for (index, shown) in
+            old.children.iter().enumerate().filter(|(_, child)| has_conflict(child))
+        {
+            let is_settled = resolved.contains(shown) || fates[*shown] == Fate::Removed;
+            for copy in old.copies.get(shown).into_iter().flatten() {
+                let is_equal =
+                    self.view.element_json(&node.children[*copy], index)? == old.values[index];
+                fates[*copy] = if is_settled || is_equal { Fate::Dropped } else { Fate::Kept };
+                keeps_copies |= fates[*copy] == Fate::Kept;
+            }
+            let removals = old.removals.get(shown).filter(|_| is_settled);
+            removals.into_iter().flatten().for_each(|slot| fates[*slot] = Fate::Dropped);
+        }
+        self.remove_elements(node, &fates, intent);
+        // Without copies, the array needs to remember only one creation. Concurrent edits keep the same.
+        if let [earlier @ .., _] = &self.view.creations(node)[..]
+            && !keeps_copies
+        {
+            let creation = Content::Container(Container::Array);
+            self.remove_entries(node, |it| it.content == creation && earlier.contains(&it.stamp));
+        }
         Ok(())
     }
 
@@ -187,17 +323,17 @@ impl<'a> Editor<'a, '_> {
         // added again, so that it wins over a concurrent removal.
         let mut members = BTreeMap::new();
         for (index, json) in text::items(new).enumerate() {
-            let is_assigned = matches!(intent.of_element(index), Intent::Assign);
-            let (was_assigned, _) = members.entry(json).or_insert((false, false));
-            *was_assigned |= is_assigned;
+            let (is_named, _) = members.entry(json).or_insert((false, false));
+            *is_named |= intent.names_element(index);
         }
-        let mut is_kept = vec![false; node.children.len()];
+        let mut fates = vec![Fate::Removed; node.children.len()];
         for (json, child) in self.view.members(node)? {
+            fates[child] = Fate::Dropped;
             if let Some((false, is_present)) = members.get_mut(&*json) {
-                (is_kept[child], *is_present) = (true, true);
+                (fates[child], *is_present) = (Fate::Kept, true);
             }
         }
-        self.remove_elements(node, &is_kept, intent);
+        self.remove_elements(node, &fates, intent);
         let mut children = Children::new(node);
         for (json, _) in members.into_iter().filter(|(_, (_, is_present))| !is_present) {
             self.add(children.get(&Key::Member(json)), Content::Json(""));
@@ -206,15 +342,30 @@ impl<'a> Editor<'a, '_> {
         Ok(())
     }
 
-    /// Removes the elements that are not kept, and the orphans if the write resolves conflicts.
-    fn remove_elements(&mut self, node: &mut Node<'a>, is_kept: &[bool], intent: &Intent<'_>) {
-        for ((key, child), is_kept) in node.children.iter_mut().zip(is_kept) {
-            if !is_kept
-                && key.container() == Container::Array
-                && (intent.resolves() || self.view.is_present(child))
-            {
+    /// Removes the children of an array that are not kept. Orphans stay, unless the write resolves conflicts.
+    fn remove_elements(&mut self, node: &mut Node<'a>, fates: &[Fate], intent: &Intent<'_>) {
+        for ((key, child), fate) in node.children.iter_mut().zip(fates) {
+            if *fate == Fate::Kept || key.container() != Container::Array {
+                continue;
+            }
+            let is_element = self.view.is_present(child);
+            let is_resolved_orphan = intent.resolves() && child.has_value();
+            if *fate == Fate::Dropped || is_element || is_resolved_orphan {
                 self.enter(key, 0, |editor| editor.remove(child));
+            }
+            if *fate == Fate::Removed && is_element && !matches!(key, Key::Member(_)) {
+                self.add(child, Content::Removed);
             }
         }
     }
+}
+
+/// What a write does to a child of an array.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Kept,
+    /// The client has removed the element, so a concurrent replacement is a conflict.
+    Removed,
+    /// The child is no longer needed.
+    Dropped,
 }

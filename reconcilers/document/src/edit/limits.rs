@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use super::{Editor, Outcome};
 use crate::conflicts::is_settled;
+use crate::elements::Elements;
 use crate::tree::{Container, Content, Entry, Node};
 use crate::view::{Candidate, Resolution};
 
@@ -14,14 +15,6 @@ const MAX_LOSER_BYTES: usize = 256 << 10;
 
 /// Receives the time and the size of a losing value, and returns whether to remove it.
 type LoserFilter<'f> = &'f mut dyn FnMut(u64, usize) -> bool;
-
-fn size_of(entry: &Entry<'_>) -> usize {
-    match &entry.content {
-        Content::Json(json) | Content::Whole(json) => json.len(),
-        Content::Text(state) => state.len(),
-        _ => 0,
-    }
-}
 
 impl<'a> Editor<'a, '_> {
     /// Removes the oldest losing values beyond the limits, and the markers and unused positions up to `horizon`.
@@ -67,11 +60,17 @@ impl<'a> Editor<'a, '_> {
         let Some(Candidate::Container(container)) = resolution.winner else { return Ok(()) };
         let mut indexes = vec![0; node.children.len()];
         if container == Container::Array {
-            self.view
-                .elements(node)
-                .into_iter()
-                .enumerate()
-                .for_each(|(index, (_, child))| indexes[child] = index);
+            let Elements { shown, copies, .. } = self.view.elements(node)?;
+            shown.iter().enumerate().for_each(|(index, element)| indexes[element.child] = index);
+            // The copies from concurrent creations give the array its order, until it is next edited.
+            let has_one_creation = self.view.creations(node).len() == 1;
+            for copy in copies.into_values().flatten().filter(|_| has_one_creation) {
+                let (key, child) = &mut node.children[copy];
+                let (time, size) = child.time_and_size();
+                if should_remove(time, size) {
+                    self.enter(key, 0, |editor| editor.remove(child));
+                }
+            }
         }
         for ((key, child), index) in node.children.iter_mut().zip(indexes) {
             if key.container() == container {
@@ -91,12 +90,12 @@ impl<'a> Editor<'a, '_> {
     ) {
         let winner = resolution.winner;
         let loses = |entry: &Entry<'a>| {
-            !entry.is_position() && winner.is_some() && Candidate::of(entry) != winner
+            !entry.is_position() && winner.is_some() && self.view.candidate(entry) != winner
         };
         let entries = node.entries.extract_if(.., |entry| {
             self.view.is_visible(entry)
                 && loses(entry)
-                && should_remove(entry.stamp.time, size_of(entry))
+                && should_remove(entry.stamp.time, entry.size())
         });
         let mut removed = Node { entries: entries.collect(), children: Vec::new() };
         for kind in [Container::Object, Container::Array] {
@@ -106,9 +105,8 @@ impl<'a> Editor<'a, '_> {
             let (mut time, mut size, mut has_value) = (0, 0, false);
             for (_, child) in node.children.iter().filter(|(key, _)| key.container() == kind) {
                 has_value |= child.has_value();
-                child.for_each(&mut |entry| {
-                    (time, size) = (time.max(entry.stamp.time), size + size_of(entry))
-                });
+                let (child_time, child_size) = child.time_and_size();
+                (time, size) = (time.max(child_time), size + child_size);
             }
             if !has_value || should_remove(time, size) {
                 for (key, child) in

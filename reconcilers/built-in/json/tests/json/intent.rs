@@ -105,7 +105,8 @@ impl History<'_> {
     }
 
     fn random_draft(&mut self, read: &Read) -> Draft {
-        let mut fields = Vec::from_iter((0..=self.author.index(3)).map(|_| self.author.rng.pick(&FIELDS)));
+        let mut fields =
+            Vec::from_iter((0..=self.author.index(3)).map(|_| self.author.rng.pick(&FIELDS)));
         fields.sort();
         fields.dedup();
         self.draft(read, &fields)
@@ -125,7 +126,8 @@ impl History<'_> {
         self.tally.writes += 1;
         let operation_id = (needs_key || self.author.index(2) == 0).then_some(self.tally.writes);
         let details = Details { operation_id, ..details(Some(&read.seen)) };
-        self.log.push(format!("{:?} to replica {replica}, {operation_id:?}: {body}", draft.actions));
+        self.log
+            .push(format!("{:?} to replica {replica}, {operation_id:?}: {body}", draft.actions));
         match self.replicas[replica].write_with(format, &body, Some(&read.seen), &details) {
             Ok(_) => Ok(Some(Accepted { actions: draft.actions, document: draft.document })),
             Err(WriteError::VersionTooOld | WriteError::Deleted) if may_reject => {
@@ -140,8 +142,15 @@ impl History<'_> {
     fn verify(&mut self, base: &Value, writes: &[Accepted]) -> Verdict {
         self.synchronize();
         let (document, conflicts) = (&self.replicas[0].json(), &self.replicas[0].conflicts());
-        assert_eq!((document, conflicts), (&self.replicas[1].json(), &self.replicas[1].conflicts()));
-        self.log.extend([format!("from {base}"), format!("to {document}"), format!("with {conflicts}")]);
+        assert_eq!(
+            (document, conflicts),
+            (&self.replicas[1].json(), &self.replicas[1].conflicts())
+        );
+        self.log.extend([
+            format!("from {base}"),
+            format!("to {document}"),
+            format!("with {conflicts}"),
+        ]);
         self.tally.rounds += 1;
         self.tally.rounds_with_conflicts += u64::from(*conflicts != json!([]));
         Outcome { author: &self.author, base, writes, document, conflicts }.check()?;
@@ -272,7 +281,11 @@ fn write_based_on_a_deleted_item_restores_it_once_and_spares_a_successor() {
         }
         history.synchronize();
         if history.replicas[0].state.is_none() {
-            return if writes.is_empty() { Ok(()) } else { Err("a restored item is absent".into()) };
+            return if writes.is_empty() {
+                Ok(())
+            } else {
+                Err("a restored item is absent".into())
+            };
         }
         // Typed models add nulls.
         let without_nulls = |mut document: Value| {
@@ -294,7 +307,11 @@ fn write_based_on_a_deleted_item_restores_it_once_and_spares_a_successor() {
             documents.dedup();
         }
         if shown != expected {
-            return Err(format!("the versions are {} instead of {}", json!(shown), json!(expected)));
+            return Err(format!(
+                "the versions are {} instead of {}",
+                json!(shown),
+                json!(expected)
+            ));
         }
         history.resolve_conflicts()
     });
@@ -323,8 +340,10 @@ fn concurrent_creations_and_imports_have_each_element_once() {
         let bodies = [0, 1].map(|index| writes[index].document.to_string());
         history.log.extend(bodies.clone());
         if history.author.index(2) == 0 {
-            let siblings = [0, 1].map(|n| testing::sibling(Some(bodies[n].as_bytes()), n as u64 + 1, n as u8, 1));
-            history.replicas[0].state = Doc::fold(&testing::item(), &siblings).unwrap().into_value();
+            let siblings = [0, 1]
+                .map(|n| testing::sibling(Some(bodies[n].as_bytes()), n as u64 + 1, n as u8, 1));
+            history.replicas[0].state =
+                Doc::fold(&testing::item(), &siblings).unwrap().into_value();
             // Like any write, this one covers the imported values.
             let write = Write { body: b"{}".into(), base: Base::Current, ..Write::default() };
             history.replicas[0].submit(&write).unwrap();

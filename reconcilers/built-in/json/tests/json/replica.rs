@@ -156,7 +156,8 @@ impl Replica {
     }
 
     pub fn receive(&mut self, other: &Replica) {
-        let is_deleted = |replica: &Replica, by: &Replica| replica.context.is_subset(&by.deletion.1);
+        let is_deleted =
+            |replica: &Replica, by: &Replica| replica.context.is_subset(&by.deletion.1);
         let ours = self.state.take().filter(|_| !is_deleted(self, other));
         let theirs = other.state.clone().filter(|_| !is_deleted(other, self));
         self.state = match (ours, theirs) {

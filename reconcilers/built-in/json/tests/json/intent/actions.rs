@@ -60,7 +60,11 @@ pub enum Action {
     Insert(&'static str, Identity),
     Edit(Identity, &'static str, String),
     AddStock(Identity, i64),
-    Replace { array: &'static str, old: Identity, new: Identity },
+    Replace {
+        array: &'static str,
+        old: Identity,
+        new: Identity,
+    },
     /// Moves an element to the start or the end.
     Move(Identity),
     Remove(&'static str, Identity),
@@ -87,7 +91,8 @@ impl Draft {
     }
 
     fn set(&mut self, parent: &str, name: &str, value: Value) {
-        self.operations.push(json!({"op": "add", "path": format!("{parent}/{name}"), "value": value}));
+        self.operations
+            .push(json!({"op": "add", "path": format!("{parent}/{name}"), "value": value}));
         self.document.pointer_mut(parent).unwrap()[name] = value;
     }
 
@@ -105,7 +110,8 @@ impl Draft {
     }
 
     fn insert(&mut self, array: &str, index: usize, value: Value) {
-        self.operations.push(json!({"op": "add", "path": format!("/{array}/{index}"), "value": value}));
+        self.operations
+            .push(json!({"op": "add", "path": format!("/{array}/{index}"), "value": value}));
         self.array(array).insert(index, value);
     }
 
@@ -206,7 +212,9 @@ impl Author {
         let (old, token) = (draft.document[field].clone(), self.token(None));
         let action = match field {
             "rows" | "seats" => self.change_array(draft, field),
-            "name" | "email" | "phone" | "bio" | "coins" if !old.is_null() && self.index(5) == 0 => {
+            "name" | "email" | "phone" | "bio" | "coins"
+                if !old.is_null() && self.index(5) == 0 =>
+            {
                 draft.document.as_object_mut().unwrap().remove(field);
                 draft.operations.push(json!({"op": "remove", "path": format!("/{field}")}));
                 Action::Unset(field)
@@ -282,7 +290,8 @@ impl Author {
                 Action::AddStock(identity, 7)
             }
             _ => {
-                let (field, token) = (self.rng.pick(&["name", "note", "role"]), self.token(Some(&identity)));
+                let (field, token) =
+                    (self.rng.pick(&["name", "note", "role"]), self.token(Some(&identity)));
                 draft.set(&path, field, json!(token));
                 Action::Edit(identity, field, token)
             }

@@ -52,7 +52,9 @@ impl Outcome<'_> {
 
     /// Returns the first violation of the rule.
     pub fn check(&self) -> Verdict {
-        ["name", "email", "phone", "at"].into_iter().try_for_each(|field| self.check_field(field))?;
+        ["name", "email", "phone", "at"]
+            .into_iter()
+            .try_for_each(|field| self.check_field(field))?;
         self.check_merged_fields()?;
         self.check_text()?;
         ARRAYS.into_iter().try_for_each(|array| self.check_array(array))
@@ -77,7 +79,9 @@ impl Outcome<'_> {
             let expected = if is_unset { &Value::Null } else { &self.base[field] };
             return ensure(actual == expected, || format!("nobody has set {field} to {actual}"));
         }
-        ensure(values.contains(&actual) || is_unset, || format!("{field} has lost an edit to {actual}"))?;
+        ensure(values.contains(&actual) || is_unset, || {
+            format!("{field} has lost an edit to {actual}")
+        })?;
         let is_kept = |value: &&Value| *value == actual || self.lists(field, &value.to_string());
         let is_silent = is_unset && !actual.is_null() && !self.has_conflict(field);
         ensure(values.iter().all(is_kept) && !is_silent, || format!("{field} has lost a write"))
@@ -101,7 +105,7 @@ impl Outcome<'_> {
             }
         }
         expected["tags"].as_array_mut().unwrap().sort_by_key(Value::to_string);
-        if self.is_unset("coins") && !(has_added && self.has_conflict("coins")) {
+        if self.is_unset("coins") && !self.has_conflict("coins") {
             expected["coins"] = Value::Null;
             ensure(!has_added, || "coins were removed and changed without a conflict".into())?;
         }
@@ -136,7 +140,9 @@ impl Outcome<'_> {
         actual.sort();
         expected.sort();
         ensure(actual == expected, || format!("the text is {actual:?} instead of {expected:?}"))?;
-        ensure(!self.is_unset("bio") || self.has_conflict("bio"), || "a text was not removed".into())
+        ensure(!self.is_unset("bio") || self.has_conflict("bio"), || {
+            "a text was not removed".into()
+        })
     }
 
     fn elements<'v>(&self, array: &'v Value) -> Result<Vec<(Identity, &'v Value)>, String> {
@@ -169,7 +175,9 @@ impl Outcome<'_> {
         }
         for action in self.actions() {
             let (token, is_applied) = match action {
-                Action::Insert(name, new) | Action::Replace { array: name, new, .. } if *name == array => {
+                Action::Insert(name, new) | Action::Replace { array: name, new, .. }
+                    if *name == array =>
+                {
                     (new, actual.contains_key(new))
                 }
                 Action::Edit(identity, field, token) if array == "rows" => {
@@ -197,7 +205,9 @@ impl Outcome<'_> {
                 Vec::from_iter(identities.filter(|id| other.iter().any(|(other, _)| other == id)))
             };
             let keeps_order = common(&saved, &elements) == common(&elements, &saved);
-            ensure(keeps_order || self.has_conflict(array), || format!("{array} has changed its order"))?;
+            ensure(keeps_order || self.has_conflict(array), || {
+                format!("{array} has changed its order")
+            })?;
         }
         Ok(())
     }
@@ -209,12 +219,14 @@ impl Outcome<'_> {
             if let Action::AddStock(row, amount) = action
                 && row == identity
             {
-                stock = stock.map(|stock| stock + amount);
+                stock = Some(stock.unwrap_or(0) + amount);
             }
         }
         // Equal values are one value if their policy is `whole`.
         let is_summed = new["stock"].as_i64() == stock || self.author.schema.has_whole_rows;
-        ensure(is_summed || self.has_conflict("rows"), || format!("the stock of {new} is not {stock:?}"))?;
+        ensure(is_summed || self.has_conflict("rows"), || {
+            format!("the stock of {new} is not {stock:?}")
+        })?;
         ["name", "note", "role"].into_iter().try_for_each(|field| {
             let is_written = self.actions().any(|action| {
                 matches!(action, Action::Edit(row, name, token)

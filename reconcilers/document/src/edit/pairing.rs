@@ -1,0 +1,213 @@
+//! Finds which element of an old array each element of a saved one stems from.
+//!
+//! Guarantees: two different elements are [kept](Source::Kept) as one only if they have the same key, are
+//! scalars in the same place, or on strong evidence. Any other guess is a [replacement](Source::Replaces),
+//! which a concurrent change cannot merge with, and therefore turns into a conflict.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use kinfold_sequence::embedded::diff_lines;
+
+use super::evidence::Evidence;
+use crate::options::ElementKey;
+use crate::patch::Source;
+use crate::tree::Container;
+use crate::view::View;
+
+/// A range of old elements, and the range of new ones in its place.
+type Hunk = (Range<usize>, Range<usize>);
+
+/// The sources of a new array's elements, as far as they are known.
+pub struct Pairing<'p> {
+    old: &'p [&'p str],
+    new: &'p [&'p str],
+    key: ElementKey<'p>,
+    /// For each key that occurs at most once in each array, its old and its new index.
+    ids: BTreeMap<&'p str, [Option<usize>; 2]>,
+    is_claimed: Vec<bool>,
+    sources: Vec<Source>,
+}
+
+fn is_scalar(json: &str) -> bool {
+    Container::of(json).is_none()
+}
+
+impl<'p> Pairing<'p> {
+    pub fn new(old: &'p [&'p str], new: &'p [&'p str], key: ElementKey<'p>) -> Self {
+        let (mut ids, mut repeated) = (BTreeMap::<_, [Option<usize>; 2]>::new(), Vec::new());
+        for (side, values) in [old, new].into_iter().enumerate() {
+            for (index, json) in values.iter().enumerate() {
+                if let Some(id) = key.of(json)
+                    && ids.entry(id).or_default()[side].replace(index).is_some()
+                {
+                    repeated.push(id);
+                }
+            }
+        }
+        repeated.into_iter().for_each(|id| _ = ids.remove(id));
+        let (is_claimed, sources) = (vec![false; old.len()], vec![Source::New; new.len()]);
+        Pairing { old, new, key, ids, is_claimed, sources }
+    }
+
+    /// Returns the key of an element, unless another element has the same.
+    fn unique_id(&self, json: &'p str) -> Option<&'p str> {
+        self.key.of(json).filter(|id| self.ids.contains_key(id))
+    }
+
+    /// Returns whether an element can become the other without a change of its key.
+    fn keeps_key(&self, old: usize, new: usize) -> bool {
+        self.key.of(self.old[old]).is_none_or(|id| Some(id) == self.key.of(self.new[new]))
+    }
+
+    fn assign(&mut self, new: usize, source: Source) {
+        self.sources[new] = source;
+        source.index().into_iter().for_each(|old| self.is_claimed[old] = true);
+    }
+
+    fn pair_by_key(&mut self) {
+        let pairs = self.ids.values().filter_map(|[old, new]| old.zip(*new));
+        for (old, new) in Vec::from_iter(pairs) {
+            self.assign(new, Source::Kept(old));
+        }
+    }
+
+    /// Returns the sources that a JSON Patch has `stated`, unless keys contradict them.
+    pub fn follow(mut self, stated: impl Iterator<Item = Source>) -> Vec<Source> {
+        self.pair_by_key();
+        for (new, source) in stated.enumerate() {
+            let Some(old) = source.index() else { continue };
+            if self.sources[new] != Source::New || self.is_claimed[old] {
+                if self.sources[new] == Source::Kept(old) && source == Source::Moved(old) {
+                    self.sources[new] = source;
+                }
+                continue;
+            }
+            let (before, after) = (self.old[old], self.new[new]);
+            let source = match source {
+                Source::Replaces(_) if before == after || is_scalar(before) && is_scalar(after) => {
+                    Source::Kept(old)
+                }
+                _ if before != after && !self.keeps_key(old, new) => Source::Replaces(old),
+                source => source,
+            };
+            self.assign(new, source);
+        }
+        self.sources
+    }
+
+    /// Infers the sources from the values. `view` is at the array.
+    pub fn infer(mut self, view: &mut View<'p, '_>) -> Vec<Source> {
+        let hunks = self.align();
+        let end = (self.old.len()..self.old.len(), self.new.len()..self.new.len());
+        let mut next = (0, 0);
+        for (removed, inserted) in hunks.iter().chain([&end]) {
+            for (old, new) in (next.0..removed.start).zip(next.1..) {
+                self.assign(new, Source::Kept(old));
+            }
+            next = (removed.end, inserted.end);
+        }
+        self.pair_by_key();
+        self.pair_moved_values();
+
+        let (old, new) = self.leftovers(&(0..self.old.len(), 0..self.new.len()));
+        let has_containers = old.iter().any(|old| !is_scalar(self.old[*old]))
+            && new.iter().any(|new| !is_scalar(self.new[*new]));
+        let mut evidence = has_containers.then(|| Evidence::new(view, self.old));
+        if let Some(evidence) = &mut evidence {
+            self.pair_by_evidence(evidence, new);
+        }
+        for hunk in &hunks {
+            let (old, new) = self.leftovers(hunk);
+            let is_same_place = old.len() == new.len();
+            for (old, new) in old.into_iter().zip(new) {
+                let is_edit = match (is_scalar(self.old[old]), &mut evidence) {
+                    _ if !is_same_place || !self.keeps_key(old, new) => false,
+                    (true, _) => is_scalar(self.new[new]),
+                    (false, Some(evidence)) => evidence.is_minor_change(old, self.new[new]),
+                    (false, None) => false,
+                };
+                self.assign(new, if is_edit { Source::Kept(old) } else { Source::Replaces(old) });
+            }
+        }
+        self.sources
+    }
+
+    /// Returns the elements of a hunk that may still be paired. A new element may have gained a key.
+    fn leftovers(&self, (old, new): &Hunk) -> (Vec<usize>, Vec<usize>) {
+        let is_open =
+            |old: &usize| !self.is_claimed[*old] && self.unique_id(self.old[*old]).is_none();
+        let new = new.clone().filter(|new| self.sources[*new] == Source::New);
+        (old.clone().filter(is_open).collect(), new.collect())
+    }
+
+    /// Returns the places in which the arrays differ, apart from edits of elements with a key.
+    fn align(&self) -> Vec<Hunk> {
+        // No JSON value starts with `#`.
+        let line =
+            |json: &'p str| self.unique_id(json).map_or(["", json, "\n"], |id| ["#", id, "\n"]);
+        let [old, new] = [self.old, self.new]
+            .map(|values| String::from_iter(values.iter().flat_map(|json| line(json))));
+        let hunks = diff_lines(&old, &new);
+        if self.old.len() != self.new.len() || hunks.iter().all(|(old, new)| old == new) {
+            return hunks;
+        }
+        // Among repeated values, as in a seating plan or a tile map, a diff finds shifts that nobody made.
+        let lines = old.lines().zip(new.lines()).enumerate();
+        let changed =
+            Vec::from_iter(lines.filter(|(_, (old, new))| old != new).map(|(index, _)| index));
+        let shifts: usize = hunks.iter().map(|(old, new)| old.len().max(new.len())).sum();
+        let has_repeats = || {
+            let mut values = self.old.to_vec();
+            values.sort_unstable();
+            values.windows(2).any(|pair| pair[0] == pair[1])
+        };
+        if changed.len() > shifts || changed.len() == shifts && !has_repeats() {
+            return hunks;
+        }
+        let runs = changed.chunk_by(|one, next| one + 1 == *next);
+        runs.map(|run| run[0]..run[0] + run.len()).map(|run| (run.clone(), run)).collect()
+    }
+
+    /// Pairs values that were removed in one place and inserted in another. A scalar must occur only once,
+    /// because equal ones are often unrelated.
+    fn pair_moved_values(&mut self) {
+        let (old, new) = self.leftovers(&(0..self.old.len(), 0..self.new.len()));
+        if old.is_empty() || new.is_empty() {
+            return;
+        }
+        let mut removed = BTreeMap::<&str, (Vec<usize>, usize)>::new();
+        old.into_iter().rev().for_each(|old| removed.entry(self.old[old]).or_default().0.push(old));
+        for json in self.old {
+            removed.get_mut(json).into_iter().for_each(|(_, occurrences)| *occurrences += 1);
+        }
+        for new in new {
+            if let Some((indexes, occurrences)) = removed.get_mut(self.new[new])
+                && (*occurrences == 1 || !is_scalar(self.new[new]))
+                && let Some(old) = indexes.pop()
+            {
+                self.assign(new, Source::Kept(old));
+            }
+        }
+    }
+
+    /// Pairs each of these new elements with the old one that shares the most distinctive values with it.
+    fn pair_by_evidence(&mut self, evidence: &mut Evidence<'_, 'p, '_>, new: Vec<usize>) {
+        let mut matches = Vec::new();
+        for new in new {
+            let is_open = |old: usize| !self.is_claimed[old] && self.keeps_key(old, new);
+            matches.extend(evidence.best_match(self.new[new], is_open).map(|best| (best, new)));
+        }
+        matches.sort_by_key(|(best, new)| (best.old, Reverse(best.shared), *new));
+        for rivals in matches.chunk_by(|one, next| one.0.old == next.0.old) {
+            let (best, new) = rivals[0];
+            let is_tied = rivals.get(1).is_some_and(|(next, _)| next.shared == best.shared);
+            let is_edit = best.is_strong && !is_tied;
+            self.assign(
+                new,
+                if is_edit { Source::Kept(best.old) } else { Source::Replaces(best.old) },
+            );
+        }
+    }
+}
