@@ -326,6 +326,7 @@ fn describe_action(action: &RestoreAction, is_dry_run: bool) -> String {
         RestoreAction::Written(values) => {
             format!("{dry_run_prefix}written, with {values} siblings")
         }
+        RestoreAction::FieldKept(reason) => format!("written, but {reason}"),
         RestoreAction::OperationsApplied(operations) => {
             format!("{dry_run_prefix}changed by {operations}")
         }

@@ -521,7 +521,7 @@ struct BatchResponseBuilder {
     /// Whether the response has reached its size limit.
     is_full: bool,
     /// The first warning of any response.
-    warning: Option<&'static str>,
+    warning: Option<index_warnings::Warning>,
 }
 
 impl BatchResponseBuilder {
@@ -532,7 +532,7 @@ impl BatchResponseBuilder {
     fn push_text(&mut self, response: &EntryResponse<'_>, text: &[u8]) {
         self.failed_count += usize::from(response.has_failed);
         self.may_have_written |= response.may_have_written;
-        self.warning = self.warning.or(response.warning());
+        self.warning = self.warning.take().or_else(|| response.warning());
         if !self.text.is_empty() {
             self.text.push(b',');
         }
@@ -546,7 +546,8 @@ impl BatchResponseBuilder {
         warning: Option<&'static str>,
         timed_out: bool,
     ) {
-        let response = EntryResponse::new(entry, result, timed_out).with_warning(warning);
+        let response =
+            EntryResponse::new(entry, result, timed_out).with_warning(warning.map(Into::into));
         let text = response.to_json();
         if (self.text.len() + text.len()) as u64 <= MAX_BATCH_BYTES {
             return self.push_text(&response, &text);

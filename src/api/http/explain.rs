@@ -85,6 +85,7 @@ fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<Str
         NodeResponse::Absent { .. } => from_problem(crate::items::not_found()),
         NodeResponse::Rejected(rejection) => from_problem(rejection.clone().into()),
         NodeResponse::Explained(explanation) => plain_get_status(&explanation.response),
+        NodeResponse::Warned(response, _) => plain_get_status(response),
     }
 }
 

@@ -3,6 +3,8 @@
 //! A JSON value that lacks an indexed field causes no warning, because indexes are sparse by design.
 //! Clients recognize the warnings by the prefix `not_indexed`.
 
+use std::borrow::Cow;
+
 use hyper::Response;
 use hyper::header::HeaderValue;
 use kinfold_cluster::catalog::Table;
@@ -37,26 +39,38 @@ pub(crate) fn for_put(table: &Table, value: &[u8], content_type: &str) -> Option
 
 /// Returns the warning for the value that an operation produced, if `result` includes that value.
 pub(crate) fn for_operation(table: &Table, result: &NodeResponse) -> Option<&'static str> {
-    let (value, content_type) = match result {
-        NodeResponse::Written {
-            outcome: WriteOutcome::OperationApplied { value, content_type, .. },
-            ..
-        } => (value, content_type),
-        NodeResponse::Written { returned_item: Some(item), .. } => {
-            (&item.value, &item.content_type)
-        }
-        _ => return None,
-    };
+    let (value, content_type) = written_value(result)?;
     for_put(table, value, content_type).map(|_| WRONG_VIEW)
 }
 
-/// Adds a warning to a response as a `Kinfold-Warning` header, unless the request failed.
+/// Returns the value that a write produced and its media type, if `result` includes them.
+pub(crate) fn written_value(result: &NodeResponse) -> Option<(&[u8], &str)> {
+    match result {
+        NodeResponse::Written {
+            outcome: WriteOutcome::OperationApplied { value, content_type, .. },
+            ..
+        } => Some((value, content_type)),
+        NodeResponse::Written { returned_item: Some(item), .. } => {
+            Some((&item.value, &item.content_type))
+        }
+        _ => None,
+    }
+}
+
+/// The text of a warning, in ASCII.
+pub(crate) type Warning = Cow<'static, str>;
+
+/// Adds warnings to a response as `Kinfold-Warning` headers, unless the request failed.
 pub(crate) fn attach(
     mut response: Response<Body>,
-    warning: Option<&'static str>,
+    warnings: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Response<Body> {
-    if let Some(warning) = warning.filter(|_| response.status().is_success()) {
-        response.headers_mut().append(headers::WARNING, HeaderValue::from_static(warning));
+    if response.status().is_success() {
+        for warning in warnings {
+            let value =
+                HeaderValue::from_str(warning.as_ref()).expect("a warning is printable ASCII");
+            response.headers_mut().append(headers::WARNING, value);
+        }
     }
     response
 }

@@ -160,7 +160,7 @@ pub struct ItemJson<'a> {
     pub status: Option<u16>,
     /// Batches only: the `Kinfold-Warning` header of the equivalent single request.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub warning: Option<&'static str>,
+    pub warning: Option<Cow<'static, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -49,8 +49,8 @@ use crate::query::{Query, QuorumOptions};
 use crate::response_body::no_content;
 use crate::siblings::{self, rfc3339};
 use crate::{
-    ApiRequest, ApiResult, Body, accept, context_token, explain, idempotency, index_warnings,
-    large_items, path, scans, strict, write_checks,
+    ApiRequest, ApiResult, Body, accept, context_token, document_warnings, explain, idempotency,
+    index_warnings, large_items, path, scans, strict, write_checks,
 };
 
 const MULTIPART: &str = "multipart/mixed";
@@ -386,8 +386,13 @@ async fn put(
     );
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
     if target.table.is_editable() {
+        let (result, warnings) = result.split_warnings();
         let preference = return_representation.then_some("return=representation");
-        return edits::edit_response(target, request, result, true, preference);
+        let response = edits::edit_response(target, request, result, true, preference)?;
+        return Ok(index_warnings::attach(
+            response,
+            warnings.iter().map(document_warnings::describe),
+        ));
     }
     if let NodeResponse::Absent { context } = result {
         // The module merged the siblings into a deletion. Return 204, because a 404 would suggest
@@ -486,8 +491,9 @@ async fn apply_operation(
     let content_type = headers::content_type_or_empty(&parts.headers);
     let operation = documents::with_number_type(node, &target.table, content_type, operation);
     let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
-    let result = match target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await
-    {
+    let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    let (result, warnings) = result.split_warnings();
+    let result = match result {
         // A 404 would mean that the operation was rejected.
         NodeResponse::Absent { context } => {
             NodeResponse::Written { context: context.unwrap_or_else(absent_context) }
@@ -501,6 +507,8 @@ async fn apply_operation(
         }
         None => None,
     };
+    let warning =
+        warning.map(Cow::from).or_else(|| warnings.first().map(document_warnings::describe));
     if !omit_view {
         let response =
             to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
@@ -571,6 +579,9 @@ fn to_http_response(
             Ok(response)
         }
         NodeResponse::Rejected(rejection) => Err(rejection.into()),
+        NodeResponse::Warned(response, _) => {
+            to_http_response(target, header_flags, request_headers, *response, access)
+        }
         // Discard the explanation and convert the inner response: `get` has already handled
         // `explain=true`.
         NodeResponse::Explained(explanation) => {

@@ -42,6 +42,7 @@ pub mod console;
 pub mod context_token;
 pub mod cursor;
 mod dispatch;
+mod document_warnings;
 pub mod dry_run;
 pub mod dynamodb;
 pub mod endpoint;

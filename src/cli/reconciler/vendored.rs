@@ -98,11 +98,16 @@ pub const CRATES: &[VendoredFile] = files! {
 /// The further crates that a document type needs.
 pub const DOCUMENT_CRATES: &[VendoredFile] = files! {
     "document":
+        "src/base.rs"
         "src/codec.rs"
         "src/conflicts.rs"
         "src/edit.rs"
         "src/edit/arrays.rs"
+        "src/edit/evidence.rs"
         "src/edit/limits.rs"
+        "src/edit/pairing.rs"
+        "src/edit/sums.rs"
+        "src/elements.rs"
         "src/history.rs"
         "src/lib.rs"
         "src/options.rs"
@@ -110,6 +115,7 @@ pub const DOCUMENT_CRATES: &[VendoredFile] = files! {
         "src/position.rs"
         "src/state.rs"
         "src/sum.rs"
+        "src/texts.rs"
         "src/tree.rs"
         "src/types.rs"
         "src/version.rs"

@@ -4,6 +4,9 @@
 //! incarnation in the causal context, as the timestamp of a reserved actor. Replicas join it like any
 //! other entry, and never truncate it.
 //!
+//! The tombstone of a document records the incarnation that its client read, in its otherwise unused media
+//! type. It has no effect on a later one.
+//!
 //! Guarantees: writers that create an item concurrently agree on its incarnation. Each deletion or
 //! expiry raises it. Only tombstone GC resets it, so compare incarnations by order.
 
@@ -12,12 +15,13 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
 use crate::id::NodeId;
-use crate::siblings::SiblingSet;
+use crate::siblings::{SiblingSet, Version};
 
 /// The format version from which all nodes keep the reserved actor.
 pub const INCARNATION_FORMAT_VERSION: u32 = 8;
 /// The actor whose timestamp is the recorded incarnation.
 pub const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
+const TOMBSTONE_TYPE_PREFIX: &str = "application/vnd.kinfold.deleted; incarnation=";
 
 /// Returns the context of a read that found no trace of the item.
 ///
@@ -45,9 +49,23 @@ impl ItemIncarnation {
             return Self::after(set.context());
         }
         // A restore leaves the tombstone as a sibling.
-        let tombstones = set.siblings().filter(|(_, version)| version.is_tombstone());
-        let deletions = tombstones.map(|(_, version)| Self(version.written_at_us));
-        deletions.fold(Self::recorded_in(set.context()), Self::max)
+        let recorded = Self::recorded_in(set.context());
+        let versions = set.siblings().map(|(_, version)| version);
+        let tombstones =
+            versions.filter(|version| version.is_tombstone() && !recorded.outlives(version));
+        tombstones.map(|tombstone| Self(tombstone.written_at_us)).fold(recorded, Self::max)
+    }
+
+    /// Returns the media type of a tombstone whose client has read this incarnation.
+    pub fn tombstone_media_type(self) -> String {
+        format!("{TOMBSTONE_TYPE_PREFIX}{}", self.0)
+    }
+
+    /// Returns whether `version` is the tombstone of an earlier incarnation.
+    pub fn outlives(self, version: &Version) -> bool {
+        let deleted = version.content_type.strip_prefix(TOMBSTONE_TYPE_PREFIX);
+        version.is_tombstone()
+            && deleted.and_then(|it| it.parse().ok()).is_some_and(|it| Self(it) < self)
     }
 
     /// Returns the incarnation that follows an absent item with this context.
@@ -74,7 +92,6 @@ mod tests {
     use crate::context::ContextLimits;
     use crate::expiry::Expiry;
     use crate::restore::rewrite_for_restore;
-    use crate::siblings::Version;
 
     /// Returns the item after a new actor's write with a TTL of 100 µs.
     fn write(set: &SiblingSet, value: Option<&'static str>, now_us: u64) -> SiblingSet {

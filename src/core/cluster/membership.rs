@@ -463,6 +463,11 @@ impl Membership {
         self.members_below_format(version).next().is_none()
     }
 
+    /// Returns the highest format version that every member supports, or 0 if there is no member.
+    pub fn common_format_version(&self) -> u32 {
+        self.members_below_format(u32::MAX).map(|member| member.wire_version).min().unwrap_or(0)
+    }
+
     /// Checks that every member supports the features that `change` uses.
     ///
     /// # Errors

@@ -24,6 +24,7 @@ use kinfold_strict::groups;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::editing::DocumentEdit;
+use crate::editing::documents::WriteWarning;
 use crate::effect::{Address, ModuleCost, StoreError};
 use crate::format;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -213,6 +214,22 @@ pub enum Response {
     Rejected(Rejection),
     /// The response to an explain request.
     Explained(Box<Explanation>),
+    /// The response to a successful write to a document, with warnings for its client. Sent only between
+    /// nodes with format version 10 or later.
+    Warned(
+        #[serde(deserialize_with = "kinfold_strict::well_formed::nested")] Box<Response>,
+        Vec<WriteWarning>,
+    ),
+}
+
+impl Response {
+    /// Separates a response from its warnings.
+    pub fn split_warnings(self) -> (Response, Vec<WriteWarning>) {
+        match self {
+            Response::Warned(response, warnings) => (*response, warnings),
+            response => (response, Vec::new()),
+        }
+    }
 }
 
 /// A read's response, with the replica states and the merge that produced it.
@@ -371,7 +388,7 @@ pub enum Rejection {
     PatchConflict(String),
     #[error(
         "the item no longer has the version that the Kinfold-Context names, and nothing was \
-         written; read it again and repeat the change, or send a document's change as a merge patch"
+         written; read it again and repeat the change"
     )]
     VersionTooOld,
     #[error(

@@ -58,7 +58,11 @@ mod tests {
             items.on_merge(&key(id), &ModuleResponse::Failed(String::new(), None), id.into());
         }
         assert_eq!(items.recent(100).count(), MAX_UNMERGED_ITEMS);
-        items.on_merge(&key(99), &ModuleResponse::Done { value: None, view: None }, 100);
+        items.on_merge(
+            &key(99),
+            &ModuleResponse::Done { value: None, view: None, report: None },
+            100,
+        );
         items.on_merge(&key(100), &ModuleResponse::Overloaded, 100);
         assert_eq!(Vec::from_iter(items.recent(RETENTION_MS + 98)), [&key(100)]);
     }

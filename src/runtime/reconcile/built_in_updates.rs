@@ -124,7 +124,7 @@ mod tests {
                 ..samples::merge(module, siblings.collect())
             };
             match run_blocking(&self.sandbox, &request) {
-                ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+                ModuleResponse::Done { value: Some(state), view: Some(view), .. } => {
                     (state, String::from_utf8_lossy(&view.body).into_owned())
                 }
                 other => panic!("{other:?}"),

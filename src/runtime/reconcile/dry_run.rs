@@ -197,6 +197,6 @@ impl DryRunSandbox {
             }
             _ => None,
         };
-        Ok(ModuleResponse::Done { value, view })
+        Ok(ModuleResponse::Done { value, view, report: None })
     }
 }

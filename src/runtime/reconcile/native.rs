@@ -57,7 +57,7 @@ impl NativeModuleRunner {
             content_type: "text/plain".into(),
             conflicts: 0,
         });
-        ModuleResponse::Done { value: state, view }
+        ModuleResponse::Done { value: state, view, report: None }
     }
 }
 
@@ -109,7 +109,7 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
     }
     if !has_state {
         let (value, view) = (None, None);
-        return ModuleResponse::Done { value, view };
+        return ModuleResponse::Done { value, view, report: None };
     }
     let format_line = |(actor, entry): (&String, &ActorTotal)| {
         let keyed_amounts = entry.amounts_by_key.iter();
@@ -126,6 +126,7 @@ fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
             body: counter_value(&actor_totals).to_string().into(),
             content_type: "text/plain".into(),
         }),
+        report: None,
     }
 }
 
@@ -287,7 +288,7 @@ mod tests {
             module_request.render = true;
             module_request.operation = Some(samples::operation(amount, dot(number)));
             match NativeModuleRunner::execute(&module_request) {
-                ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+                ModuleResponse::Done { value: Some(state), view: Some(view), .. } => {
                     (state, String::from_utf8_lossy(&view.body).into_owned())
                 }
                 concurrent_state => panic!("{concurrent_state:?}"),
@@ -311,7 +312,7 @@ mod tests {
         let mut module_request = request(&[]);
         module_request.operation = Some(samples::operation("b\na", dot(1)));
         module_request.render = true;
-        let ModuleResponse::Done { value, view } = NativeModuleRunner::execute(&module_request)
+        let ModuleResponse::Done { value, view, .. } = NativeModuleRunner::execute(&module_request)
         else {
             panic!("expected a successful response");
         };

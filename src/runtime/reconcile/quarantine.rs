@@ -10,7 +10,8 @@
 //! Guarantees:
 //!
 //! - A single failing item never quarantines a module, however often it is read. Nor does any
-//!   number of large items, on which a correct module can exceed a limit.
+//!   number of large items, on which a correct module can exceed a limit. A built-in module is never
+//!   quarantined, because no operator could replace it.
 //! - State is kept per digest, so an upload or rollback takes effect immediately.
 //! - Merges, operations and write validations are tracked separately, so failing operations do not
 //!   block reads.
@@ -31,6 +32,7 @@ use kinfold_causality::time::Now;
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 
+use crate::registry::is_built_in_digest;
 use crate::wasm::SMALL_INPUT_BYTES;
 use crate::{ModuleCallback, ModuleRunner, TableFilter, single_flight};
 
@@ -96,7 +98,8 @@ pub struct RequestSummary {
     /// A hash of the siblings, the operation and the write to validate.
     input_hash: u64,
     sibling_count: usize,
-    is_large: bool,
+    /// Whether a failure says something about the module, and not only about this item.
+    counts_towards_quarantine: bool,
 }
 
 impl RequestSummary {
@@ -131,7 +134,8 @@ impl RequestSummary {
             item_hash: single_flight::hash_item(request),
             input_hash: input_hash.finish(),
             sibling_count: request.siblings.len(),
-            is_large: request.input_bytes() > SMALL_INPUT_BYTES,
+            counts_towards_quarantine: request.input_bytes() <= SMALL_INPUT_BYTES
+                && !is_built_in_digest(request.digest),
         }
     }
 
@@ -377,7 +381,7 @@ impl QuarantineTracker {
             }
             CallOutcome::Failed(error) => {
                 breaker.record_failure(summary, error, false, now);
-                if !summary.is_large {
+                if summary.counts_towards_quarantine {
                     breaker.record_outcome(summary.item_hash, false, now_ms);
                 }
             }

@@ -20,7 +20,9 @@ use serde_json::Value;
 
 use self::built_in::built_in_binary;
 pub use self::built_in::{JSON, YJS, built_ins, describe_built_ins, is_built_in};
-pub(crate) use self::built_in::{LATEST_BUILT_INS, digest_of, renders_every_state};
+pub(crate) use self::built_in::{
+    LATEST_BUILT_INS, digest_of, is_built_in_digest, renders_every_state,
+};
 use crate::laws::{self, Findings, ItemSamples};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 pub use crate::wasm::{LinkedModule, link_wasi};

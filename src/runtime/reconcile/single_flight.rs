@@ -136,7 +136,7 @@ impl SingleFlightState {
         fuel_consumed: u64,
         now_ms: u64,
     ) {
-        let ModuleResponse::Done { value, view } = reply else {
+        let ModuleResponse::Done { value, view, .. } = reply else {
             return;
         };
         let output_bytes = value.as_ref().map_or(0, |value| value.len());
@@ -271,7 +271,7 @@ mod tests {
         fn complete_next(&self, fuel: u64) {
             let (request, callback) = self.0.lock().unwrap().remove(0);
             let value = request.siblings[0].version.value.clone();
-            callback(ModuleResponse::Done { value, view: None }, fuel);
+            callback(ModuleResponse::Done { value, view: None, report: None }, fuel);
         }
     }
 

@@ -321,7 +321,7 @@ mod tests {
             fallback_digests: [Digest::of(b"old")].into(),
             ..samples::merge(Digest::of(b"new"), Vec::new())
         };
-        let done = ModuleResponse::Done { value: None, view: None };
+        let done = ModuleResponse::Done { value: None, view: None, report: None };
         for response in [ModuleResponse::Missing, ModuleResponse::Overloaded, done] {
             *stub.fallback.lock().unwrap() = response.clone();
             let (sender, receiver) = mpsc::channel();
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn item_that_a_quarantine_skips_is_not_a_regression() {
-        let done = ModuleResponse::Done { value: None, view: None };
+        let done = ModuleResponse::Done { value: None, view: None, report: None };
         let failed = ModuleResponse::Failed("trap".to_owned(), None);
         let skipped = ModuleResponse::Quarantined("trap".to_owned());
         for (current, render) in

@@ -64,6 +64,8 @@ pub enum RestoreAction {
     OperationsApplied(String),
     /// These CRDT operations were applied, but the item keeps changes made since the backup.
     PartlyRestored(String),
+    /// The document was written, but a field has kept its later value. Holds the node's explanation.
+    FieldKept(String),
     /// Nothing was written, because no operation undoes the changes made since the backup.
     NotRestored,
     /// The item has expired since the backup.
@@ -75,7 +77,12 @@ pub enum RestoreAction {
 impl RestoreAction {
     /// Returns whether the item still differs from the backup because of later changes.
     pub fn keeps_later_changes(&self) -> bool {
-        matches!(self, RestoreAction::PartlyRestored(_) | RestoreAction::NotRestored)
+        matches!(
+            self,
+            RestoreAction::PartlyRestored(_)
+                | RestoreAction::FieldKept(_)
+                | RestoreAction::NotRestored
+        )
     }
 }
 
@@ -297,8 +304,9 @@ fn restore_values(
         return Ok(RestoreAction::Written(values.len()));
     }
     let table = cluster_client.client().table(&plan.target_table);
+    let mut action = RestoreAction::Written(values.len());
     for (index, (value, content_type, expiry)) in values.iter().enumerate() {
-        cluster_client.write(|| {
+        let written = cluster_client.write(|| {
             let put_request = table.put(client_key(item), value.to_vec());
             let put_request = put_request.content_type(content_type).expires(expiry.as_parameter());
             match index {
@@ -306,8 +314,12 @@ fn restore_values(
                 _ => put_request,
             }
         })?;
+        if let Some(reason) = written.warning().and_then(|text| text.strip_prefix("not_changed: "))
+        {
+            action = RestoreAction::FieldKept(reason.to_owned());
+        }
     }
-    Ok(RestoreAction::Written(values.len()))
+    Ok(action)
 }
 
 /// Applies the operations that return a CRDT item to its backed-up value.

@@ -184,7 +184,7 @@ impl ValueResolver {
             is_associative: false,
         };
         match sandbox.apply_operations(&request, operations.into_iter()) {
-            ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+            ModuleResponse::Done { value: Some(state), view: Some(view), .. } => {
                 Some((state, view.body))
             }
             _ => None,

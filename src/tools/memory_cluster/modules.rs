@@ -126,7 +126,7 @@ impl ModuleRunner for FakeModules {
         let reply = if has_value(b"poison") {
             ModuleResponse::Failed("trap: unreachable\nat café".into(), None)
         } else if has_value(b"delete us") {
-            ModuleResponse::Done { value: None, view: None }
+            ModuleResponse::Done { value: None, view: None, report: None }
         } else {
             NativeModuleRunner::execute(&request)
         };

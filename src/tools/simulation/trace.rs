@@ -149,6 +149,7 @@ pub(super) fn describe_response(response: &Response) -> String {
         Response::Absent { .. } => "absent".to_owned(),
         Response::Written { context } => format!("written, token {context:?}"),
         Response::Rejected(rejection) => format!("rejected: {rejection}"),
+        Response::Warned(response, warnings) => format!("{response:?} with {warnings:?}"),
         Response::Explained(explanation) => format!("explained: {:?}", explanation.response),
     }
 }

@@ -9,10 +9,11 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::request::{EntryKind, NodeRequest, ValidatedEntry};
+use crate::index_warnings::Warning;
 use crate::item_json::{self, ItemJson};
 use crate::problem::{ErrorCode, Problem};
 use crate::strict::condition::Precondition;
-use crate::{context_token, index_warnings, items, strict};
+use crate::{context_token, document_warnings, index_warnings, items, strict};
 
 /// The node's result for one request in a batch.
 pub enum EntryResult {
@@ -43,16 +44,18 @@ impl EntryResult {
     }
 }
 
-/// Returns a warning if the table's indexes skip the value that a request wrote.
-fn index_warning(entry: &ValidatedEntry, result: &StrictResponse) -> Option<&'static str> {
+/// Returns the warning for a write to a strict table, if there is one.
+fn strict_warning(entry: &ValidatedEntry, result: &StrictResponse) -> Option<Warning> {
     let NodeRequest::Strict(request, _) = &entry.node_request else {
         return None;
     };
     match &request.kind {
         RequestKind::Put { value, content_type, .. } => {
-            index_warnings::for_put(&entry.table, value, content_type)
+            index_warnings::for_put(&entry.table, value, content_type).map(Warning::from)
         }
-        RequestKind::ApplyOperation { .. } => index_warnings::for_operation(&entry.table, result),
+        RequestKind::ApplyOperation { .. } => {
+            strict::operation_warning(&entry.table, &request.kind, result)
+        }
         _ => None,
     }
 }
@@ -106,7 +109,7 @@ impl<'a> EntryResponse<'a> {
         let item_result = strict::to_batch_item(&entry.key, has_seen_value, precondition, result);
         match item_result {
             Ok(mut item) => {
-                item.warning = index_warning(entry, result);
+                item.warning = strict_warning(entry, result);
                 EntryResponse {
                     has_failed: false,
                     may_have_written: !entry.kind.is_read_only(),
@@ -154,6 +157,10 @@ impl<'a> EntryResponse<'a> {
             Response::Absent { context } => return Self::absent(entry, context.as_ref()),
             Response::Rejected(rejection) => {
                 return Self::from_rejection(entry, rejection, timed_out);
+            }
+            Response::Warned(response, warnings) => {
+                let warning = warnings.first().map(document_warnings::describe);
+                return Self::from_eventual(entry, response, timed_out).with_warning(warning);
             }
             // Discard the explanation and use the inner response: batch requests cannot ask for
             // `explain`.
@@ -264,17 +271,17 @@ impl<'a> EntryResponse<'a> {
     }
 
     /// Adds a warning to a successful response that has none.
-    pub fn with_warning(mut self, warning: Option<&'static str>) -> Self {
+    pub fn with_warning(mut self, warning: Option<Warning>) -> Self {
         if let EntryBody::Item(item) = &mut self.body {
-            item.warning = item.warning.or(warning);
+            item.warning = item.warning.take().or(warning);
         }
         self
     }
 
     /// Returns the warning about a successful write, if there is one.
-    pub fn warning(&self) -> Option<&'static str> {
+    pub fn warning(&self) -> Option<Warning> {
         match &self.body {
-            EntryBody::Item(item) => item.warning,
+            EntryBody::Item(item) => item.warning.clone(),
             EntryBody::Problem(_) => None,
         }
     }

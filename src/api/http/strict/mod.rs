@@ -25,6 +25,7 @@ use self::condition::IfMatch;
 pub use self::import::restore;
 pub use self::response::{to_batch_item, without_view};
 use kinfold_base::clock::Stopwatch;
+use kinfold_cluster::catalog::Table;
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
@@ -32,12 +33,14 @@ use kinfold_strict::request::{RequestAttempt, RequestKind, Response as NodeRespo
 
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::index_warnings::Warning;
 use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
 use crate::{
-    ApiRequest, ApiResult, change_feed, expires, headers, index_warnings, path, write_checks,
+    ApiRequest, ApiResult, change_feed, document_warnings, expires, headers, index_warnings, path,
+    write_checks,
 };
 
 /// The only accepted value of each quorum parameter, because strict tables always use a majority.
@@ -260,11 +263,12 @@ async fn put(
         (should_return_item(target, request), target.table.has_documents());
     let echoed_value =
         (returns_item && !is_document).then(|| (value.clone(), content_type.clone()));
-    let mut warning = index_warnings::for_put(&target.table, &value, &content_type);
+    let mut warning =
+        index_warnings::for_put(&target.table, &value, &content_type).map(Warning::from);
     let write = options.put(node, &target.table, &target.key, value, content_type)?;
-    let mut result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    let mut result = submit(node, target, write.kind.clone(), write.attempt, timeout_ms).await;
     if is_document {
-        warning = index_warnings::for_operation(&target.table, &result);
+        warning = operation_warning(&target.table, &write.kind, &result);
         result = if returns_item { result } else { without_view(result) };
     }
     response::for_write(target, request, &write.precondition, echoed_value, result)
@@ -290,10 +294,20 @@ async fn apply_operation(
     let content_type = headers::content_type_or_empty(&request.parts.headers);
     let write =
         options.apply_operation(node, &target.table, &target.key, operation, content_type)?;
-    let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
-    let warning = index_warnings::for_operation(&target.table, &result);
+    let result = submit(node, target, write.kind.clone(), write.attempt, timeout_ms).await;
+    let warning = operation_warning(&target.table, &write.kind, &result);
     response::for_operation(target, request, &write.precondition, result)
         .map(|response| index_warnings::attach(response, warning))
+}
+
+/// Returns the warning for a write that the table's module has applied, if there is one.
+pub(crate) fn operation_warning(
+    table: &Table,
+    write: &RequestKind,
+    result: &NodeResponse,
+) -> Option<Warning> {
+    let index_warning = index_warnings::for_operation(table, result).map(Warning::from);
+    index_warning.or_else(|| document_warnings::for_strict_write(table, write, result))
 }
 
 async fn delete(node: &Node, target: &ItemTarget<'_>, request: &ApiRequest<'_>) -> ApiResult {

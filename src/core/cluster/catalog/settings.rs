@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::api::{MAX_STREAM_SHARDS, STREAM_LOG_FORMAT_VERSION};
 use super::consistency::{self, Consistency};
+use super::module_options::KEY_POLICY_FORMAT_VERSION;
 use super::modules::OPTIONS_FORMAT_VERSION;
 use super::validation::VALIDATION_FORMAT_VERSION;
 use super::{
@@ -453,6 +454,12 @@ impl TableDefinition {
     pub(super) fn format_version_of(&self, setting: &str) -> Option<u32> {
         if setting == "check_values" && self.is_strict() {
             return Some(VALIDATION_FORMAT_VERSION);
+        }
+        if setting == "reconciler_options"
+            && self.reconciler.as_deref() == Some("json")
+            && self.reconciler_options.as_ref().is_some_and(ModuleOptions::has_key_policy)
+        {
+            return Some(KEY_POLICY_FORMAT_VERSION);
         }
         table_spec::setting_format_version(setting)
     }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use kinfold_causality::context::Context;
+use kinfold_causality::incarnation::ItemIncarnation;
 use kinfold_causality::restore::is_restored;
 use kinfold_cluster::catalog::Table;
 
@@ -35,6 +36,9 @@ pub fn removes_observed_contents(table: &Table) -> bool {
 
 /// Returns the media type of a tombstone that supersedes the writes in `context`.
 pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context) -> Arc<str> {
+    if table.has_documents() && !context.is_empty() {
+        return ItemIncarnation::recorded_in(context).tombstone_media_type().into();
+    }
     if !removes_observed_contents(table)
         || !io.cluster.membership.all_support_format(MIN_VERSION)
         || is_planted(PlantedBug::TombstoneRemovesNothing)
@@ -51,11 +55,21 @@ pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context
     format!("{MEDIA_TYPE_PREFIX}{}", BASE64URL_NOPAD.encode(&state)).into()
 }
 
-/// Replaces each tombstone that has a record with its state.
-pub(crate) fn expand_tombstones(table: &Table, siblings: &mut [ModuleSibling]) {
-    if !siblings.iter().any(|sibling| sibling.version.is_tombstone())
-        || !removes_observed_contents(table)
-    {
+/// Replaces each tombstone that has a record with its state, or drops it if it is for an earlier
+/// incarnation of a document. `context` is the item's.
+pub(crate) fn expand_tombstones(
+    table: &Table,
+    context: &Context,
+    siblings: &mut Vec<ModuleSibling>,
+) {
+    if !siblings.iter().any(|sibling| sibling.version.is_tombstone()) {
+        return;
+    }
+    if table.has_documents() {
+        siblings
+            .retain(|sibling| !ItemIncarnation::recorded_in(context).outlives(&sibling.version));
+    }
+    if !removes_observed_contents(table) {
         return;
     }
     let values = siblings.iter().filter(|sibling| !sibling.version.is_tombstone());

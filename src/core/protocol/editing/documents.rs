@@ -4,11 +4,15 @@
 //! strict tables, transactions and retries therefore need no field for it.
 
 use bytes::Bytes;
-use kinfold_causality::context::Context;
+use kinfold_causality::context::{Context, MAX_CLOUD_DOTS};
 use kinfold_causality::incarnation::ItemIncarnation;
+use serde::{Deserialize, Serialize};
 
-use super::{DocumentEdit, EditBase, has_unseen_writes};
+use super::{DocumentEdit, DotRange, EditBase, has_unseen_writes, node_entries};
 use crate::message::Rejection;
+
+/// The first format version whose nodes decode a [`WriteWarning`].
+pub const WARNINGS_MIN_VERSION: u32 = 10;
 
 /// What the body of an operation on a document is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,13 +52,75 @@ pub enum BaseVersion {
 }
 
 /// The part of an [`EditBase`] that only document types receive.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct DocumentBase {
     pub version: BaseVersion,
     /// The item's [`ItemIncarnation`].
     pub incarnation: u64,
     /// Whether the client has read an earlier incarnation.
     pub predates_deletion: bool,
+    /// The writes that the client's context lists, in ascending order.
+    pub seen_writes: Vec<DotRange>,
+    /// Whether the client may also have seen writes that its context has dropped.
+    pub is_truncated: bool,
+    /// A format version that all members support, or 0.
+    pub format_version: u32,
+}
+
+/// What a document type says about a write that it has applied.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct WriteReport {
+    /// The JSON Pointer of a field whose policy has ignored the write.
+    pub kept_field: Option<String>,
+    pub changes_sum: bool,
+    /// Whether a PUT without a context had all fields, so that its client has the whole new version.
+    pub is_copy_complete: bool,
+}
+
+/// Something that the client of a successful write should know.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WriteWarning {
+    /// The field with this JSON Pointer has kept its value.
+    FieldKept(String),
+    /// A PUT without an idempotency key has changed a sum, so a resent one would change it again.
+    SumWithoutKey,
+}
+
+/// Returns the writes that a context lists.
+fn listed_writes(context: &Context) -> Vec<DotRange> {
+    let mut ranges: Vec<DotRange> = Vec::new();
+    for (actor, counters) in node_entries(context) {
+        let contiguous = (counters.contiguous > 0).then_some((1, counters.contiguous));
+        let cloud = counters.dot_cloud.iter().map(|counter| (*counter, *counter));
+        for (first_counter, last_counter) in contiguous.into_iter().chain(cloud) {
+            match ranges.last_mut() {
+                Some(last) if last.actor == actor && last.last_counter + 1 == first_counter => {
+                    last.last_counter = last_counter;
+                }
+                _ => ranges.push(DotRange { actor, first_counter, last_counter }),
+            }
+        }
+    }
+    ranges
+}
+
+/// Returns whether a context has reached a limit, beyond which it drops its oldest writes.
+fn may_be_truncated(context: &Context, max_actors: usize) -> bool {
+    node_entries(context).count() >= max_actors
+        || node_entries(context).any(|(_, counters)| counters.dot_cloud.len() >= MAX_CLOUD_DOTS)
+}
+
+/// Returns whether the context of a client's `copy` has stopped describing it. That happens if it is full,
+/// and a write has truncated from the item an actor that it lacks, whose writes would then count as seen.
+pub(crate) fn overstates_copy(
+    copy: &Context,
+    [before, after]: [&Context; 2],
+    max_actors: usize,
+) -> bool {
+    let is_unseen_and_gone = |actor| copy.max_counter(actor) == 0 && after.max_counter(actor) == 0;
+    // The write may add an actor to the copy.
+    let is_full = node_entries(copy).count() + 1 >= max_actors;
+    !copy.is_empty() && is_full && node_entries(before).any(|(actor, _)| is_unseen_and_gone(actor))
 }
 
 /// Returns the base of an edit, or of an operation without a context. `resolve` is
@@ -63,6 +129,7 @@ pub(crate) fn resolve_base(
     edit: Option<&DocumentEdit>,
     item_context: &Context,
     incarnation: ItemIncarnation,
+    (max_actors, format_version): (usize, u32),
     resolve: impl FnOnce(&DocumentEdit) -> Result<EditBase, Rejection>,
 ) -> Result<EditBase, Rejection> {
     let is_full_document = edit.is_some_and(|edit| edit.is_full_document);
@@ -82,6 +149,14 @@ pub(crate) fn resolve_base(
             && !has_read_absence(read)
             && has_unseen_writes(read, item_context)
     });
-    let document = DocumentBase { version, incarnation: incarnation.0, predates_deletion };
+    let read = edit.map(|edit| &edit.client_context);
+    let document = DocumentBase {
+        version,
+        incarnation: incarnation.0,
+        predates_deletion,
+        seen_writes: read.map(listed_writes).unwrap_or_default(),
+        is_truncated: read.is_some_and(|read| may_be_truncated(read, max_actors)),
+        format_version,
+    };
     Ok(EditBase { is_full_document, unseen_writes, document })
 }

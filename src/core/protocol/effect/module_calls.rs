@@ -10,6 +10,7 @@ use kinfold_cluster::catalog::{Digest, ModuleOptions, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::editing::EditBase;
+use crate::editing::documents::WriteReport;
 
 /// How many times larger than the stored values their merge or view may be. A compact state, such as
 /// a bitmap, can have a much larger view.
@@ -189,7 +190,7 @@ impl SchemaCheck {
         };
         match definition.check_json_schema(&self.value) {
             Err(reason) if !is_no_worse() => ModuleResponse::Rejected(reason),
-            _ => ModuleResponse::Done { value: None, view: None },
+            _ => ModuleResponse::Done { value: None, view: None, report: None },
         }
     }
 }
@@ -210,7 +211,7 @@ pub struct Operation {
     pub edit_base: Option<EditBase>,
     pub dot: Dot,
     pub written_at_us: u64,
-    /// An id that is stable across retries, for modules that deduplicate operations.
+    /// An id that is stable across retries, for document types and modules that deduplicate operations.
     pub operation_id: Option<u64>,
 }
 
@@ -251,7 +252,12 @@ impl ResourceLimit {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ModuleResponse {
     /// The merged or updated value (`None` means deleted), and its rendered view if requested.
-    Done { value: Option<Bytes>, view: Option<RenderedView> },
+    Done {
+        value: Option<Bytes>,
+        view: Option<RenderedView>,
+        /// What a document type says about the operation, if anything.
+        report: Option<Box<WriteReport>>,
+    },
     /// The module declined to resolve the conflict.
     Unresolved,
     /// The module rejected the operation.

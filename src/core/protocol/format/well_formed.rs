@@ -66,6 +66,10 @@ fn is_response_well_formed(response: &Response) -> bool {
         Response::Absent { context } => context.as_ref().is_none_or(|c| c.is_well_formed()),
         Response::Written { context } => context.is_well_formed(),
         Response::Rejected(_) => true,
+        Response::Warned(response, _) => {
+            matches!(**response, Response::Value(_) | Response::Written { .. })
+                && is_response_well_formed(response)
+        }
         // Reject an explain response that is nested inside another one: no correct peer sends that.
         Response::Explained(explanation) => {
             !matches!(explanation.response, Response::Explained(_))

@@ -19,7 +19,8 @@ use super::envelope::Target;
 use super::kept_expiry::KeptExpiry;
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
 use super::validation;
-use crate::editing::{self, DocumentEdit, decimals, documents};
+use crate::editing::documents::{self, WARNINGS_MIN_VERSION, WriteReport, WriteWarning};
+use crate::editing::{self, DocumentEdit, decimals};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
@@ -115,7 +116,8 @@ impl<'a> Operation<'a> {
         };
         let document_base = |edit| {
             let incarnation = ItemIncarnation::of(&row.set, io.cluster_time_us());
-            documents::resolve_base(edit, context, incarnation, resolve).map(Some)
+            let limits = (max_actors, io.cluster.membership.common_format_version());
+            documents::resolve_base(edit, context, incarnation, limits, resolve).map(Some)
         };
         let (body, edit_base) = match self.kind {
             OperationKind::Apply { body, .. } if table.has_documents() => {
@@ -138,8 +140,9 @@ impl<'a> Operation<'a> {
         let change = self.expiry_change(io, &row.set, written_at_us, keeps_expiry);
         let expires = expires.map(|expiry| Expiry { change, ..expiry });
         let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
+        let needs_id = is_deduplicated_by_module || table.has_documents();
         let operation_id = (self.change.idempotency)
-            .filter(|_| is_deduplicated_by_module && !is_planted(PlantedBug::OperationIdsOmitted))
+            .filter(|_| needs_id && !is_planted(PlantedBug::OperationIdsOmitted))
             .map(IdempotencyRecord::operation_id);
         let call = ModuleRequest {
             operation: Some(effect::Operation {
@@ -176,11 +179,12 @@ impl<'a> Operation<'a> {
         running: RunningOperation,
         reply: ModuleResponse,
     ) -> Result<(PlannedOperation, Option<CheckStep>), Rejection> {
-        let (state, view) = match reply {
-            ModuleResponse::Done { value: Some(state), view }
+        let (state, view, report) = match reply {
+            ModuleResponse::Done { value: Some(state), view, report }
                 if view.is_some() || !self.needs_view() =>
             {
-                ((state, Arc::from(running.state_content_type)), view)
+                let report = report.map(|report| *report).unwrap_or_default();
+                ((state, Arc::from(running.state_content_type)), view, report)
             }
             reply => return Err(to_rejection(reply)),
         };
@@ -208,10 +212,13 @@ impl<'a> Operation<'a> {
         // A client that creates an item has missed none of its contents.
         let creates_item =
             |copy: &Context| (copy.is_empty() || is_absent_context(copy)) && row.set.is_absent();
+        let has_all = |copy: &Context| creates_item(copy) || report.is_copy_complete;
         let client_copy = self
             .client_copy()
-            .map(|copy| if creates_item(&copy) { row.set.context().clone() } else { copy });
+            .map(|copy| if has_all(&copy) { row.set.context().clone() } else { copy });
         let limits = io.cluster.context_limits(key);
+        let previous_context =
+            (table.has_documents() && client_copy.is_some()).then(|| row.set.context().clone());
         let row = match self.change.idempotency {
             Some(key) if is_deduplicated_by_module => {
                 plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, limits)
@@ -231,13 +238,30 @@ impl<'a> Operation<'a> {
                 written_at_us: Some(set.newest_us()),
                 conflicts: view.conflicts,
             }),
-            (None, Some(copy)) => Response::Written {
-                context: editing::context_after(copy, dot_and_timestamp, set.context()),
-            },
+            (None, Some(copy)) => {
+                let is_overstated = previous_context.is_some_and(|previous| {
+                    documents::overstates_copy(&copy, [&previous, set.context()], limits.max_actors)
+                });
+                let context = editing::context_after(copy, dot_and_timestamp, set.context());
+                Response::Written { context: if is_overstated { Context::new() } else { context } }
+            }
             (None, None) => Response::Written { context: set.context().clone() },
         };
+        let response = self.with_warnings(io, response, report);
         let applied_key = self.change.idempotency.map(|key| (key, dot_and_timestamp.1));
         Ok((PlannedOperation { row, applied_key, response }, first_check))
+    }
+
+    /// Adds the warnings that follow from a document type's report, once all members can decode them.
+    fn with_warnings(&self, io: &Io<'_>, response: Response, report: WriteReport) -> Response {
+        let is_put = matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document);
+        let is_sum_unsafe = report.changes_sum && is_put && self.change.idempotency.is_none();
+        let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
+        warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
+        if warnings.is_empty() || !io.cluster.membership.all_support_format(WARNINGS_MIN_VERSION) {
+            return response;
+        }
+        Response::Warned(Box::new(response), warnings)
     }
 
     /// Records the item's incarnation, if its table has them. Fails if the operation is for an earlier one.

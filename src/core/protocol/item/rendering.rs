@@ -175,7 +175,7 @@ pub(crate) fn module_request(
     set: &SiblingSet,
 ) -> ModuleRequest {
     let mut siblings = module_siblings(set);
-    expand_tombstones(table, &mut siblings);
+    expand_tombstones(table, set.context(), &mut siblings);
     ModuleRequest {
         digest: module.digest,
         table: table.name.clone(),
@@ -262,7 +262,7 @@ pub(crate) fn merged_response(
         ModuleResponse::Done { .. } if expires_at_us <= now_us => {
             return Response::Absent { context: Some(read_context(table, &set).after_expiry()) };
         }
-        ModuleResponse::Done { value: Some(value), view } => {
+        ModuleResponse::Done { value: Some(value), view, .. } => {
             let conflicts = view.as_ref().map_or(0, |view| view.conflicts);
             let (value, content_type) = match view {
                 Some(view) => (view.body, view.content_type),

@@ -346,7 +346,11 @@ fn request_merges_with_module_version_current_at_its_start() {
     for module_content in ["first", "second"] {
         let (job, request) = node.module_requests.pop_front().expect("a merge request");
         assert_eq!(request.digest, Digest::of(module_content.as_bytes()));
-        let reply = ModuleResponse::Done { value: Some(Bytes::from_static(b"folded")), view: None };
+        let reply = ModuleResponse::Done {
+            value: Some(Bytes::from_static(b"folded")),
+            view: None,
+            report: None,
+        };
         let cost = ModuleCost::default();
         node.step(Input::ModuleResult { job, reply, cost });
         let Some((_, Response::Value(response))) = node.responses.pop() else {

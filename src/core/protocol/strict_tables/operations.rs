@@ -84,11 +84,13 @@ pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
     let make_failure =
         |reason: &str| OperationResult::Failed(Rejection::ModuleFailed(reason.to_owned()));
     match reply {
-        ModuleResponse::Done { value: Some(state), view: Some(view) } => OperationResult::Item {
-            state: (state != view.body).then_some(state),
-            value: view.body,
-            content_type: view.content_type,
-        },
+        ModuleResponse::Done { value: Some(state), view: Some(view), .. } => {
+            OperationResult::Item {
+                state: (state != view.body).then_some(state),
+                value: view.body,
+                content_type: view.content_type,
+            }
+        }
         ModuleResponse::BadOperation { reason, fault: OperationFault::Unprocessable } => {
             OperationResult::Failed(Rejection::ValueRejected(reason))
         }

@@ -35,7 +35,7 @@ fn call(
         ..samples::merge(build.module.digest(), states.iter().zip(1..).map(sibling).collect())
     };
     match run_blocking(&build.sandbox, &request) {
-        ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+        ModuleResponse::Done { value: Some(state), view: Some(view), .. } => {
             (state, serde_json::from_slice(&view.body).expect("JSON"))
         }
         other => panic!("{other:?}"),

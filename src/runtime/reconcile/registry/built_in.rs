@@ -83,6 +83,11 @@ pub fn is_built_in(name: &str) -> bool {
 /// Returns whether a module is declared to render every state that its operations produce. The
 /// property tests of the built-in modules show that, whereas the law check can miss a rare state.
 pub(crate) fn renders_every_state(digest: Digest) -> bool {
+    is_built_in_digest(digest)
+}
+
+/// Returns whether a digest is that of a built-in module.
+pub(crate) fn is_built_in_digest(digest: Digest) -> bool {
     BUILT_IN_DIGESTS.contains(&digest)
 }
 

@@ -3,7 +3,7 @@
 //! Argument records borrow the host's bytes, so each value is copied only once, into the module's
 //! memory.
 
-use kinfold_protocol::editing::EditBase;
+use kinfold_protocol::editing::{self, EditBase};
 use kinfold_protocol::effect::ModuleSibling;
 use wasmtime::component::{ComponentType, Lift, Lower};
 
@@ -51,6 +51,8 @@ pub const LIMITS_INTERFACE: &str = "kinfold:reconciler/limits@1.0.0";
 
 /// The optional WIT interface of data types whose view is a JSON document.
 pub const DOCUMENT_INTERFACE: &str = "kinfold:reconciler/document@1.0.0";
+/// The optional WIT interface for writes to a document that have details.
+pub const DOCUMENT_DETAILS_INTERFACE: &str = "kinfold:reconciler/document-details@1.0.0";
 
 /// The unique id of a write: an actor and its sequence number.
 #[derive(ComponentType, Lower, Clone, Copy)]
@@ -136,13 +138,17 @@ pub struct ClientEdit<'a> {
 
 impl<'a> ClientEdit<'a> {
     pub fn new(body: &'a [u8], edit_base: &EditBase) -> Self {
-        ClientEdit { body, is_whole: edit_base.is_full_document, unseen: unseen_ranges(edit_base) }
+        ClientEdit {
+            body,
+            is_whole: edit_base.is_full_document,
+            unseen: to_ranges(&edit_base.unseen_writes),
+        }
     }
 }
 
-/// Converts the writes that a client has not seen to their WIT form.
-pub fn unseen_ranges(edit_base: &EditBase) -> Vec<DotRange> {
-    let ranges = edit_base.unseen_writes.iter().map(|range| DotRange {
+/// Converts ranges of writes.
+pub fn to_ranges(writes: &[editing::DotRange]) -> Vec<DotRange> {
+    let ranges = writes.iter().map(|range| DotRange {
         actor: range.actor.to_bytes().into(),
         first: range.first_counter,
         last: range.last_counter,

@@ -1,12 +1,12 @@
-//! Rust types for the WIT interface `document`, and their conversions.
+//! Rust types for the WIT interfaces `document` and `document-details`, and their conversions.
 
 use kinfold_protocol::editing::decimals;
-use kinfold_protocol::editing::documents::{BaseVersion, BodyFormat};
+use kinfold_protocol::editing::documents::{BaseVersion, BodyFormat, WriteReport};
 use kinfold_protocol::effect::{Operation, OperationFault};
 use kinfold_protocol::strict_tables::conversions::STRICT_ITEM_ACTOR;
 use wasmtime::component::{ComponentType, Lift, Lower};
 
-use super::abi::{Dot, DotRange, unseen_ranges};
+use super::abi::{Dot, DotRange, to_ranges};
 use super::failure::{CallError, to_single_line};
 
 #[derive(ComponentType, Lower, Clone, Copy)]
@@ -61,18 +61,66 @@ impl<'a> Request<'a> {
         };
         let base = edit.map_or(Base::Current, |edit| match edit.document.version {
             BaseVersion::Current => Base::Current,
-            BaseVersion::Read => Base::Read(unseen_ranges(edit)),
+            BaseVersion::Read => Base::Read(to_ranges(&edit.unseen_writes)),
             BaseVersion::Lost => Base::Lost,
         });
-        let document = edit.map(|edit| edit.document).unwrap_or_default();
+        let document = edit.map(|edit| &edit.document);
         Request {
             body,
             format,
             base,
-            incarnation: document.incarnation,
-            predates_deletion: document.predates_deletion,
+            incarnation: document.map_or(0, |document| document.incarnation),
+            predates_deletion: document.is_some_and(|document| document.predates_deletion),
             is_strict: operation.dot.actor == STRICT_ITEM_ACTOR,
         }
+    }
+}
+
+/// What `document-details` adds to a request.
+#[derive(ComponentType, Lower)]
+#[component(record)]
+pub struct Details {
+    #[component(name = "operation-id")]
+    operation_id: Option<u64>,
+    seen: Vec<DotRange>,
+    #[component(name = "is-truncated")]
+    is_truncated: bool,
+    #[component(name = "format-version")]
+    format_version: u32,
+}
+
+impl Details {
+    pub fn new(operation: &Operation) -> Self {
+        let document = operation.edit_base.as_ref().map(|edit| &edit.document);
+        Details {
+            operation_id: operation.operation_id,
+            seen: document.map_or_else(Vec::new, |document| to_ranges(&document.seen_writes)),
+            is_truncated: document.is_some_and(|document| document.is_truncated),
+            format_version: document.map_or(0, |document| document.format_version),
+        }
+    }
+}
+
+/// The result of a write with details.
+#[derive(ComponentType, Lift)]
+#[component(record)]
+pub struct Report {
+    state: Vec<u8>,
+    #[component(name = "kept-field")]
+    kept_field: Option<String>,
+    #[component(name = "changes-sum")]
+    changes_sum: bool,
+    #[component(name = "is-copy-complete")]
+    is_copy_complete: bool,
+}
+
+impl Report {
+    /// Returns the state, and the rest unless it says nothing.
+    pub fn split(self) -> (Vec<u8>, Option<Box<WriteReport>>) {
+        let Report { state, kept_field, changes_sum, is_copy_complete } = self;
+        let kept_field = kept_field.as_deref().map(to_single_line);
+        let report = WriteReport { kept_field, changes_sum, is_copy_complete };
+        (state, (report != WriteReport::default()).then(|| Box::new(report)))
     }
 }
 
@@ -117,4 +165,6 @@ pub struct View {
 
 pub type WriteParams<'a> = (Option<&'a [u8]>, Request<'a>, Dot<'a>, u64);
 pub type WriteResult = (Result<Vec<u8>, Failure>,);
+pub type DetailedParams<'a> = (Option<&'a [u8]>, Request<'a>, Details, Dot<'a>, u64);
+pub type DetailedResult = (Result<Report, Failure>,);
 pub type ReadResult = (Result<View, String>,);

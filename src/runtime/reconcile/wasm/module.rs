@@ -117,6 +117,8 @@ pub(super) struct DataTypeExports {
 #[derive(Clone, Copy)]
 pub(super) struct DocumentExports {
     pub write: ComponentExportIndex,
+    /// The function of `document-details` that replaces `write`.
+    pub detailed_write: Option<ComponentExportIndex>,
     pub read: ComponentExportIndex,
     pub conflicts: ComponentExportIndex,
 }
@@ -377,6 +379,11 @@ fn find_document_exports(
     Ok(Some(DocumentExports {
         write: interface
             .typed_func::<document_abi::WriteParams<'_>, document_abi::WriteResult>("write")?,
+        detailed_write: interface
+            .optional_func::<document_abi::DetailedParams<'_>, document_abi::DetailedResult>(
+                abi::DOCUMENT_DETAILS_INTERFACE,
+                "write",
+            )?,
         read: interface.typed_func::<abi::RenderParams<'_>, document_abi::ReadResult>("read")?,
         conflicts: interface.typed_func::<abi::RenderParams<'_>, abi::ApplyResult>("conflicts")?,
     }))

@@ -11,6 +11,11 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleTask};
 /// its view. A state also holds actors, operation ids and edit history, which clients can neither see
 /// nor remove.
 const METADATA_BYTES: u64 = 1 << 20;
+/// How many times larger than the table's limit a document's state may be. A digit in an array takes two
+/// bytes of the view, and up to this many times as much with the stamp of its edit.
+const DOCUMENT_EXPANSION: u64 = 12;
+/// The limit of that expansion: the state of a table with the highest `max_value_bytes`.
+const MAX_EXPANDED_BYTES: u64 = (16 << 20) + METADATA_BYTES;
 
 /// The limits for one request, in bytes.
 pub(super) struct OutputLimits {
@@ -21,9 +26,11 @@ pub(super) struct OutputLimits {
 }
 
 impl OutputLimits {
-    pub fn new(request: &ModuleRequest, kind: ModuleKind) -> Self {
+    pub fn new(request: &ModuleRequest, kind: ModuleKind, is_document: bool) -> Self {
         let view = request.max_output_bytes;
         let state = view.saturating_add(if kind.takes_operations() { METADATA_BYTES } else { 0 });
+        let expanded = view.saturating_mul(DOCUMENT_EXPANSION).min(MAX_EXPANDED_BYTES);
+        let state = if is_document { state.max(expanded) } else { state };
         // A write that merges plain values stores the result, so that must fit the table's limit.
         let is_plain_merge = request.task == ModuleTask::Merge && !kind.takes_operations();
         let call = if is_plain_merge { state } else { state.max(request.max_read_bytes()) };

@@ -134,15 +134,18 @@ fn execute_request(
     module: ConfiguredModule<'_>,
     request: &ModuleRequest,
 ) -> Result<ModuleResponse, CallError> {
-    let limits = OutputLimits::new(request, module.kind());
+    let is_document = module.exports.data_type.as_ref().is_some_and(|it| it.document.is_some());
+    let limits = OutputLimits::new(request, module.kind(), is_document);
     let call_context = CallContext::new(&request.table, &request.key, limits.call);
     if let ModuleTask::Validate(write) = &request.task {
         sandbox.validate(module, &call_context, write)?;
-        return Ok(ModuleResponse::Done { value: None, view: None });
+        return Ok(ModuleResponse::Done { value: None, view: None, report: None });
     }
     if let ModuleTask::Sync(call) = &request.task {
         return match sandbox.sync(module, call, limits.call) {
-            Ok(result) => Ok(ModuleResponse::Done { value: Some(result), view: None }),
+            Ok(result) => {
+                Ok(ModuleResponse::Done { value: Some(result), view: None, report: None })
+            }
             Err(CallError::Rejected(reason)) => {
                 Ok(bad_operation_response(reason, OperationFault::Malformed))
             }
@@ -175,13 +178,15 @@ fn execute_request(
         }
         state => state,
     };
-    let mut previous_state = None;
+    let (mut previous_state, mut report) = (None, None);
     if let Some(operation) = &request.operation {
         if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
             return Ok(bad_operation_response(reason.to_owned(), OperationFault::Malformed));
         }
-        match sandbox.apply(module, &call_context, state.as_deref(), operation) {
-            Ok(new_state) => previous_state = state.replace(new_state),
+        match sandbox.apply_with_report(module, &call_context, state.as_deref(), operation) {
+            Ok((new_state, new_report)) => {
+                (previous_state, report) = (state.replace(new_state), new_report)
+            }
             Err(CallError::BadOperation(fault, reason)) => {
                 // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
@@ -235,9 +240,12 @@ fn execute_request(
         }
     }
     let mut view = view.filter(|_| request.render);
-    let is_document = module.exports.data_type.as_ref().is_some_and(|it| it.document.is_some());
     if let Some(view) = view.as_mut().filter(|_| is_document && decimals::applies_to(request)) {
         view.content_type = decimals::VIEW_CONTENT_TYPE.into();
     }
-    Ok(ModuleResponse::Done { value: if updates_state { state } else { merged_state }, view })
+    Ok(ModuleResponse::Done {
+        value: if updates_state { state } else { merged_state },
+        view,
+        report,
+    })
 }

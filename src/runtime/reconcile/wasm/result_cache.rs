@@ -82,7 +82,7 @@ impl ResultCache {
 impl Entry {
     /// Copies a request and its result. Returns `None` if they must not be cached.
     fn new(request: &ModuleRequest, execution: &Execution) -> Option<Self> {
-        let ModuleResponse::Done { value, view } = &execution.reply else {
+        let ModuleResponse::Done { value, view, report: None } = &execution.reply else {
             return None;
         };
         if !is_cacheable(request) || execution.has_output {
@@ -106,7 +106,7 @@ impl Entry {
         for sibling in &mut request.siblings {
             sibling.version.value = copy(&sibling.version.value);
         }
-        let reply = ModuleResponse::Done { value: copy(value), view: view.clone() };
+        let reply = ModuleResponse::Done { value: copy(value), view: view.clone(), report: None };
         Some(Entry { request, execution: Execution { reply, ..*execution }, size_bytes })
     }
 }
@@ -119,7 +119,11 @@ mod tests {
     use crate::samples;
 
     fn result(value_bytes: usize) -> Execution {
-        let reply = ModuleResponse::Done { value: Some(vec![0; value_bytes].into()), view: None };
+        let reply = ModuleResponse::Done {
+            value: Some(vec![0; value_bytes].into()),
+            view: None,
+            report: None,
+        };
         Execution { reply, fuel: 1, has_output: false }
     }
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use kinfold_base::simulated;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::{Digest, ModuleOptions};
+use kinfold_protocol::editing::documents::WriteReport;
 use kinfold_protocol::effect::{
     ModuleSibling, Operation, OperationFault, RenderedView, SyncCall, ValidatedWrite,
 };
@@ -584,7 +585,17 @@ impl Sandbox {
         state: Option<&[u8]>,
         operation: &Operation,
     ) -> Result<Bytes, CallError> {
-        let module = module.into();
+        Ok(self.apply_with_report(module.into(), call_context, state, operation)?.0)
+    }
+
+    /// Like [`Self::apply`], but also returns what a document type says about the operation.
+    pub(super) fn apply_with_report(
+        &self,
+        module: ConfiguredModule<'_>,
+        call_context: &CallContext<'_>,
+        state: Option<&[u8]>,
+        operation: &Operation,
+    ) -> Result<(Bytes, Option<Box<WriteReport>>), CallError> {
         let exports = module.exports.data_type.as_ref();
         let exports = exports.ok_or_else(not_a_data_type_error)?;
         let actor = operation.dot.actor.to_bytes();
@@ -594,12 +605,21 @@ impl Sandbox {
         let input_bytes = state.map_or(0, <[u8]>::len) + body.len();
         let limits = self.limits.for_call(input_bytes, call_context.max_output_bytes);
         if let Some(document) = exports.document {
-            let params = (state, document_abi::Request::new(operation), dot, written_at);
-            let (state,): document_abi::WriteResult =
-                self.call(module, document.write, params, limits)?;
-            let state = state?;
+            let request = document_abi::Request::new(operation);
+            let (state, report) = if let Some(write) = document.detailed_write {
+                let params =
+                    (state, request, document_abi::Details::new(operation), dot, written_at);
+                let (report,): document_abi::DetailedResult =
+                    self.call(module, write, params, limits)?;
+                report?.split()
+            } else {
+                let params = (state, request, dot, written_at);
+                let (state,): document_abi::WriteResult =
+                    self.call(module, document.write, params, limits)?;
+                (state?, None)
+            };
             call_context.check_size(state.len())?;
-            return Ok(state.into());
+            return Ok((state.into(), report));
         }
         let rejection =
             |reason: &str| CallError::BadOperation(OperationFault::Other, to_single_line(reason));
@@ -626,7 +646,7 @@ impl Sandbox {
         };
         let state = state.map_err(|reason| rejection(&reason))?;
         call_context.check_size(state.len())?;
-        Ok(state.into())
+        Ok((state.into(), None))
     }
 
     /// Returns true if the module considers two values equivalent. Returns false if it does not

@@ -123,7 +123,11 @@ fn merge_with_misbehaving_module(workers: &WorkerPool, first_value: &str) -> Mod
 }
 
 fn success_response(value: &str) -> ModuleResponse {
-    ModuleResponse::Done { value: Some(Bytes::copy_from_slice(value.as_bytes())), view: None }
+    ModuleResponse::Done {
+        value: Some(Bytes::copy_from_slice(value.as_bytes())),
+        view: None,
+        report: None,
+    }
 }
 
 /// Returns the response for `reason`, with the advice for its limit.
@@ -160,7 +164,7 @@ fn assert_all_failure_modes(workers: &WorkerPool) {
     assert_eq!(merge("trap"), failure_response("trapped: unreachable"));
     assert_eq!(merge("error"), ModuleResponse::Rejected("refused: asked to fail".to_owned()));
     assert_eq!(merge("unresolved"), ModuleResponse::Unresolved);
-    let deleted_response = ModuleResponse::Done { value: None, view: None };
+    let deleted_response = ModuleResponse::Done { value: None, view: None, report: None };
     assert_eq!(merge("delete"), deleted_response);
     assert_eq!(merge("fine"), success_response("finex"));
 
@@ -256,7 +260,7 @@ fn merge_is_skipped_for_zero_or_one_sibling() {
         submit_and_wait(&workers, request(MISBEHAVING_MODULE, single_sibling)),
         success_response("trap")
     );
-    let empty_response = ModuleResponse::Done { value: None, view: None };
+    let empty_response = ModuleResponse::Done { value: None, view: None, report: None };
     assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![])), empty_response);
     let tombstone = vec![sibling(None, 1, 1, 1)];
     assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, tombstone)), empty_response);
@@ -416,7 +420,7 @@ fn lww_picks_latest_timestamp_then_greatest_dot() {
         success_response("greater dot")
     );
     let tombstone = sibling(None, 3, 2, 1);
-    let deleted_response = ModuleResponse::Done { value: None, view: None };
+    let deleted_response = ModuleResponse::Done { value: None, view: None, report: None };
     assert_eq!(merge(vec![new_sibling, tombstone]), deleted_response);
 }
 
@@ -452,7 +456,7 @@ fn apply_operation(
     module_request.operation = Some(operation);
     module_request.render = true;
     match submit_and_wait(workers, module_request) {
-        ModuleResponse::Done { value: Some(value), view: Some(view) } => (value, view),
+        ModuleResponse::Done { value: Some(value), view: Some(view), .. } => (value, view),
         other => panic!("{other:?}"),
     }
 }

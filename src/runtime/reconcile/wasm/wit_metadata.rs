@@ -21,7 +21,7 @@ use super::abi;
 const RECONCILER_WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// Each interface's export name prefix and its name in the WIT source.
-const INTERFACES: [(&str, &str); 15] = [
+const INTERFACES: [(&str, &str); 16] = [
     (abi::RECONCILE_INTERFACE, "reconcile"),
     (abi::SAMPLES_INTERFACE, "samples"),
     (abi::DATA_TYPE_INTERFACE, "data-type"),
@@ -37,6 +37,7 @@ const INTERFACES: [(&str, &str); 15] = [
     (abi::OPTIONS_INTERFACE, "options"),
     (abi::LIMITS_INTERFACE, "limits"),
     (abi::DOCUMENT_INTERFACE, "document"),
+    (abi::DOCUMENT_DETAILS_INTERFACE, "document-details"),
 ];
 
 /// The name prefix of custom sections that hold component type metadata.

@@ -20,7 +20,7 @@ pub fn operation_counted_twice(module_under_test: &ModuleUnderTest) -> Option<&B
             render: true,
             ..template
         }) {
-            ModuleResponse::Done { value, view: Some(view) } => Some((value, view.body)),
+            ModuleResponse::Done { value, view: Some(view), .. } => Some((value, view.body)),
             _ => None,
         }
     };

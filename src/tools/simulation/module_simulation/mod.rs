@@ -418,6 +418,7 @@ impl SimulationRound<'_> {
                     self.writes_rejected += u64::from(is_write);
                     continue;
                 }
+                Response::Warned(..) => unreachable!("no table has documents"),
                 Response::Explained(_) => unreachable!("clients never send explain requests"),
             }
             self.writes_acknowledged += u64::from(is_write);

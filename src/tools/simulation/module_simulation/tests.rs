@@ -62,6 +62,7 @@ fn reconciler_from_fn(
                 siblings => merge(siblings).map(Bytes::from),
             },
             view: None,
+            report: None,
         },
     )
 }
@@ -223,6 +224,7 @@ fn double_counting_counter_diverges() {
                     conflicts: 0,
                 }),
                 value: Some(state),
+                report: None,
             }
         });
     assert_diverges(&double_counting_module, &["order-free", "data-type"], 3);
@@ -246,6 +248,7 @@ fn merge_that_rejects_own_output_is_detected() {
                 _ => max_value.map(Bytes::from),
             },
             view: None,
+            report: None,
         }
     }));
     let (_, _, report) = find_counterexample(&module_under_test);

@@ -107,6 +107,7 @@ impl TranscriptRunner {
             Response::Siblings { set, .. } => self.format_sibling_set(set),
             Response::Absent { context: Some(_) } => "deleted".to_owned(),
             Response::Absent { context: None } => "absent".to_owned(),
+            Response::Warned(response, _) => self.format_response(response),
             Response::Explained(explanation) => self.format_response(&explanation.response),
             Response::Written { context } => format!("token {}", self.format_context(context)),
             Response::Rejected(Rejection::QuorumUnmet { needed, got, may_be_stored }) => {

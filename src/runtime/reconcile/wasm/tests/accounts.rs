@@ -27,7 +27,10 @@ fn validator_rejections_are_not_failures_but_traps_are() {
         run_blocking(&sandbox, &ModuleRequest::validate(module.digest(), "t".into(), key, write))
     };
     let funded = Some(r#"{"balance":5}"#);
-    assert_eq!(validate(None, funded), ModuleResponse::Done { value: None, view: None });
+    assert_eq!(
+        validate(None, funded),
+        ModuleResponse::Done { value: None, view: None, report: None }
+    );
     assert_eq!(
         validate(funded, None),
         ModuleResponse::Rejected("the account still holds 5".into())
@@ -65,7 +68,7 @@ fn state_is_migrated_before_apply_and_render() {
         (ModuleTask::Merge, withdrawal.clone(), r#"{"balance":3}"#, 3),
     ] {
         let response = run(old_state, task, operation);
-        let ModuleResponse::Done { value: Some(value), view: Some(view) } = response else {
+        let ModuleResponse::Done { value: Some(value), view: Some(view), .. } = response else {
             panic!("{response:?}");
         };
         assert_eq!(value, state);

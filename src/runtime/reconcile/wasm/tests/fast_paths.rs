@@ -125,10 +125,10 @@ fn operation_without_view_skips_rendering_only_for_built_in_modules() {
             let operation = Some(operation(r#"{"add":5}"#, 1));
             run(&workers, ModuleRequest { operation, render, ..request(counter, vec![]) })
         });
-        let ModuleResponse::Done { value, view: Some(_) } = rendered.reply else {
+        let ModuleResponse::Done { value, view: Some(_), .. } = rendered.reply else {
             panic!("{rendered:?}");
         };
-        assert_eq!(minimal.reply, ModuleResponse::Done { value, view: None });
+        assert_eq!(minimal.reply, ModuleResponse::Done { value, view: None, report: None });
         assert_eq!(minimal.fuel < rendered.fuel, skips_rendering);
     }
 }

@@ -47,7 +47,7 @@ fn steps_keep_the_last_write_at_any_position() {
         let request = request(module, (0..21).map(sibling).collect());
         let response = submit_and_wait(&workers, ModuleRequest { is_associative: true, ..request });
         let value = sibling(newest).version.value;
-        assert!(response == ModuleResponse::Done { value, view: None }, "{newest}");
+        assert!(response == ModuleResponse::Done { value, view: None, report: None }, "{newest}");
     }
 }
 

@@ -35,8 +35,10 @@ impl Document {
             ..request(self.module, siblings.collect())
         };
         match run_blocking(&self.sandbox, &request) {
-            ModuleResponse::Done { value: Some(state), view: None } if !self.render => Ok(state),
-            ModuleResponse::Done { value: Some(state), view: Some(view) } if self.render => {
+            ModuleResponse::Done { value: Some(state), view: None, .. } if !self.render => {
+                Ok(state)
+            }
+            ModuleResponse::Done { value: Some(state), view: Some(view), .. } if self.render => {
                 assert!(view.body == body.as_bytes(), "the view is the saved document");
                 Ok(state)
             }
