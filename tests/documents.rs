@@ -139,7 +139,7 @@ fn bad_writes_change_nothing_in_either_table_type() {
 }
 
 #[test]
-fn version_that_is_too_old_needs_a_merge_patch() {
+fn version_that_is_too_old_may_patch_only_unchanged_fields() {
     let (cluster, path) = (shared_cluster(), item_url("orders", "old"));
     let send = |request| cluster.client(0).send(request);
     send(put(&path, json!({"a": 0, "b": 0}))).assert_status(204);
@@ -147,6 +147,8 @@ fn version_that_is_too_old_needs_a_merge_patch() {
     let start = read(&cluster, &path);
     send(patch(&path, MERGE_PATCH, json!({"a": 1}))).assert_status(200);
     send(after(&start, put(&path, body(&start)))).assert_error(409, "version_too_old");
+    send(after(&start, patch(&path, MERGE_PATCH, json!({"a": 2}))))
+        .assert_error(409, "version_too_old");
     let patched = send(after(&start, patch(&path, MERGE_PATCH, json!({"b": 1}))));
     assert_eq!(body(&patched.assert_status(200)), json!({"a": 1, "b": 1}));
 }
@@ -182,6 +184,120 @@ fn edit_brings_a_deleted_document_back_unless_deletes_win() {
     cluster.client(1).get(&gone).assert_status(404);
     send(2, put(&gone, json!({"d": 1}))).assert_status(204);
     assert_eq!(body(&read(&cluster, &gone)), json!({"d": 1}));
+}
+
+#[test]
+fn write_based_on_a_deleted_document_spares_its_successor() {
+    let cluster = shared_cluster();
+    let send = |node: usize, request| cluster.client(node).send(request);
+    for (table, status, code) in [("players", 409, "version_too_old"), ("orders", 404, "not_found")]
+    {
+        let path = item_url(table, "succeeded");
+        send(0, put(&path, json!({"life": 0}))).assert_status(204);
+        for life in 1..=2 {
+            let old = read(&cluster, &path);
+            send(1, after(&old, Request::delete(&path))).assert_status(204);
+            send(2, after(&old, patch(&path, MERGE_PATCH, json!({"a": 1}))))
+                .assert_error(404, "not_found");
+            let created = send(2, put(&path, json!({"life": life}))).assert_status(204);
+            send(0, patch(&path, MERGE_PATCH, json!({"b": 1}))).assert_status(200);
+
+            let deleted = send(0, after(&old, Request::delete(&path))).assert_status(204);
+            assert!(
+                deleted.header("kinfold-warning").is_some_and(|it| it.starts_with("not_deleted"))
+            );
+            for request in [put(&path, json!({"a": 1})), patch(&path, MERGE_PATCH, json!({"a": 1}))]
+            {
+                send(1, after(&old, request)).assert_error(status, code);
+            }
+            // The old delete does not lock out the successor's clients either.
+            send(1, after(&created, put(&path, json!({"life": life, "c": 1})))).assert_status(204);
+            assert_eq!(
+                body(&read(&cluster, &path)),
+                json!({"life": life, "b": 1, "c": 1}),
+                "{table}"
+            );
+        }
+    }
+}
+
+#[test]
+fn increment_needs_no_read_in_either_table_type() {
+    let cluster = shared_cluster();
+    let increment = |path: &str, field: &str| {
+        patch(path, JSON_PATCH, json!([{"op": "incr", "path": field, "value": 0.1}]))
+    };
+    for table in ["players", "users"] {
+        let path = item_url(table, "incremented");
+        concurrently(0..9, |client| {
+            let key = format!("client-{client}");
+            let request = with_header(increment(&path, "/coins"), "idempotency-key", &key);
+            wait_for_response(200, || cluster.client(client % 3).send(request.clone()));
+        });
+        assert_eq!(read(&cluster, &path).text(), r#"{"coins":0.9}"#, "{table}");
+    }
+    let request = increment(&item_url("players", "incremented"), "/age");
+    let detail = cluster.client(0).send(request).assert_error(422, "value_refused");
+    assert!(detail.contains("\"sum\""), "{detail}");
+}
+
+#[test]
+fn appends_with_different_idempotency_keys_are_all_kept() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "rated"));
+    cluster.client(0).send(put(&path, json!({"ratings": [3]}))).assert_status(204);
+    let save = after(&read(&cluster, &path), put(&path, json!({"ratings": [3, 5]})));
+    for node in 0..3 {
+        cluster.client(node).send(save.clone()).assert_status(204);
+        for key in ["ada", "bob"] {
+            let reply =
+                cluster.client(node).send(with_header(save.clone(), "idempotency-key", key));
+            assert!(node > 0 || reply.status == 204, "{}", reply.text());
+        }
+    }
+    assert_eq!(body(&read(&cluster, &path)), json!({"ratings": [3, 5, 5, 5]}));
+}
+
+#[test]
+fn write_warns_if_a_field_was_kept_or_a_resend_would_count_twice() {
+    let cluster = shared_cluster();
+    // Each node is asked, so that some warnings come from another coordinator.
+    let warning = |node: usize, request| {
+        let reply = cluster.client(node % 3).send(request);
+        assert!(reply.status.is_success(), "{}", reply.text());
+        reply.header("kinfold-warning").unwrap_or_default().to_owned()
+    };
+    for table in ["players", "users"] {
+        let path = item_url(table, "warned");
+        assert_eq!(warning(0, put(&path, json!({"status": "paid"}))), "");
+        let entry =
+            json!({"table": table, "partition_key": "warned", "value": {"status": "placed"}});
+        let batch = Request::post("/v1/batch", json!({"requests": [{"put": entry}]}).to_string());
+        let backwards = [
+            put(&path, json!({"status": "placed"})),
+            patch(&path, MERGE_PATCH, json!({"status": "placed"})),
+            patch(
+                &path,
+                JSON_PATCH,
+                json!([{"op": "replace", "path": "/status", "value": "placed"}]),
+            ),
+            with_header(batch, "content-type", "application/json"),
+        ];
+        for (node, request) in backwards.into_iter().enumerate() {
+            let text = warning(node, request);
+            assert!(text.starts_with("not_changed: \"/status\""), "{table}: {text}");
+        }
+        assert_eq!(warning(1, patch(&path, MERGE_PATCH, json!({"status": "paid"}))), "");
+    }
+
+    let path = item_url("players", "resent");
+    assert_eq!(warning(0, put(&path, json!({"coins": 10}))), "");
+    let start = read(&cluster, &path);
+    let save = |document| after(&start, put(&path, document));
+    for node in 0..3 {
+        assert!(warning(node, save(json!({"coins": 15}))).starts_with("not_idempotent"));
+    }
+    assert_eq!(warning(0, save(json!({"coins": 10, "name": "Ada"}))), "");
+    assert_eq!(warning(0, with_header(save(json!({"coins": 15})), "idempotency-key", "k")), "");
 }
 
 #[test]
@@ -334,6 +450,25 @@ fn backups_and_copies_keep_documents_and_options() {
             "{table}"
         );
     }
+}
+
+#[test]
+fn restore_reports_a_field_that_cannot_move_backwards() {
+    let (cluster, dir) = (shared_cluster(), tempfile::tempdir().unwrap());
+    let (client, path) = (cluster.client(0), item_url("shipments", "k"));
+    let options = json!({"fields": {"/status": {"order": ["placed", "paid"]}}});
+    client.create_table("shipments", json!({"reconciler": "json", "reconciler_options": options}));
+    client.send(put(&path, json!({"status": "placed", "n": 1}))).assert_status(204);
+    let file = dir.path().join("backup.db").display().to_string();
+    cluster.nodes[0].cli(&["backup", &file, "--table", "shipments"]).assert_exit_code(0);
+    client.send(put(&path, json!({"status": "paid", "n": 2}))).assert_status(204);
+
+    let restore =
+        ["restore", &file, "--table", "shipments", "--key", "k", "--into", "shipments", "--json"];
+    let item = &cluster.nodes[0].cli(&restore).json()["items"][0];
+    assert_eq!(item["keeps_later_changes"], true, "{item}");
+    assert!(item["done"].as_str().unwrap().contains("\"/status\" keeps its value"), "{item}");
+    assert_eq!(body(&read(&cluster, &path)), json!({"status": "paid", "n": 1}));
 }
 
 #[test]

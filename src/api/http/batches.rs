@@ -344,13 +344,13 @@ async fn execute_chunk(
     let result =
         to_execute.iter().zip(needs_read).map(|(entry, needs_read)| match &entry.node_request {
             NodeRequest::Eventual(_) => next_eventual(needs_read).map(|result| {
+                let (mut result, warnings) = result.split_warnings();
                 let is_own_write = entry.kind != EntryKind::Operation
                     && matches!(result, NodeResponse::Written { .. });
-                if entry.may_read_value || is_own_write {
-                    EntryResult::Eventual(result)
-                } else {
-                    EntryResult::Eventual(items::without_view(result))
+                if !entry.may_read_value && !is_own_write {
+                    result = items::without_view(result);
                 }
+                EntryResult::Eventual(result.with_warnings(warnings))
             }),
             NodeRequest::Strict(_, precondition) => strict.next().map(|result| {
                 if entry.may_read_value {

@@ -223,6 +223,11 @@ pub enum Response {
 }
 
 impl Response {
+    /// Adds warnings, if there are any, to the response to a successful write.
+    pub fn with_warnings(self, warnings: Vec<WriteWarning>) -> Response {
+        if warnings.is_empty() { self } else { Response::Warned(Box::new(self), warnings) }
+    }
+
     /// Separates a response from its warnings.
     pub fn split_warnings(self) -> (Response, Vec<WriteWarning>) {
         match self {

@@ -418,6 +418,16 @@ mod tests {
     }
 
     #[test]
+    fn key_policy_needs_release_0_8() {
+        for (policy, version) in [(json!({"order": [1]}), 9), (json!({"key": "sku"}), 10)] {
+            let options = json!({"fields": {"/a": policy}});
+            let definition =
+                parse(json!({"reconciler": "json", "reconciler_options": options})).unwrap();
+            assert_eq!(definition.required_format(), Some(("reconciler_options".into(), version)));
+        }
+    }
+
+    #[test]
     fn validation_settings_need_release_0_4() {
         for (key, value) in [
             ("json_schema", json!({"const": null})),

@@ -36,7 +36,7 @@ pub fn removes_observed_contents(table: &Table) -> bool {
 
 /// Returns the media type of a tombstone that supersedes the writes in `context`.
 pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context) -> Arc<str> {
-    if table.has_documents() && !context.is_empty() {
+    if table.has_documents() {
         return ItemIncarnation::recorded_in(context).tombstone_media_type().into();
     }
     if !removes_observed_contents(table)

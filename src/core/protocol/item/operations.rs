@@ -247,21 +247,19 @@ impl<'a> Operation<'a> {
             }
             (None, None) => Response::Written { context: set.context().clone() },
         };
-        let response = self.with_warnings(io, response, report);
+        let response = response.with_warnings(self.warnings(io, report));
         let applied_key = self.change.idempotency.map(|key| (key, dot_and_timestamp.1));
         Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
 
-    /// Adds the warnings that follow from a document type's report, once all members can decode them.
-    fn with_warnings(&self, io: &Io<'_>, response: Response, report: WriteReport) -> Response {
+    /// Returns the warnings that follow from a document type's report, once all members can decode them.
+    fn warnings(&self, io: &Io<'_>, report: WriteReport) -> Vec<WriteWarning> {
         let is_put = matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document);
         let is_sum_unsafe = report.changes_sum && is_put && self.change.idempotency.is_none();
         let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
         warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
-        if warnings.is_empty() || !io.cluster.membership.all_support_format(WARNINGS_MIN_VERSION) {
-            return response;
-        }
-        Response::Warned(Box::new(response), warnings)
+        warnings.retain(|_| io.cluster.membership.all_support_format(WARNINGS_MIN_VERSION));
+        warnings
     }
 
     /// Records the item's incarnation, if its table has them. Fails if the operation is for an earlier one.

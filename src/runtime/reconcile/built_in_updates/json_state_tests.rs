@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kinfold_causality::siblings::Version;
+use kinfold_laws::SampleRng;
 use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
@@ -102,4 +103,45 @@ fn latest_build_continues_the_states_of_the_released_one() {
     expected["coins"] = json!(10.5);
     assert_eq!(view, expected);
     assert_eq!(call(&released, &[&edited], ModuleTask::Merge, None).1, expected);
+}
+
+#[test]
+fn both_builds_take_turns_and_agree() {
+    let builds = [Build::first_released("json"), Build::latest("json")];
+    let rng = &mut SampleRng::new(1);
+    for _ in 0..20 {
+        let mut document = json!({"bio": "a", "coins": 1, "rows": [], "seats": [1, 2, 3]});
+        let (mut state, _) = save(&builds[0], &[], 1, &[], &document);
+        for node in 2..20 {
+            let before = document.clone();
+            let name = *rng.pick(&["rows", "seats"]);
+            let element = match name {
+                "rows" => {
+                    json!({(*rng.pick(&["_id", "id", "name"])): format!("n{node}"), "note": null})
+                }
+                _ => json!(node),
+            };
+            let array = document[name].as_array_mut().expect("an array");
+            let index = rng.below(array.len() + 1);
+            match rng.below(5) {
+                0 if index < array.len() => drop(array.remove(index)),
+                1 if index < array.len() => array[index] = element,
+                2 if index < array.len() => array.swap(0, index),
+                _ => array.insert(index, element),
+            }
+            for (field, value) in [("bio", json!(format!("a {node}"))), ("coins", json!(node))] {
+                document[field] = value;
+                if rng.below(4) == 0 {
+                    document.as_object_mut().expect("an object").remove(field);
+                }
+            }
+            (state, _) = save(&builds[rng.below(2)], &[&state], node, &[], &document);
+            for build in &builds {
+                assert_eq!(call(build, &[&state], ModuleTask::Merge, None).1, document);
+                assert_eq!(call(build, &[&state], ModuleTask::Conflicts, None).1, json!([]));
+            }
+            // The latest build restores a version, whichever build has logged the edit after it.
+            assert_eq!(save(&builds[1], &[&state], 100, &[node], &before).1, document);
+        }
+    }
 }

@@ -345,6 +345,16 @@ fn large_items_back_off_without_quarantining_the_module() {
 }
 
 #[test]
+fn built_in_module_is_never_quarantined() {
+    let mut fixture = Fixture::default();
+    let digest = Digest::of(crate::registry::built_ins()[0].1);
+    for key in 0..WINDOW_ITEMS {
+        let request = ModuleRequest { digest, ..merge_request("m", &key.to_string(), &[1, 2]) };
+        assert!(!is_short_circuited(&fixture.submit(&request, OUT_OF_FUEL)));
+    }
+}
+
+#[test]
 fn oversized_merges_of_writes_do_not_block_reads() {
     let mut fixture = Fixture::default();
     let read = merge_request("m", "k", &[1, 2]);

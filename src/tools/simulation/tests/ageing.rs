@@ -13,7 +13,7 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::effect::{Input, StoreRequest};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::item_cluster::{self, KEY, MODULES, execute, final_value, operation, put};
 use crate::client_requests::put_text;
@@ -23,7 +23,7 @@ use crate::{NORMAL_REPAIR, SimSettings, Simulation};
 
 const TABLE: &str = "aged";
 const PLAIN: &str = "none";
-const KINDS: [&str; 10] = [
+const KINDS: [&str; 11] = [
     PLAIN,
     "lww",
     "cart-union",
@@ -34,6 +34,7 @@ const KINDS: [&str; 10] = [
     "text",
     "list",
     "yjs",
+    "json",
 ];
 const MAX_TOKEN_CHARS: usize = 2_000;
 /// More restarts than a context has actors, so that an idle node's actor is truncated.
@@ -43,6 +44,9 @@ const STATE_BYTES_PER_ACTOR: usize = 24;
 
 /// The size of the tombstones that one save leaves in a text or list. Merges need them as positions.
 const HISTORY_BYTES_PER_EDIT: u64 = 32;
+/// The number of edits in a document's log, and the size of one of this test's.
+const LOGGED_EDITS: u64 = 1_000;
+const LOG_BYTES_PER_EDIT: u64 = 2_000;
 
 /// The largest sizes during some period.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,6 +68,19 @@ struct AgedItem {
     chained_context: Context,
     actors: BTreeSet<Actor>,
     largest: Sizes,
+}
+
+/// Returns a PUT of a client's copy.
+fn save(copy: &Value, client_context: Context) -> ItemOperation {
+    let (body, is_full_document, minimal_response) = (copy.to_string().into(), true, true);
+    ItemOperation::Edit(DocumentEdit { body, is_full_document, client_context, minimal_response })
+}
+
+/// Returns a version of a document, in which fields and elements come and go.
+fn document(number: u64) -> Value {
+    let (field, rows) =
+        (format!("field{}", number % 7), [number - 1, number].map(|id| json!({"_id": id})));
+    json!({"revision": number, field: true, "rows": rows})
 }
 
 /// Encodes a Yjs update in which `client` replaces its only character.
@@ -93,6 +110,9 @@ impl AgedItem {
         if kind != PLAIN {
             table["reconciler"] = kind.into();
         }
+        if kind == "json" {
+            table["reconciler_options"] = json!({"fields": {"/revision": "sum"}});
+        }
         let sim = item_cluster::start(seed, settings, &[(TABLE, table)]);
         let (_, key) = sim.locate_item(TABLE, KEY).unwrap();
         let mut item = AgedItem {
@@ -110,7 +130,7 @@ impl AgedItem {
     }
 
     fn is_editable(&self) -> bool {
-        matches!(self.kind, "text" | "list")
+        matches!(self.kind, "text" | "list" | "json")
     }
 
     fn wait_until_stable(&mut self) {
@@ -144,13 +164,16 @@ impl AgedItem {
     /// Sends a request, and repeats it while the node is not ready.
     fn request(&mut self, node: usize, number: u64, operation: ItemOperation) -> Response {
         // With an idempotency key, the first primary would coordinate all operations of some types.
-        let has_key = !matches!(self.kind, "text" | "list" | "yjs") || number.is_multiple_of(8);
+        let has_key =
+            !matches!(self.kind, "text" | "list" | "yjs" | "json") || number.is_multiple_of(8);
         let customize = |request: ItemRequest| ItemRequest {
             idempotency: request.idempotency.filter(|_| has_key),
             ..request
         };
         for _ in 0..20 {
-            match execute(&mut self.sim, (node, TABLE), (number, operation.clone()), customize) {
+            let response =
+                execute(&mut self.sim, (node, TABLE), (number, operation.clone()), customize);
+            match response.split_warnings().0 {
                 Response::Rejected(Rejection::NotReady(_) | Rejection::QuorumUnmet { .. }) => {
                     self.sim.run(500)
                 }
@@ -178,13 +201,8 @@ impl AgedItem {
             "cart-union" => {
                 return put_text(client_context, json!({"fig": number}).to_string().into());
             }
-            "text" | "list" => {
-                let body = json!(["revision", number]).to_string().into();
-                let (is_full_document, minimal_response) = (true, true);
-                let edit =
-                    DocumentEdit { body, is_full_document, client_context, minimal_response };
-                return ItemOperation::Edit(edit);
-            }
+            "text" | "list" => return save(&json!(["revision", number]), client_context),
+            "json" => return save(&document(number), client_context),
             "yjs" => {
                 let operation = yjs_update(self.deleted_at, number - self.deleted_at - 1).into();
                 return ItemOperation::ApplyOperation {
@@ -309,7 +327,10 @@ fn sizes_level_off(writes: u64, cycles: u64) {
         println!("{kind}: {} writes by {actors} actors: {early:?}, then {late:?}", item.writes);
         assert!(actors as u64 <= cycles * (RESTARTS_PER_CYCLE + 8), "{kind}: {actors} actors");
         assert!(late.metadata_bytes <= early.metadata_bytes * 11 / 10, "{kind}");
-        let history_bytes = if item.is_editable() {
+        let history_bytes = if kind == "json" {
+            // The log of a document stops growing, once it is full.
+            LOG_BYTES_PER_EDIT * (item.writes.min(LOGGED_EDITS) - early_writes.min(LOGGED_EDITS))
+        } else if item.is_editable() {
             HISTORY_BYTES_PER_EDIT * (item.writes - early_writes)
         } else {
             0
@@ -321,6 +342,7 @@ fn sizes_level_off(writes: u64, cycles: u64) {
         match kind {
             "pn-counter" => assert_eq!(value, (item.writes - item.deleted_at).to_string()),
             "text" | "list" => assert_eq!(value, json!(["revision", item.writes]).to_string()),
+            "json" => assert_eq!(value.parse::<Value>().unwrap(), document(item.writes)),
             PLAIN | "lww" => assert_eq!(value, item.writes.to_string()),
             _ => {}
         }
@@ -337,6 +359,42 @@ fn sizes_level_off_over_100_000_writes_to_all_kinds() {
 #[ignore = "long tier"]
 fn sizes_level_off_over_100_000_writes_to_each_kind() {
     sizes_level_off(100_000, 16);
+}
+
+#[test]
+fn context_of_a_put_without_one_works_at_any_age() {
+    let mut item = AgedItem::new("json", 0);
+    let put = |item: &mut AgedItem, node, copy: Value, context| {
+        item.writes += 1;
+        match item.request(node, item.writes, save(&copy, context)) {
+            Response::Written { context } => {
+                item.issue(&token::encode_for_read(&item.key, &context))
+            }
+            other => panic!("{copy}: {other:?}"),
+        }
+    };
+    put(&mut item, 0, json!({"other": 1}), Context::new());
+    for restart in 0..RESTARTS_PER_CYCLE {
+        for node in item.sim.members() {
+            item.sim.crash(node);
+            item.sim.start(node);
+        }
+        item.wait_until_stable();
+        let node = item.sim.rng.choose(&item.sim.members());
+        let mut copy = json!({"revision": restart, "starting": true});
+        // A PUT with all fields, or one that must leave the other field alone.
+        if item.sim.rng.choose(&[true, false]) {
+            copy["other"] = json!(1);
+        }
+        let context = put(&mut item, node, copy.clone(), Context::new());
+        copy.as_object_mut().unwrap().remove("starting");
+        copy["revision"] = json!(restart + 100);
+        put(&mut item, node, copy, context);
+        let expected = json!({"other": 1, "revision": restart + 100});
+        assert_eq!(final_value(&mut item.sim, TABLE), expected.to_string());
+    }
+    item.measure();
+    assert!(item.actors.len() >= 20, "the item's context has dropped no actor");
 }
 
 #[test]

@@ -73,6 +73,18 @@ fn version_works_until_its_edits_have_replaced_too_much() {
 }
 
 #[test]
+fn only_the_newest_losing_replacements_stay() {
+    let mut replica = Replica::with("[{}]");
+    let seen = replica.context.clone();
+    for value in 0..150 {
+        let patch = json!([{"op": "replace", "path": "/0", "value": [value]}]);
+        replica.write(Format::JsonPatch, &patch.to_string(), Some(&seen)).unwrap();
+    }
+    let values = Vec::from_iter((49..150).rev().map(|value| [value]));
+    assert_eq!(replica.conflicts(), json!([{"path": "/0", "values": values}]));
+}
+
+#[test]
 fn only_the_newest_losing_values_stay() {
     let mut replica = Replica::with("{}");
     let seen = replica.context.clone();

@@ -1,11 +1,13 @@
 //! Tests the type `json` as nodes and clients use it.
 
+mod arrays;
 mod growth;
 mod histories;
 mod intent;
 mod merges;
 mod patches;
 mod replica;
+mod rewrites;
 
 use kinfold_document::{Document, Json};
 use kinfold_reconciler::{

@@ -8,15 +8,20 @@ use serde_json::{Value, json};
 
 use crate::replica::{Doc, Replica, parse, set_fields};
 
-/// Two clients read `base`, and save `first` and then `second`: through one replica, and through two.
+/// Two clients read `base`, and send `first` and then `second`, each a document or a JSON Patch: through
+/// one replica, and through two.
 #[track_caller]
-fn check([base, first, second]: [&str; 3], expected: &str, conflicts: &str) -> Replica {
+pub fn check([base, first, second]: [&str; 3], expected: &str, conflicts: &str) -> Replica {
     let mut one = Replica::with(base);
     let (seen, mut other) = (one.context.clone(), one.fork(2));
-    one.put(first, &seen);
+    let send = |replica: &mut Replica, body: &str| {
+        let format = if body.starts_with(r#"[{"op":"#) { Format::JsonPatch } else { Format::Whole };
+        replica.write(format, body, Some(&seen)).unwrap();
+    };
+    send(&mut one, first);
     let (mut same, mut reversed) = (one.clone(), one.clone());
-    same.put(second, &seen);
-    other.put(second, &seen);
+    send(&mut same, second);
+    send(&mut other, second);
     reversed.receive(&other);
     other.receive(&one);
     for (replica, way) in
@@ -62,6 +67,41 @@ fn change_wins_over_the_removal_of_its_field() {
     let conflicts = r#"[{"path":"/a","removed":1,"values":[2,null]}]"#;
     check([r#"{"a":1}"#, r#"{"a":2}"#, "{}"], r#"{"a":2}"#, conflicts);
     check([r#"{"a":1}"#, "{}", r#"{"a":2}"#], r#"{"a":2}"#, conflicts);
+}
+
+#[test]
+fn null_that_replaced_nothing_loses() {
+    let documents = [r#"{"a":1,"b":null}"#, r#"{"a":null,"b":{"c":1}}"#];
+    check(["{}", documents[0], documents[1]], r#"{"a":1,"b":{"c":1}}"#, "[]");
+    let [first, second] = documents.map(|document| format!(r#"{{"o":{document}}}"#));
+    check(["{}", &first, &second], r#"{"o":{"a":1,"b":{"c":1}}}"#, "[]");
+    check([r#"{"o":{}}"#, "{}", r#"{"o":{"a":null}}"#], "{}", "[]");
+    let cleared = r#"{"a":null}"#;
+    check([r#"{"a":1}"#, r#"{"a":2}"#, cleared], cleared, r#"[{"path":"/a","values":[null,2]}]"#);
+
+    set_fields(r#"{"/a":"sum","/b":{"order":[1,2]}}"#);
+    check(["{}", r#"{"a":5,"b":1}"#, r#"{"a":null,"b":null}"#], r#"{"a":5,"b":1}"#, "[]");
+}
+
+#[test]
+fn sum_rounds_floating_point_residue() {
+    set_fields(r#"{"/n":"sum"}"#);
+    for (saved, read) in [
+        ("-3.552713678800501e-15", "-3.553e-15"),
+        ("0.30000000000000004", "0.30000000000000004"),
+        ("0.0000000000000000005", "1e-18"),
+        ("-1e-300", "0"),
+        ("9999999999999999999.0000000000000000004", "9999999999999999999"),
+    ] {
+        let mut replica = Replica::with(r#"{"n":10}"#);
+        replica.save(&format!(r#"{{"n":{saved}}}"#));
+        assert_eq!(replica.json(), parse(&format!(r#"{{"n":{read}}}"#)), "{saved}");
+    }
+    for number in ["1e19", "-1e300", "9999999999999999999.9999999999999999995"] {
+        let result =
+            Replica::with("{}").write(Format::Patch, &format!(r#"{{"n":{number}}}"#), None);
+        assert!(matches!(result, Err(WriteError::Unprocessable(_))), "{number}");
+    }
 }
 
 #[test]
@@ -149,6 +189,7 @@ fn later_write_may_lower_a_maximum_but_not_an_order() {
     let mut replica = Replica::with(r#"{"m":9,"o":"b"}"#);
     replica.save(r#"{"m":1,"o":"a"}"#);
     assert_eq!(replica.json(), json!({"m": 1, "o": "b"}));
+    assert_eq!(replica.report.kept_field.as_deref(), Some("/o"));
     for (patch, path) in [(r#"{"o":"z"}"#, "/o"), (r#"{"n":"1"}"#, "/n")] {
         let error = replica.write(Format::Patch, patch, None).unwrap_err();
         assert!(
@@ -237,6 +278,7 @@ fn bad_options_name_their_place() {
         (r#"{"fields":{"coins":"sum"}}"#, "\"coins\": a JSON Pointer starts with /"),
         (r#"{"fields":{"/a":"add"}}"#, "\"/a\": \"add\" is no policy"),
         (r#"{"fields":{"/a":{"order":[1,1]}}}"#, "each once"),
+        (r#"{"fields":{"/a":{"key":"/sku"}}}"#, "the name of one field"),
         (r#"{"on_delete":1}"#, "on_delete is 1"),
         (r#"{"field":{}}"#, "unknown key \"field\""),
     ] {

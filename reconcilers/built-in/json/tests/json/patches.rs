@@ -54,6 +54,35 @@ fn json_patch_has_all_six_operations() {
 }
 
 #[test]
+fn increment_is_exact_and_needs_a_sum() {
+    crate::replica::set_fields(r#"{"/n":"sum","/l/*":"sum","/o/n":"sum"}"#);
+    let increment =
+        |path: &str, value: &str| format!(r#"{{"op":"incr","path":"{path}","value":{value}}}"#);
+    let mut one = Replica::with(r#"{"l":[1],"x":1}"#);
+    let mut other = one.fork(2);
+    let operations =
+        [increment("/n", "0.1"), increment("/n", "9007199254740993"), increment("/l/0", "-3")];
+    for replica in [&mut one, &mut other] {
+        replica.patch(&format!("[{}]", operations.join(",")));
+    }
+    one.receive(&other);
+    assert_eq!(one.text(), r#"{"l":[-5],"n":18014398509481986.2,"x":1}"#);
+
+    for (path, value, expected) in [
+        ("/x", "1", "needs the policy \"sum\""),
+        ("/n", "1e-19", "at most 18 decimals"),
+        ("/n", "9999999999999999999", "below 10^19"),
+        ("/n", "\"1\"", "must be a number"),
+        ("/l/1", "1", "is not in an object"),
+        ("/o/n", "1", "is not in an object"),
+    ] {
+        let error =
+            one.write(Format::Patch, &format!("[{}]", increment(path, value)), None).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn indexes_refer_to_the_clients_version() {
     let mut replica = Replica::with(r#"["a","b"]"#);
     let seen = replica.context.clone();

@@ -3,6 +3,7 @@
 
 use kinfold_causality::context::Context;
 use kinfold_causality::idempotency::IdempotencyStatus;
+use kinfold_causality::incarnation::INCARNATION_ACTOR;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Ack, Next, SharedState, Stage, Write};
@@ -122,7 +123,11 @@ impl Write {
             Some(context)
                 if !set.is_absent() && editing::has_unseen_writes(context, set.context()) =>
             {
-                *context = Context::new();
+                // Keep only the incarnation. A client whose context lists nothing means the current one.
+                let read = if context.is_empty() { set.context() } else { &*context };
+                let mut incarnation = read.clone();
+                incarnation.retain(|actor| actor == INCARNATION_ACTOR);
+                *context = incarnation;
             }
             Some(_) => {}
             // A retry must not remove the writes made since its first attempt.

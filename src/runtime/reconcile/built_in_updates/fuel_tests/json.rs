@@ -26,32 +26,29 @@ const NUMBERS: Shape = |count, changed| {
     format!("[{}]", list(count, |n| (100_000 + n * usize::from(n != changed)).to_string()))
 };
 
+/// Applies an operation to the merge of `states`, or reads that. Returns the state and the fuel.
+fn run(build: &Build, states: &[&Bytes], operation: Option<Operation>) -> (Bytes, u64) {
+    let sibling = |(state, node): (&&Bytes, u64)| ModuleSibling {
+        dot: super::operation("", node, 1, None).dot,
+        version: kinfold_causality::siblings::Version::new(Some((*state).clone()), "".into(), 1),
+    };
+    let siblings = states.iter().zip(1..).map(sibling).collect();
+    let request = ModuleRequest {
+        render: operation.is_none(),
+        operation,
+        max_output_bytes: 1 << 20,
+        ..samples::merge(build.module.digest(), siblings)
+    };
+    let before = thread_fuel_consumed();
+    match run_blocking(&build.sandbox, &request) {
+        ModuleResponse::Done { value: Some(state), .. } => (state, thread_fuel_consumed() - before),
+        other => panic!("{} bytes: {other:?}", request.input_bytes()),
+    }
+}
+
 /// Returns the fuel of a save, of a save by a client that has not seen it, and of a read of siblings.
 fn measure(build: &Build, shape: Shape, count: usize) -> [u64; 3] {
-    let run = |states: &[&Bytes], operation: Option<Operation>| {
-        let sibling = |(state, node): (&&Bytes, u64)| ModuleSibling {
-            dot: super::operation("", node, 1, None).dot,
-            version: kinfold_causality::siblings::Version::new(
-                Some((*state).clone()),
-                "".into(),
-                1,
-            ),
-        };
-        let siblings = states.iter().zip(1..).map(sibling).collect();
-        let request = ModuleRequest {
-            render: operation.is_none(),
-            operation,
-            max_output_bytes: 1 << 20,
-            ..samples::merge(build.module.digest(), siblings)
-        };
-        let before = thread_fuel_consumed();
-        match run_blocking(&build.sandbox, &request) {
-            ModuleResponse::Done { value: Some(state), .. } => {
-                (state, thread_fuel_consumed() - before)
-            }
-            other => panic!("{count} parts: {other:?}"),
-        }
-    };
+    let run = |states: &[&Bytes], operation| run(build, states, operation);
     let save = |node, changed, unseen_writes| {
         let base = EditBase { is_full_document: true, unseen_writes, ..EditBase::default() };
         Some(Operation {
@@ -82,5 +79,36 @@ fn fuel_is_linear_up_to_the_default_size_limit() {
         // Above half of the size limit, a write also renders its state, so compare two such sizes.
         let is_linear = large.iter().zip(full).all(|(large, full)| full * 6 < large * 11);
         assert!(is_linear, "{large:?}, {full:?}");
+    }
+}
+
+/// Returns a map of one-digit tiles, of which every `stride`-th has changed.
+fn tiles(count: usize, stride: usize) -> String {
+    format!("[{}]", list(count, |n| ((n * n + usize::from(n % stride == 1)) % 7).to_string()))
+}
+
+#[test]
+#[ignore = "full tier"]
+fn documents_of_the_smallest_values_can_be_edited_at_any_size() {
+    let build = Build::latest("json");
+    let write = |states: &[&Bytes], node, body: &str, is_full_document, unseen: &[u64]| {
+        let range = |node: &u64| DotRange {
+            actor: operation("", *node, 1, None).dot.actor,
+            first_counter: 1,
+            last_counter: 1,
+        };
+        let unseen_writes = unseen.iter().map(range).collect();
+        let edit_base = Some(EditBase { is_full_document, unseen_writes, ..EditBase::default() });
+        let operation = Operation { edit_base, ..operation(body, node, 1, None) };
+        run(&build, states, Some(operation)).0
+    };
+    // The memory limit per input byte is lowest for 64 KiB, and the host's limit matters at 1 MiB.
+    for count in [32_000, 520_000] {
+        let created = write(&[], 1, &tiles(count, 1), true, &[]);
+        let patch = |index| format!(r#"[{{"op":"replace","path":"/{index}","value":9}}]"#);
+        let patched = write(&[&created], 2, &patch(5), false, &[]);
+        write(&[&patched], 3, &patch(count - 1), false, &[2]);
+        let repainted = write(&[&created], 4, &tiles(count, 2), true, &[]);
+        write(&[&patched, &repainted], 5, "[]", true, &[4]);
     }
 }

@@ -1,0 +1,123 @@
+//! Which element of an array a change applies to.
+
+use kinfold_reconciler::document::{Details, Format};
+use serde_json::json;
+
+use crate::merges::check;
+use crate::replica::{Replica, details, set_fields};
+
+#[test]
+fn edit_follows_an_element_with_a_key() {
+    set_fields(r#"{"/lines":{"key":"sku"},"/lines/*/n":"sum"}"#);
+    for key in ["id", "_id", "uuid", "sku"] {
+        let name = if key == "sku" { "lines" } else { "cards" };
+        let document = |rows: &[(u8, u8, u8)]| {
+            let rows = rows.iter().map(|(id, at, n)| json!({key: id, "at": at, "n": n}));
+            json!({name: Vec::from_iter(rows)}).to_string()
+        };
+        let base = document(&[(1, 0, 1), (2, 1, 1)]);
+        let (moved, edited) =
+            (document(&[(2, 0, 1), (1, 1, 1)]), document(&[(1, 0, 5), (2, 1, 1)]));
+        check([&base, &moved, &edited], &document(&[(2, 0, 1), (1, 1, 5)]), "[]");
+    }
+    let (first, second) =
+        (r#"{"lines":[{"sku":"tea","n":1}]}"#, r#"{"lines":[{"sku":"tea","n":2}]}"#);
+    check([r#"{"lines":[]}"#, first, second], r#"{"lines":[{"sku":"tea","n":3}]}"#, "[]");
+}
+
+#[test]
+fn repeated_id_identifies_no_element() {
+    let [ada, bob, admin] =
+        [r#"{"id":0,"n":"Ada"}"#, r#"{"id":0,"n":"Bob"}"#, r#"{"admin":true,"id":0,"n":"Ada"}"#];
+    check(
+        [&format!("[{ada},{bob}]"), &format!("[{bob}]"), &format!("[{admin},{bob}]")],
+        &format!("[{bob}]"),
+        &format!(r#"[{{"path":"","values":[[{bob}],[{admin},{bob}]]}}]"#),
+    );
+}
+
+#[test]
+fn edit_of_a_replaced_element_is_a_conflict() {
+    let [bob, ada] = ["Bob", "Ada"].map(|name| format!(r#"[{{"name":"{name}","role":"viewer"}}]"#));
+    let promoted = r#"[{"name":"Bob","role":"admin"}]"#;
+    let patches = [
+        r#"[{"op":"replace","path":"/0","value":{"name":"Ada","role":"viewer"}}]"#,
+        r#"[{"op":"replace","path":"/0/role","value":"admin"}]"#,
+    ];
+    for first in [&ada, patches[0]] {
+        let conflicts = r#"[{"path":"","values":[[{"name":"Ada","role":"viewer"}],
+            [{"name":"Bob","role":"admin"}]]}]"#;
+        check([&bob, first, patches[1]], &ada, conflicts);
+        let conflicts = r#"[{"path":"/0","values":[{"name":"Bob","role":"admin"},{"name":"Ada","role":"viewer"}]}]"#;
+        check([&bob, first, promoted], promoted, conflicts);
+    }
+}
+
+#[test]
+fn two_replacements_of_one_element_keep_the_length() {
+    for values in [
+        [json!("a"), json!("b")],
+        [json!({"a": 1}), json!({"b": 1})],
+        [json!({"id": 1}), json!([2])],
+    ] {
+        let [first, second] = [0, 1]
+            .map(|n| json!([{"op": "replace", "path": "/1", "value": values[n]}]).to_string());
+        let conflicts = json!([{"path": "/1", "values": [values[1], values[0]]}]).to_string();
+        let expected = json!([null, values[1], null]).to_string();
+        check(["[null,null,null]", &first, &second], &expected, &conflicts);
+        check(["[null,null,null]", &second, &second], &expected, "[]");
+    }
+    check(["[0,0,0,0,0]", "[1,0,2,0,0]", "[0,3,0,4,0]"], "[1,3,2,4,0]", "[]");
+    check(["[0,1,0,0]", "[0,0,1,0]", "[0,1,0,2]"], "[0,0,1,2]", "[]");
+}
+
+#[test]
+fn element_that_is_moved_twice_appears_once() {
+    check(["[1,2,3,4]", "[2,3,4,1]", "[2,3,1,4]"], "[2,3,1,4]", "[]");
+    let conflicts = r#"[{"path":"/3","removed":1,"values":[1,null]}]"#;
+    check(["[1,2,3,4]", "[2,3,4,1]", "[2,3,4]"], "[2,3,4,1]", conflicts);
+}
+
+#[test]
+fn replaced_element_can_return() {
+    for [old, new] in [[json!({"id": 1}), json!({"id": 2})], [json!(["a"]), json!(["b"])]] {
+        let mut replica = Replica::with(&json!([old]).to_string());
+        replica.patch(&json!([{"op": "replace", "path": "/0", "value": new}]).to_string());
+        for document in [json!([old, new]), json!([old]), json!([]), json!([old])] {
+            replica.save(&document.to_string());
+            assert_eq!((replica.json(), replica.conflicts()), (document, json!([])));
+        }
+    }
+}
+
+#[test]
+fn attempts_with_one_key_are_one_append() {
+    let patch = r#"[{"op":"add","path":"/-","value":5}]"#;
+    for (format, body) in [(Format::Whole, "[3,5]"), (Format::JsonPatch, patch)] {
+        let mut merged = Replica::with("[3]");
+        let start = merged.clone();
+        for (actor, key) in (2..).zip([1, 2, 1, 2, 3]) {
+            let details = Details { operation_id: Some(key), ..details(Some(&start.context)) };
+            let mut replica = start.fork(actor);
+            replica.write_with(format, body, Some(&start.context), &details).unwrap();
+            merged.receive(&replica);
+        }
+        assert_eq!(merged.json(), json!([3, 5, 5, 5]));
+    }
+}
+
+#[test]
+fn repeated_values_of_two_creations_appear_as_often_as_in_each() {
+    check(["{}", r#"{"a":[7,1,1,2]}"#, r#"{"a":[1,1,1,2,8]}"#], r#"{"a":[7,1,1,1,2,8]}"#, "[]");
+}
+
+#[test]
+fn whole_element_keeps_its_position() {
+    set_fields(r#"{"/*":"whole"}"#);
+    let (base, changed) =
+        (r#"[{"id":1},{"id":2},{"id":3}]"#, r#"[{"id":1},{"id":2},{"id":3,"x":1}]"#);
+    let conflicts = r#"[{"path":"/2","removed":1,"values":[{"id":3,"x":1},null]}]"#;
+    check([base, r#"[{"id":1},{"id":2}]"#, changed], changed, conflicts);
+    let moved = r#"[{"id":3},{"id":1},{"id":2}]"#;
+    check([base, moved, changed], r#"[{"id":3,"x":1},{"id":1},{"id":2}]"#, "[]");
+}
