@@ -111,7 +111,8 @@ impl Endpoint {
     "tags": ["items"], "operationId": "patchItem", "summary": "Change a JSON document",
     "description": [
       "Applies a JSON Merge Patch (RFC 7396) or a JSON Patch (RFC 6902) atomically, in a table of",
-      "`json`. With Kinfold-Context, array indexes refer to that version."
+      "`json`. With Kinfold-Context, array indexes refer to that version. A JSON Patch may also",
+      "have the operation `incr`, which adds its value to a number."
     ],
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "expires", "Kinfold-Context", "If-Match",

@@ -109,6 +109,6 @@ fn documents_of_the_smallest_values_can_be_edited_at_any_size() {
         let patched = write(&[&created], 2, &patch(5), false, &[]);
         write(&[&patched], 3, &patch(count - 1), false, &[2]);
         let repainted = write(&[&created], 4, &tiles(count, 2), true, &[]);
-        write(&[&patched, &repainted], 5, "[]", true, &[4]);
+        write(&[&patched, &repainted], 5, "[]", true, &[]);
     }
 }
