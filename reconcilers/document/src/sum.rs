@@ -60,7 +60,7 @@ pub fn format(amount: Amount) -> String {
 }
 
 /// The total of one actor's changes, up to its write `counter`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Part {
     pub actor: usize,
     pub counter: u64,
@@ -80,8 +80,7 @@ impl Sum {
     /// Keeps the newer of two totals of an actor.
     pub fn include(&mut self, part: Part) {
         match self.parts.binary_search_by_key(&part.actor, |part| part.actor) {
-            Ok(index) if self.parts[index].counter < part.counter => self.parts[index] = part,
-            Ok(_) => {}
+            Ok(index) => self.parts[index] = self.parts[index].max(part),
             Err(index) => self.parts.insert(index, part),
         }
     }

@@ -37,6 +37,25 @@ fn repeated_id_identifies_no_element() {
 }
 
 #[test]
+fn unchanged_save_keeps_an_element_whose_id_was_repeated() {
+    let mut replica = Replica::with(r#"[{"id":1,"n":"a"},{"id":1,"n":"b"}]"#);
+    replica.save(r#"[{"id":1,"n":"b"}]"#);
+    let seen = replica.context.clone();
+    replica.save(r#"[{"id":1,"n":"c"}]"#);
+    replica.put(r#"[{"id":1,"n":"b"}]"#, &seen);
+    assert_eq!((replica.json(), replica.conflicts()), (json!([{"id": 1, "n": "c"}]), json!([])));
+}
+
+#[test]
+fn move_does_not_bring_back_a_removed_element_with_an_id() {
+    let (base, moved) = (r#"[{"id":1},{"id":2},{"id":3}]"#, r#"[{"id":2},{"id":3},{"id":1}]"#);
+    let removed = r#"[{"id":2},{"id":3}]"#;
+    let mut replica = check([base, removed, moved], removed, "[]");
+    replica.save(base);
+    assert_eq!(replica.text(), base);
+}
+
+#[test]
 fn edit_of_a_replaced_element_is_a_conflict() {
     let [bob, ada] = ["Bob", "Ada"].map(|name| format!(r#"[{{"name":"{name}","role":"viewer"}}]"#));
     let promoted = r#"[{"name":"Bob","role":"admin"}]"#;

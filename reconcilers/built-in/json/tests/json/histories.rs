@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kinfold_reconciler::document::{Details, Format};
 use kinfold_reconciler::{SampleRng, SemanticEq};
 use serde_json::{Value, json};
 
-use crate::replica::{Context, Doc, Replica, WriteId, set_fields};
+use crate::replica::{Context, Doc, Replica, WriteId, details, seeds, set_fields};
 
 const SEEDS: u64 = 150;
+const FIELDS: [&str; 6] = ["a", "a", "b", "b", "id", "_id"];
 const STEPS: u64 = 60;
 
 fn index(rng: &mut SampleRng, length: usize) -> usize {
@@ -21,7 +23,7 @@ pub fn random_value(rng: &mut SampleRng, depth: u64) -> Value {
         2 => Value::Null,
         3 | 4 => (0..rng.below(4)).map(|_| random_value(rng, depth - 1)).collect(),
         _ => (0..rng.below(4))
-            .map(|_| (rng.pick(&["a", "b", "id"]).to_string(), random_value(rng, depth - 1)))
+            .map(|_| (rng.pick(&FIELDS).to_string(), random_value(rng, depth - 1)))
             .collect(),
     }
 }
@@ -86,9 +88,9 @@ fn run<M>(
 /// Changes a value somewhere, perhaps its type.
 fn change(rng: &mut SampleRng, value: &mut Value, depth: u64) {
     match (value, rng.below(8)) {
-        (Value::Object(object), 0) => drop(object.remove(rng.pick(&["a", "b", "id"]))),
+        (Value::Object(object), 0) => drop(object.remove(rng.pick(&FIELDS))),
         (Value::Object(object), choice) if choice < 7 || depth == 3 => {
-            let field = object.entry(rng.pick(&["a", "b", "id"])).or_insert(Value::Null);
+            let field = object.entry(rng.pick(&FIELDS)).or_insert(Value::Null);
             change(rng, field, depth.saturating_sub(1));
         }
         (Value::Array(array), 0 | 1) => {
@@ -115,7 +117,10 @@ fn any_document_is_saved_exactly_and_an_unchanged_copy_changes_nothing() {
 
         let is_current = client.seen == replica.context;
         change(rng, &mut client.json, 3);
-        let id = replica.put(&client.json.to_string(), &client.seen);
+        let operation_id = (rng.below(2) == 0).then(|| rng.below(u64::MAX));
+        let details = Details { operation_id, ..details(Some(&client.seen)) };
+        let body = client.json.to_string();
+        let id = replica.write_with(Format::Whole, &body, Some(&client.seen), &details).unwrap();
         assert!(
             !is_current || replica.json() == client.json,
             "{} became {}",
@@ -124,9 +129,10 @@ fn any_document_is_saved_exactly_and_an_unchanged_copy_changes_nothing() {
         );
         id
     };
-    // The last seeds leave an element whose id was a duplicate, and move a removed one.
-    for seed in (0..SEEDS).chain([643, 989]) {
-        set_fields(["{}", r#"{"/a":"text","/b/*":"whole","/*/a":"max"}"#][seed as usize % 2]);
+    for seed in seeds(SEEDS) {
+        let policies =
+            [r#"{"/a":"text","/b/*":"whole","/*/a":"max"}"#, r#"{"/a":{"key":"b"}}"#, "{}"];
+        set_fields(policies[seed as usize % policies.len()]);
         run(seed, &json!({"a": [1, {"id": 1}], "b": {"a": 1}}), &mut (), save, |(), _| {});
     }
 }
@@ -233,7 +239,7 @@ fn compare_with_model(model: &Model, replica: &Replica) {
 #[test]
 fn fields_arrays_and_sums_match_the_reference_model() {
     set_fields(r#"{"/set":"set","/sum":"sum"}"#);
-    for seed in 0..SEEDS {
+    for seed in seeds(SEEDS) {
         let initial = json!({"list": [], "o": {"o": {}}, "set": [], "sum": 0});
         run(seed, &initial, &mut Model::new(), save_change, compare_with_model);
     }

@@ -1,13 +1,12 @@
 //! Checks that writes do what their authors meant, which convergence does not show.
 //!
 //! A history consists of rounds. In each, a few clients change one version, and their requests take random
-//! forms and paths. `KINFOLD_SEED` and `KINFOLD_RUNS` select the seeds.
+//! forms and paths.
 
 mod actions;
 mod rule;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use kinfold_reconciler::document::{Base, Details, Format, Write, WriteError};
 use kinfold_reconciler::{DataType, testing};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::actions::{ARRAYS, Action, Author, Draft};
 use self::rule::{Accepted, Outcome};
-use crate::replica::{Context, Doc, Replica, details, set_fields};
+use crate::replica::{Context, Doc, Replica, details, seeds, set_fields};
 
 const ROUNDS: usize = 8;
 /// Repeated fields are chosen more often, so that clients collide.
@@ -49,12 +48,6 @@ struct History<'t> {
     tally: &'t mut Tally,
     /// The requests of the current round.
     log: Vec<String>,
-}
-
-fn seeds(count: u64) -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first = number("KINFOLD_SEED").unwrap_or(0);
-    first..first + number("KINFOLD_RUNS").unwrap_or(count)
 }
 
 /// Runs a history for each seed, and reports the first seed with each kind of violation.

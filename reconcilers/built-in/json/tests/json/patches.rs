@@ -5,7 +5,7 @@ use kinfold_reconciler::document::{DocumentType, Format, Write, WriteError};
 use serde_json::{Value, json};
 
 use crate::histories::random_value;
-use crate::replica::{Doc, Replica, parse};
+use crate::replica::{Doc, Replica, parse, seeds};
 
 /// The algorithm of RFC 7396, section 2.
 fn merge(target: &mut Value, patch: &Value) {
@@ -37,6 +37,57 @@ fn merge_patch_follows_the_rfc() {
                 (replica.json(), replica.conflicts()),
                 (expected.clone(), json!([])),
                 "{patch}"
+            );
+        }
+    }
+}
+
+/// Returns the JSON Pointer of a random value in a document.
+fn random_pointer(rng: &mut SampleRng, value: &Value) -> String {
+    let children: Vec<(String, &Value)> = match value {
+        Value::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), value)).collect(),
+        Value::Array(values) => {
+            values.iter().zip(0..).map(|(value, n)| (format!("{n}"), value)).collect()
+        }
+        _ => Vec::new(),
+    };
+    if children.is_empty() || rng.below(4) == 0 {
+        return String::new();
+    }
+    let (token, child) = &children[rng.below(children.len() as u64) as usize];
+    format!("/{token}{}", random_pointer(rng, child))
+}
+
+#[test]
+fn json_patch_has_the_same_result_as_on_plain_json() {
+    for seed in seeds(150) {
+        let rng = &mut SampleRng::new(seed);
+        let mut replica =
+            Replica::with(&json!({"a": [random_value(rng, 3), 1, {"id": 1}], "b": []}).to_string());
+        for _ in 0..20 {
+            // Each operation is applied alone to a new document, which has no history.
+            let (mut expected, mut patch) = (replica.json(), Vec::new());
+            for _ in 0..=rng.below(4) {
+                let op = rng.pick(&["add", "add", "remove", "replace", "move", "move", "copy"]);
+                let (path, from) = (random_pointer(rng, &expected), random_pointer(rng, &expected));
+                let path = path + rng.pick(&["", "", "/-", "/0", "/id"]);
+                let operation =
+                    json!({"op": op, "path": path, "from": from, "value": random_value(rng, 2)});
+                let mut plain = Replica::with(&expected.to_string());
+                if !path.is_empty()
+                    && plain.write(Format::JsonPatch, &json!([operation]).to_string(), None).is_ok()
+                {
+                    expected = plain.json();
+                    patch.push(operation);
+                }
+            }
+            let (before, seen) = (replica.text(), replica.context.clone());
+            replica.patch(&json!(patch).to_string());
+            replica.put(&before, &seen);
+            assert_eq!(
+                (replica.json(), replica.conflicts()),
+                (expected, json!([])),
+                "seed {seed}: {before} {patch:?}"
             );
         }
     }

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use kinfold_document::{Document, Json};
 use kinfold_reconciler::document::{
@@ -22,6 +23,13 @@ thread_local! {
 
 pub fn parse(json: &str) -> Value {
     serde_json::from_str(json).unwrap_or_else(|error| panic!("{json}: {error}"))
+}
+
+/// Returns `count` seeds, unless `KINFOLD_SEED` and `KINFOLD_RUNS` select others.
+pub fn seeds(count: u64) -> Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let first = number("KINFOLD_SEED").unwrap_or(0);
+    first..first + number("KINFOLD_RUNS").unwrap_or(count)
 }
 
 /// Sets the policies of the test's table.
