@@ -222,6 +222,25 @@ fn write_based_on_a_deleted_document_spares_its_successor() {
 }
 
 #[test]
+fn write_based_on_an_expired_document_spares_its_successor() {
+    let cluster = shared_cluster();
+    let send = |request| cluster.client(0).send(request);
+    for (table, status, code) in [("players", 409, "version_too_old"), ("orders", 404, "not_found")]
+    {
+        let path = item_url(table, "expired");
+        let old = send(put(&format!("{path}?expires=1s"), json!({"coins": 10}))).assert_status(204);
+        let absent = wait_for_response(404, || cluster.client(1).get(&path));
+        send(after(&old, patch(&path, MERGE_PATCH, json!({"a": 1}))))
+            .assert_error(404, "not_found");
+        for field in ["b", "c"] {
+            send(after(&absent, put(&path, json!({field: 1})))).assert_status(204);
+        }
+        send(after(&old, put(&path, json!({"coins": 11})))).assert_error(status, code);
+        assert_eq!(body(&read(&cluster, &path)), json!({"b": 1, "c": 1}));
+    }
+}
+
+#[test]
 fn increment_needs_no_read_in_either_table_type() {
     let cluster = shared_cluster();
     let increment = |path: &str, field: &str| {

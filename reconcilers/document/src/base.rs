@@ -3,6 +3,7 @@
 use kinfold_reconciler::document::{Base, Details, Format, Write, WriteError};
 use kinfold_reconciler::json::text;
 
+use crate::conflicts::is_expired_marker;
 use crate::edit::Failure;
 use crate::history::{ClientCopy, History};
 use crate::state::{Actor, is_predecessor};
@@ -55,7 +56,7 @@ impl<'a> Item<'a, '_> {
         }
         let is_harmless = format == Format::MergePatch
             && !version.is_empty(self.actors)
-            && !could_erase(&version, self.tree, body);
+            && !could_erase(&version, self.history.horizon, self.tree, body);
         if is_harmless { Ok(None) } else { Err(WriteError::VersionTooOld.into()) }
     }
 
@@ -99,7 +100,7 @@ impl<'a> Item<'a, '_> {
 }
 
 /// Returns whether a merge patch of `node` could undo a change that its client has not seen.
-fn could_erase<'a>(version: &Version, node: &mut Node<'a>, patch: &str) -> bool {
+fn could_erase<'a>(version: &Version, horizon: u64, node: &mut Node<'a>, patch: &str) -> bool {
     let is_object = |content: &Content<'_>| match content {
         Content::Json(json) => Container::of(json) == Some(Container::Object),
         content => *content == Content::Container(Container::Object),
@@ -109,17 +110,21 @@ fn could_erase<'a>(version: &Version, node: &mut Node<'a>, patch: &str) -> bool 
         && node.entries.iter().all(|entry| is_object(&entry.content))
     {
         node.unpack();
+        let may_have_missed_removal = node.children.iter().any(|(_, child)| {
+            is_expired_marker(child, horizon)
+                && child.entries.iter().any(|it| !version.has_seen(it.stamp))
+        });
         return text::members(patch).any(|(name, value)| {
             match node.find(&Key::Field(unquote(name))) {
-                Ok(index) => could_erase(version, &mut node.children[index].1, value),
-                Err(_) => could_erase(version, &mut Node::default(), value),
+                Ok(index) => could_erase(version, horizon, &mut node.children[index].1, value),
+                Err(_) => may_have_missed_removal && value != "null",
             }
         });
     }
     let mut has_unseen_entry = false;
     node.for_each(&mut |entry| has_unseen_entry |= !version.has_seen(entry.stamp));
-    // An old removal leaves no entry. An array could bring back a removed element, and an object a part of
-    // a removed one, unless a single write accounts for the whole value.
+    // The removal of an element leaves no trace, so the patch could bring one back, unless a single write
+    // accounts for the whole value.
     let is_one_write =
         node.sole_entry().is_some_and(|it| !matches!(it.content, Content::Container(_)));
     let could_hide_removal = Container::of(patch).is_some() && !is_one_write;

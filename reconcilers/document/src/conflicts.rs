@@ -4,6 +4,7 @@
 //! shows the changed value, which the log completes for as long as it has the removal.
 
 use std::collections::BTreeSet;
+use std::mem;
 
 use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
@@ -16,21 +17,33 @@ use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
 use crate::view::{Candidate, Resolution, View};
 
 /// Returns whether each register of a tree has one entry that accounts for its children, and no element can
-/// have a copy. A removal counts only if it is later than `horizon`.
+/// have a copy. Apart from an object's [trace](is_expired_marker), a removal counts only if it is later than
+/// `horizon`.
 pub fn is_settled(node: &Node<'_>, horizon: u64) -> bool {
     let mut entries = node.entries.iter().filter(|entry| !entry.is_position());
     match (entries.next(), entries.next()) {
         (Some(Entry { content: Content::Container(container), .. }), None) => {
+            let mut may_have_trace = *container == Container::Object;
             node.children.iter().all(|child| {
+                let mut is_trace =
+                    || is_expired_marker(&child.1, horizon) && mem::take(&mut may_have_trace);
                 child.0.container() == *container
                     && inherited_family(child).is_none()
-                    && is_settled(&child.1, horizon)
+                    && (is_settled(&child.1, horizon) || is_trace())
             })
         }
         (Some(Entry { content: Content::Removed, stamp }), None) if stamp.time <= horizon => false,
         (Some(_), None) => node.children.is_empty(),
         _ => false,
     }
+}
+
+/// Returns whether a node only marks a removal that the log has dropped. An object keeps its newest such
+/// marker as a *trace*, which shows a client with an older version that it may have missed a removal.
+pub fn is_expired_marker(node: &Node<'_>, horizon: u64) -> bool {
+    let is_expired =
+        |entry: &Entry<'_>| entry.content == Content::Removed && entry.stamp.time <= horizon;
+    node.is_removed() && node.children.is_empty() && node.entries.iter().all(is_expired)
 }
 
 /// What a value has lost against, or won over, outside of its own register.
@@ -101,8 +114,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let has_orphans =
             [Container::Object, Container::Array].iter().any(|kind| self.has_orphans(node, *kind));
         let has_change = node.entries.iter().any(|entry| entry.is_value() && !entry.is_filler());
-        rivals.is_removed |=
-            has_change && node.entries.iter().any(|entry| entry.content == Content::Removed);
+        rivals.is_removed |= has_change && node.is_removed();
         if !resolution.losers.is_empty()
             || has_orphans
             || rivals.is_removed
@@ -154,10 +166,10 @@ impl<'a, 'v> Conflicts<'a, 'v> {
     fn has_orphans(&self, node: &Node<'a>, kind: Container) -> bool {
         let is_held = node.entries.iter().any(|entry| entry.content == Content::Container(kind));
         let mut children = node.children.iter().filter(|(key, _)| key.container() == kind);
-        children.any(|(key, child)| {
-            (!is_held || kind == Container::Array && !self.view.is_present(child))
-                && child.has_change()
-                && !is_predecessor(key)
+        children.any(|(key, child)| match is_held {
+            _ if is_predecessor(key) => false,
+            true => kind == Container::Array && !self.view.is_present(child) && child.has_change(),
+            false => child.is_removed() || child.has_change(),
         })
     }
 
@@ -199,7 +211,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let orphan = || {
             node.children
                 .iter()
-                .find(|(_, child)| child.has_change())
+                .find(|(_, child)| child.is_removed() || child.has_change())
                 .map(|(key, _)| key.container())
         };
         let Some(kind) = kind.or_else(|| orphan().filter(|_| !self.view.is_present(node))) else {
@@ -214,7 +226,9 @@ impl<'a, 'v> Conflicts<'a, 'v> {
             };
             let removed = removals
                 .find(|(other, removed)| other == path && removed.entries.iter().any(is_container));
-            node.union(removed.map(|(_, removed)| removed.clone()).unwrap_or_default());
+            let mut removed = removed.map(|(_, removed)| removed.clone()).unwrap_or_default();
+            apply_removals(&mut removed, node);
+            node.union(removed);
             node.entries.push(Entry {
                 stamp: Stamp { time: u64::MAX, ..Stamp::default() },
                 content: marker,
@@ -224,6 +238,17 @@ impl<'a, 'v> Conflicts<'a, 'v> {
             path.push(key.clone());
             self.revive(child, path, None);
             path.pop();
+        }
+    }
+}
+
+/// Removes from a value the parts that its `orphans` mark as removed.
+fn apply_removals<'a>(value: &mut Node<'a>, orphans: &Node<'a>) {
+    for (key, orphan) in &orphans.children {
+        match value.get_mut(std::slice::from_ref(key)) {
+            Some(part) if orphan.is_removed() => *part = Node::default(),
+            Some(part) => apply_removals(part, orphan),
+            None => {}
         }
     }
 }

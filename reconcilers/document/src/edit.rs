@@ -273,7 +273,7 @@ impl<'a> Editor<'a, '_> {
             let (key, child) = &mut children.node.children[next];
             next += 1;
             let is_present = self.view.is_present(child);
-            if is_present || resolves && child.has_value() {
+            if is_present || resolves && (child.has_value() || child.has_change()) {
                 self.enter(key, 0, |editor| editor.remove(child));
                 self.add(child, Content::Removed);
             }

@@ -144,7 +144,7 @@ impl<'a> View<'a, '_> {
         let heirs = BTreeMap::from_iter(heirs);
         for (index, child) in node.children.iter().enumerate() {
             let is_removed_slot = matches!(child.0, Key::Slot(_))
-                && child.1.entries.iter().any(|entry| entry.content == Content::Removed)
+                && child.1.is_removed()
                 && !self.is_present(&child.1);
             if is_removed_slot && let Some(heir) = heirs.get(&family_of(child)) {
                 elements.removals.entry(*heir).or_default().push(index);

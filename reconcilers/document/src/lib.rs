@@ -21,7 +21,7 @@
 //!
 //! 1. `version` restores its tree: it drops `"Oslo" A2`, and takes `"Rome" A1` from A2's record.
 //! 2. `edit` compares that tree with the document. The name is equal, so it gets no entry. Without the log,
-//!    an unchanged `"Rome"` could not be told from a change either. The city becomes `"Graz" B1`.
+//!    an unchanged `"Rome"` would look like a change too. The city becomes `"Graz" B1`.
 //! 3. `write` joins the result with the current tree. `"Oslo" A2` stays, because the client has not seen it.
 //!
 //! ```text

@@ -16,7 +16,7 @@ pub struct ElementKey<'k>(Option<&'k str>);
 
 impl ElementKey<'_> {
     /// Returns the key of an element, or `None` unless it is an object whose key is not null.
-    pub fn of<'e>(self, element: &'e str) -> Option<&'e str> {
+    pub fn of(self, element: &str) -> Option<&str> {
         if Container::of(element) != Some(Container::Object) {
             return None;
         }

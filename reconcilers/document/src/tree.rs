@@ -176,10 +176,15 @@ impl<'a> Node<'a> {
             || self.children.iter().any(|(_, child)| child.has_value())
     }
 
-    /// Like [`Self::has_value`], but ignores [fillers](Entry::filler).
+    /// Returns whether the register has the marker of a removal.
+    pub fn is_removed(&self) -> bool {
+        self.entries.iter().any(|entry| entry.content == Content::Removed)
+    }
+
+    /// Returns whether the tree has a value other than a [filler](Entry::filler), or a removal below its root.
     pub fn has_change(&self) -> bool {
         self.entries.iter().any(|entry| entry.is_value() && !entry.is_filler())
-            || self.children.iter().any(|(_, child)| child.has_change())
+            || self.children.iter().any(|(_, child)| child.is_removed() || child.has_change())
     }
 
     /// Returns the only entry apart from positions, if the node has no children either.

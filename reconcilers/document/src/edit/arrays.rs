@@ -46,6 +46,53 @@ enum Step {
     Insert,
 }
 
+/// The ids and families of the elements that a write gives a new position.
+struct Names<'a> {
+    new_ids: BTreeSet<&'a str>,
+    /// The family that an element inherits, by its new index.
+    inherited: BTreeMap<usize, Family>,
+    /// The families that a new element must not join.
+    in_use: BTreeSet<Family>,
+}
+
+impl<'a> Names<'a> {
+    /// Must precede the removal of old elements, whose positions name their families.
+    fn new(node: &Node<'_>, steps: &[Step]) -> Self {
+        let family = |step: &Step| match *step {
+            Step::Succeed { child } => Some(elements::family_of(&node.children[child])),
+            Step::Move { child } => elements::inherited_family(&node.children[child]),
+            _ => None,
+        };
+        let inherited =
+            steps.iter().enumerate().filter_map(|(index, it)| Some((index, family(it)?)));
+        let inherited = BTreeMap::from_iter(inherited);
+        let stored = node.children.iter().filter_map(elements::inherited_family);
+        let in_use = stored.chain(inherited.values().copied()).collect();
+        Names { new_ids: BTreeSet::new(), inherited, in_use }
+    }
+
+    /// Returns the key for an id, unless another new element has it.
+    fn claim(&mut self, id: &'a str) -> Option<Key<'a>> {
+        self.new_ids.insert(id).then_some(Key::Id(id))
+    }
+
+    /// Adds a family to the position of the element at `index`, if it needs one.
+    fn with_family(&self, index: usize, id: Option<&Key<'_>>, position: Position) -> Position {
+        if let Some(family) = self.inherited.get(&index) {
+            return position.with_family(*family);
+        }
+        let own_family = || elements::own_family(id.unwrap_or(&Key::Slot(position.clone())));
+        if self.in_use.is_empty() || !self.in_use.contains(&own_family()) {
+            return position;
+        }
+        // An element that returns must not count as a copy of the one that has replaced it.
+        let mut families =
+            (1..).map(|salt| Family::from_hash(hash(salt, &position.hash().to_le_bytes())));
+        let unused = families.find(|family| !self.in_use.contains(family));
+        position.with_family(unused.expect("few families are in use"))
+    }
+}
+
 /// Marks a longest ascending subsequence of the `ranks` that are not `None`.
 fn longest_ascending(ranks: &[Option<usize>]) -> Vec<bool> {
     let (mut tails, mut predecessors) = (Vec::<usize>::new(), vec![None; ranks.len()]);
@@ -116,6 +163,7 @@ impl<'a> Editor<'a, '_> {
         Ok(OldList { children, values, positions, copies, removals })
     }
 
+    /// Pairs the new elements with the old ones, removes the rest, and writes each in its place.
     pub(super) fn write_list(
         &mut self,
         node: &mut Node<'a>,
@@ -141,24 +189,12 @@ impl<'a> Editor<'a, '_> {
         };
         let intent_of = |index: usize| intent.of_element(index, sources[index]);
         let steps = old.plan(node, &sources);
-        // Removing a child also removes the position that names its family.
-        let family = |step: &Step| match *step {
-            Step::Succeed { child } => Some(elements::family_of(&node.children[child])),
-            Step::Move { child } => elements::inherited_family(&node.children[child]),
-            _ => None,
-        };
-        let families =
-            steps.iter().enumerate().filter_map(|(index, it)| Some((index, family(it)?)));
-        let families = BTreeMap::from_iter(families);
-        let mut families_in_use = BTreeSet::from_iter(families.values().copied());
-        families_in_use.extend(node.children.iter().filter_map(elements::inherited_family));
-
+        let mut names = Names::new(node, &steps);
         let resolved = (0..sources.len()).filter(|index| intent_of(*index).resolves());
         let resolved = resolved.filter_map(|index| Some(old.children[sources[index].index()?]));
         self.remove_old_elements(node, &old, &steps, resolved, intent)?;
 
         let (mut children, mut index, mut after_left) = (Children::new(node), 0, 0);
-        let mut new_ids = BTreeSet::new();
         let stays = |step: &Step| matches!(step, Step::Stay { .. });
         for run in steps.chunk_by(|one, next| !stays(one) && !stays(next)) {
             let range = index..index + run.len();
@@ -181,29 +217,16 @@ impl<'a> Editor<'a, '_> {
             let positions =
                 position::allocate(old.gap(after_left, right), &values[range.clone()], self.tag);
             for (index, position) in range.zip(positions) {
-                let (json, family) = (values[index], families.get(&index).copied());
-                let id = match steps[index] {
+                let (json, step) = (values[index], steps[index]);
+                let id = match step {
                     Step::Move { child } => Some(children.node.children[child].0.clone()),
-                    _ => self
-                        .free_id(children.node, json)
-                        .filter(|id| new_ids.insert(*id))
-                        .map(Key::Id),
+                    _ => self.free_id(children.node, json).and_then(|id| names.claim(id)),
                 };
-                // An element that returns must not count as a copy of the one that has replaced it.
-                let own_family =
-                    || elements::own_family(id.as_ref().unwrap_or(&Key::Slot(position.clone())));
-                let needs_new_family = matches!(steps[index], Step::Insert)
-                    && !families_in_use.is_empty()
-                    && families_in_use.contains(&own_family());
-                let new_family =
-                    || Family::from_hash(hash(self.stamp.time, &position.hash().to_le_bytes()));
-                let family = family.or(needs_new_family.then(new_family));
-                let position =
-                    family.map_or_else(|| position.clone(), |it| position.with_family(it));
+                let position = names.with_family(index, id.as_ref(), position);
                 let key = id.unwrap_or_else(|| Key::Slot(position.clone()));
                 let child = children.get(&key);
                 self.enter(&key, index, |editor| {
-                    editor.write_displaced(child, json, steps[index], intent_of(index))?;
+                    editor.write_displaced(child, json, step, intent_of(index))?;
                     if matches!(key, Key::Id(_)) {
                         editor.remove_entries(child, Entry::is_position);
                         editor.add(child, Content::Position(position));
@@ -328,15 +351,18 @@ impl<'a> Editor<'a, '_> {
         }
         let mut fates = vec![Fate::Removed; node.children.len()];
         for (json, child) in self.view.members(node)? {
-            fates[child] = Fate::Dropped;
-            if let Some((false, is_present)) = members.get_mut(&*json) {
-                (fates[child], *is_present) = (Fate::Kept, true);
+            match members.get_mut(&*json) {
+                Some((false, is_present)) => (fates[child], *is_present) = (Fate::Kept, true),
+                Some((true, _)) => fates[child] = Fate::Dropped,
+                None => {}
             }
         }
         self.remove_elements(node, &fates, intent);
         let mut children = Children::new(node);
         for (json, _) in members.into_iter().filter(|(_, (_, is_present))| !is_present) {
-            self.add(children.get(&Key::Member(json)), Content::Json(""));
+            let child = children.get(&Key::Member(json));
+            self.enter(&Key::Member(json), 0, |editor| editor.remove(child));
+            self.add(child, Content::Json(""));
         }
         children.finish();
         Ok(())
@@ -349,11 +375,11 @@ impl<'a> Editor<'a, '_> {
                 continue;
             }
             let is_element = self.view.is_present(child);
-            let is_resolved_orphan = intent.resolves() && child.has_value();
+            let is_resolved_orphan = intent.resolves() && child.has_change();
             if *fate == Fate::Dropped || is_element || is_resolved_orphan {
                 self.enter(key, 0, |editor| editor.remove(child));
             }
-            if *fate == Fate::Removed && is_element && !matches!(key, Key::Member(_)) {
+            if *fate == Fate::Removed && is_element {
                 self.add(child, Content::Removed);
             }
         }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::{Editor, Outcome};
-use crate::conflicts::is_settled;
+use crate::conflicts::{is_expired_marker, is_settled};
 use crate::elements::Elements;
 use crate::tree::{Container, Content, Entry, Node};
 use crate::view::{Candidate, Resolution};
@@ -72,8 +72,13 @@ impl<'a> Editor<'a, '_> {
                 }
             }
         }
+        let markers = node.children.iter().filter(|(key, child)| {
+            key.container() == Container::Object && is_expired_marker(child, horizon)
+        });
+        let trace =
+            markers.max_by_key(|(_, child)| child.time_and_size()).map(|(key, _)| key.clone());
         for ((key, child), index) in node.children.iter_mut().zip(indexes) {
-            if key.container() == container {
+            if key.container() == container && trace.as_ref() != Some(key) {
                 self.enter(key, index, |editor| editor.sweep(child, horizon, should_remove))?;
             }
         }
@@ -102,13 +107,13 @@ impl<'a> Editor<'a, '_> {
             if winner == Some(Candidate::Container(kind)) {
                 continue;
             }
-            let (mut time, mut size, mut has_value) = (0, 0, false);
+            let (mut time, mut size, mut has_change) = (0, 0, false);
             for (_, child) in node.children.iter().filter(|(key, _)| key.container() == kind) {
-                has_value |= child.has_value();
+                has_change |= child.has_value() || child.is_removed() || child.has_change();
                 let (child_time, child_size) = child.time_and_size();
                 (time, size) = (time.max(child_time), size + child_size);
             }
-            if !has_value || should_remove(time, size) {
+            if !has_change || should_remove(time, size) {
                 for (key, child) in
                     node.children.iter_mut().filter(|(key, _)| key.container() == kind)
                 {

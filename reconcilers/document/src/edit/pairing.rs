@@ -99,7 +99,7 @@ impl<'p> Pairing<'p> {
 
     /// Infers the sources from the values. `view` is at the array.
     pub fn infer(mut self, view: &mut View<'p, '_>) -> Vec<Source> {
-        let hunks = self.align();
+        let (hunks, is_fixed_layout) = self.align();
         let end = (self.old.len()..self.old.len(), self.new.len()..self.new.len());
         let mut next = (0, 0);
         for (removed, inserted) in hunks.iter().chain([&end]) {
@@ -109,13 +109,15 @@ impl<'p> Pairing<'p> {
             next = (removed.end, inserted.end);
         }
         self.pair_by_key();
-        self.pair_moved_values();
+        if !is_fixed_layout {
+            self.pair_moved_values();
+        }
 
         let (old, new) = self.leftovers(&(0..self.old.len(), 0..self.new.len()));
         let has_containers = old.iter().any(|old| !is_scalar(self.old[*old]))
             && new.iter().any(|new| !is_scalar(self.new[*new]));
         let mut evidence = has_containers.then(|| Evidence::new(view, self.old));
-        if let Some(evidence) = &mut evidence {
+        if let Some(evidence) = evidence.as_mut().filter(|_| !is_fixed_layout) {
             self.pair_by_evidence(evidence, new);
         }
         for hunk in &hunks {
@@ -125,7 +127,7 @@ impl<'p> Pairing<'p> {
                 let is_edit = match (is_scalar(self.old[old]), &mut evidence) {
                     _ if !is_same_place || !self.keeps_key(old, new) => false,
                     (true, _) => is_scalar(self.new[new]),
-                    (false, Some(evidence)) => evidence.is_minor_change(old, self.new[new]),
+                    (false, Some(evidence)) => evidence.is_edit_in_place(old, self.new[new]),
                     (false, None) => false,
                 };
                 self.assign(new, if is_edit { Source::Kept(old) } else { Source::Replaces(old) });
@@ -142,32 +144,40 @@ impl<'p> Pairing<'p> {
         (old.clone().filter(is_open).collect(), new.collect())
     }
 
-    /// Returns the places in which the arrays differ, apart from edits of elements with a key.
-    fn align(&self) -> Vec<Hunk> {
+    /// Returns the places in which the arrays differ, apart from edits of elements with a key. Also returns
+    /// whether the array has a *fixed layout*, like a seating plan or a grid, in which an index is a place.
+    fn align(&self) -> (Vec<Hunk>, bool) {
         // No JSON value starts with `#`.
         let line =
             |json: &'p str| self.unique_id(json).map_or(["", json, "\n"], |id| ["#", id, "\n"]);
         let [old, new] = [self.old, self.new]
             .map(|values| String::from_iter(values.iter().flat_map(|json| line(json))));
         let hunks = diff_lines(&old, &new);
-        if self.old.len() != self.new.len() || hunks.iter().all(|(old, new)| old == new) {
-            return hunks;
+        if self.old.len() != self.new.len() {
+            return (hunks, false);
         }
-        // Among repeated values, as in a seating plan or a tile map, a diff finds shifts that nobody made.
         let lines = old.lines().zip(new.lines()).enumerate();
         let changed =
             Vec::from_iter(lines.filter(|(_, (old, new))| old != new).map(|(index, _)| index));
-        let shifts: usize = hunks.iter().map(|(old, new)| old.len().max(new.len())).sum();
+        let shifted: usize = hunks.iter().map(|(old, new)| old.len().max(new.len())).sum();
+        // Among rows, vacancies and repeated values, a diff finds moves that no client has made.
+        let is_place = |json: &str| json.starts_with('[') || json.contains("null");
         let has_repeats = || {
             let mut values = self.old.to_vec();
             values.sort_unstable();
             values.windows(2).any(|pair| pair[0] == pair[1])
         };
-        if changed.len() > shifts || changed.len() == shifts && !has_repeats() {
-            return hunks;
+        let is_ambiguous = || {
+            changed.iter().any(|index| is_place(self.old[*index]) || is_place(self.new[*index]))
+                || has_repeats()
+        };
+        // A single change cannot be a move.
+        if changed.len() > shifted || changed.len() < 2 || !is_ambiguous() {
+            return (hunks, false);
         }
-        let runs = changed.chunk_by(|one, next| one + 1 == *next);
-        runs.map(|run| run[0]..run[0] + run.len()).map(|run| (run.clone(), run)).collect()
+        let runs =
+            changed.chunk_by(|one, next| one + 1 == *next).map(|run| run[0]..run[0] + run.len());
+        (runs.map(|run| (run.clone(), run)).collect(), true)
     }
 
     /// Pairs values that were removed in one place and inserted in another. A scalar must occur only once,

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::{DocumentEdit, DotRange, EditBase, has_unseen_writes, node_entries};
 use crate::message::Rejection;
 
-/// The first format version whose nodes decode a [`WriteWarning`].
-pub const WARNINGS_MIN_VERSION: u32 = 10;
+/// The first format version whose nodes decode a [`WriteWarning`], and treat a document's expiry like its
+/// deletion.
+pub(crate) const MIN_VERSION: u32 = 10;
 
 /// What the body of an operation on a document is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -125,10 +126,10 @@ pub(crate) fn overstates_copy(
 
 /// Returns the base of an edit, or of an operation without a context. `resolve` is
 /// [`DocumentEdit::resolve_base`]. The module decides whether the write needs a version that is lost.
+/// `is_gone` is whether the item is deleted or has expired.
 pub(crate) fn resolve_base(
     edit: Option<&DocumentEdit>,
-    item_context: &Context,
-    incarnation: ItemIncarnation,
+    (item_context, incarnation, is_gone): (&Context, ItemIncarnation, bool),
     (max_actors, format_version): (usize, u32),
     resolve: impl FnOnce(&DocumentEdit) -> Result<EditBase, Rejection>,
 ) -> Result<EditBase, Rejection> {
@@ -141,13 +142,13 @@ pub(crate) fn resolve_base(
         Some(Err(rejection)) => return Err(rejection),
     };
     // A client that has read the absent item has no record of the incarnation yet. After an expiry, its
-    // context is one microsecond newer than the item's.
+    // context is one microsecond newer than the incarnation that release 0.7 records.
     let has_read_absence =
         |read| matches!(ItemIncarnation::after(read).0.checked_sub(incarnation.0), Some(0 | 1));
     let predates_deletion = edit.is_some_and(|DocumentEdit { client_context: read, .. }| {
         ItemIncarnation::recorded_in(read) < incarnation
             && !has_read_absence(read)
-            && has_unseen_writes(read, item_context)
+            && (is_gone || has_unseen_writes(read, item_context))
     });
     let read = edit.map(|edit| &edit.client_context);
     let document = DocumentBase {

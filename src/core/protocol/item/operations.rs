@@ -19,7 +19,7 @@ use super::envelope::Target;
 use super::kept_expiry::KeptExpiry;
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
 use super::validation;
-use crate::editing::documents::{self, WARNINGS_MIN_VERSION, WriteReport, WriteWarning};
+use crate::editing::documents::{self, WriteReport, WriteWarning};
 use crate::editing::{self, DocumentEdit, decimals};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
 use crate::io::Io;
@@ -115,9 +115,10 @@ impl<'a> Operation<'a> {
             edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)
         };
         let document_base = |edit| {
-            let incarnation = ItemIncarnation::of(&row.set, io.cluster_time_us());
+            let is_gone = row.set.is_absent() || row.set.is_expired(io.cluster_time_us());
+            let item = (context, self.incarnation(io, &row.set), is_gone);
             let limits = (max_actors, io.cluster.membership.common_format_version());
-            documents::resolve_base(edit, context, incarnation, limits, resolve).map(Some)
+            documents::resolve_base(edit, item, limits, resolve).map(Some)
         };
         let (body, edit_base) = match self.kind {
             OperationKind::Apply { body, .. } if table.has_documents() => {
@@ -258,8 +259,21 @@ impl<'a> Operation<'a> {
         let is_sum_unsafe = report.changes_sum && is_put && self.change.idempotency.is_none();
         let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
         warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
-        warnings.retain(|_| io.cluster.membership.all_support_format(WARNINGS_MIN_VERSION));
+        warnings.retain(|_| io.cluster.membership.all_support_format(documents::MIN_VERSION));
         warnings
+    }
+
+    /// Returns the incarnation to which the operation belongs.
+    fn incarnation(&self, io: &Io<'_>, set: &SiblingSet) -> ItemIncarnation {
+        // An expiry leaves no tombstone, whose timestamp would separate a read before it from one after it.
+        let follows_expiry = self.target.table.has_documents()
+            && set.is_expired(io.cluster_time_us())
+            && io.cluster.membership.all_support_format(documents::MIN_VERSION);
+        if follows_expiry {
+            ItemIncarnation::after(&set.context().after_expiry())
+        } else {
+            ItemIncarnation::of(set, io.cluster_time_us())
+        }
     }
 
     /// Records the item's incarnation, if its table has them. Fails if the operation is for an earlier one.
@@ -271,7 +285,7 @@ impl<'a> Operation<'a> {
         if expected.is_none() && !self.target.table.has_incarnations() {
             return Ok(());
         }
-        let incarnation = ItemIncarnation::of(set, io.cluster_time_us());
+        let incarnation = self.incarnation(io, set);
         if expected.is_some_and(|expected| expected < incarnation) {
             let reason = "the item was deleted or has expired; read it again";
             return Err(Rejection::NotReady(reason.to_owned()));

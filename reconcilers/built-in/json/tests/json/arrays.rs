@@ -91,6 +91,51 @@ fn two_replacements_of_one_element_keep_the_length() {
 }
 
 #[test]
+fn index_is_a_place_in_a_grid_or_among_vacancies() {
+    let [base, moved] = [r#"[["ann",null],[null,null]]"#, r#"[[null,null],["ann",null]]"#];
+    check([base, moved, r#"[["ann","bob"],[null,null]]"#], r#"[[null,"bob"],["ann",null]]"#, "[]");
+    let rows =
+        ["[[0,0,1],[0,0,0],[0,0,0]]", "[[1,0,1],[0,0,1],[0,0,0]]", "[[0,1,1],[0,0,0],[0,0,0]]"];
+    check(rows, "[[1,1,1],[0,0,1],[0,0,0]]", "[]");
+    let seats =
+        [r#"["ann",null,null,"cy"]"#, r#"[null,null,"ann","cy"]"#, r#"["ann","bob",null,"cy"]"#];
+    check(seats, r#"[null,"bob","ann","cy"]"#, "[]");
+    let seats = [r#"["ann",null,"bob"]"#, r#"[null,"ann","bob"]"#, r#"["ann","bob",null]"#];
+    check(seats, r#"[null,"bob",null]"#, r#"[{"path":"/1","values":["bob","ann"]}]"#);
+}
+
+#[test]
+fn element_with_another_name_is_another_element() {
+    let member = |name: &str, role: &str| json!([{"name": name, "city": "Rome", "team": "red", "role": role}]);
+    let (bob, promoted) = (member("bob", "dev"), member("ann", "admin"));
+    let conflicts = json!([{"path": "", "values": [bob, promoted]}]).to_string();
+    let promotion = r#"[{"op":"replace","path":"/0/role","value":"admin"}]"#;
+    let bob = bob.to_string();
+    check([&member("ann", "dev").to_string(), &bob, promotion], &bob, &conflicts);
+}
+
+#[test]
+fn removal_inside_a_moved_element_is_a_conflict() {
+    for fields in ["{}", r#"{"/*/members":"set"}"#] {
+        set_fields(fields);
+        let admins = |members: &[&str]| json!({"name": "admins", "members": members});
+        let (moved, removed) =
+            (json!([1, 2, admins(&["ann", "eve"])]), json!([admins(&["ann"]), 1, 2]));
+        let conflicts = json!([{"path": "", "values": [moved, removed]}]).to_string();
+        let (base, moved) = (json!([admins(&["ann", "eve"]), 1, 2]).to_string(), moved.to_string());
+        let mut replica = check([&base, &removed.to_string(), &moved], &moved, &conflicts);
+        replica.patch(&json!([{"op": "replace", "path": "", "value": removed}]).to_string());
+        assert_eq!((replica.json(), replica.conflicts()), (removed, json!([])));
+    }
+    let moved = r#"[{"op":"move","from":"/a","path":"/b"}]"#;
+    let conflicts = r#"[{"path":"/a","removed":0,"values":[null,{"x":1}]}]"#;
+    let documents = [r#"{"a":{"x":1,"y":1}}"#, r#"{"a":{"x":1}}"#, moved];
+    let mut replica = check(documents, r#"{"b":{"x":1,"y":1}}"#, conflicts);
+    replica.patch(r#"{"a":null}"#);
+    assert_eq!(replica.conflicts(), json!([]));
+}
+
+#[test]
 fn element_that_is_moved_twice_appears_once() {
     check(["[1,2,3,4]", "[2,3,4,1]", "[2,3,1,4]"], "[2,3,1,4]", "[]");
     let conflicts = r#"[{"path":"/3","removed":1,"values":[1,null]}]"#;

@@ -54,6 +54,26 @@ fn version_works_for_a_thousand_edits_and_never_reverts_a_field() {
 }
 
 #[test]
+fn old_merge_patch_adds_a_field_only_if_it_has_missed_no_removal() {
+    let mut replica = Replica::with(r#"{"a":0,"b":0,"kept":{},"o":{"x":0}}"#);
+    let seen = replica.context.clone();
+    for field in ["a", "b", "o"] {
+        replica.patch(&json!({field: null}).to_string());
+    }
+    for edit in 0..1_010 {
+        replica.patch(&json!({"n": edit}).to_string());
+    }
+    for patch in [r#"{"a":1}"#, r#"{"b":1}"#, r#"{"o":{"y":1}}"#] {
+        assert_eq!(
+            replica.write(Format::MergePatch, patch, Some(&seen)),
+            Err(WriteError::VersionTooOld)
+        );
+    }
+    replica.write(Format::MergePatch, r#"{"kept":{"new":[1]}}"#, Some(&seen)).unwrap();
+    assert_eq!(replica.json(), json!({"kept": {"new": [1]}, "n": 1_009}));
+}
+
+#[test]
 fn version_works_until_its_edits_have_replaced_too_much() {
     let document = |letter: u8| {
         json!({"a": char::from(b'a' + letter).to_string().repeat(64 << 10)}).to_string()

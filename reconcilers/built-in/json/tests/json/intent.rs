@@ -240,11 +240,6 @@ fn write_from_a_forgotten_version_is_applied_or_rejected() {
         for padding in [json!("x".repeat(520 << 10)), Value::Null] {
             history.replicas[0].patch(&json!({"padding": padding}).to_string());
         }
-        // A field that was removed so long ago leaves no trace, so writing it is no conflict.
-        let is_removal = |action: &Action| matches!(action, Action::Unset(_));
-        if writes[0].actions.iter().any(is_removal) {
-            return Ok(());
-        }
         for _ in 0..4 {
             let draft = history.random_draft(&old);
             writes.extend(history.send(0, &old, draft, true)?);

@@ -77,7 +77,7 @@ impl Outcome<'_> {
         let is_unset = self.is_unset(field);
         if values.is_empty() {
             let expected = if is_unset { &Value::Null } else { &self.base[field] };
-            return ensure(actual == expected, || format!("nobody has set {field} to {actual}"));
+            return ensure(actual == expected, || format!("no client has set {field} to {actual}"));
         }
         ensure(values.contains(&actual) || is_unset, || {
             format!("{field} has lost an edit to {actual}")
@@ -232,7 +232,9 @@ impl Outcome<'_> {
                 matches!(action, Action::Edit(row, name, token)
                     if row == identity && *name == field && new[field] == *token)
             });
-            ensure(new[field] == old[field] || is_written, || format!("nobody has written {new}"))
+            ensure(new[field] == old[field] || is_written, || {
+                format!("no client has written {new}")
+            })
         })
     }
 }
