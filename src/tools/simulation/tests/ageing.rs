@@ -44,9 +44,8 @@ const STATE_BYTES_PER_ACTOR: usize = 24;
 
 /// The size of the tombstones that one save leaves in a text or list. Merges need them as positions.
 const HISTORY_BYTES_PER_EDIT: u64 = 32;
-/// The number of edits in a document's log, and the size of one of this test's.
-const LOGGED_EDITS: u64 = 1_000;
-const LOG_BYTES_PER_EDIT: u64 = 2_000;
+/// The most that a document keeps of its recent edits: its log, and a marker per removed element.
+const DOCUMENT_HISTORY_BYTES: usize = (512 + 32) << 10;
 
 /// The largest sizes during some period.
 #[derive(Clone, Copy, Debug, Default)]
@@ -327,16 +326,18 @@ fn sizes_level_off(writes: u64, cycles: u64) {
         println!("{kind}: {} writes by {actors} actors: {early:?}, then {late:?}", item.writes);
         assert!(actors as u64 <= cycles * (RESTARTS_PER_CYCLE + 8), "{kind}: {actors} actors");
         assert!(late.metadata_bytes <= early.metadata_bytes * 11 / 10, "{kind}");
-        let history_bytes = if kind == "json" {
-            // The log of a document stops growing, once it is full.
-            LOG_BYTES_PER_EDIT * (item.writes.min(LOGGED_EDITS) - early_writes.min(LOGGED_EDITS))
-        } else if item.is_editable() {
+        let history_bytes = if item.is_editable() {
             HISTORY_BYTES_PER_EDIT * (item.writes - early_writes)
         } else {
             0
         };
         let added_bytes = (actors - early_actors) * STATE_BYTES_PER_ACTOR + history_bytes as usize;
-        assert!(late.state_bytes <= early.state_bytes * 11 / 10 + added_bytes, "{kind}");
+        let max_bytes = match kind {
+            // Each actor also has a part of the sum.
+            "json" => DOCUMENT_HISTORY_BYTES + 2 * actors * STATE_BYTES_PER_ACTOR,
+            _ => early.state_bytes * 11 / 10 + added_bytes,
+        };
+        assert!(late.state_bytes <= max_bytes, "{kind}");
 
         let value = final_value(&mut item.sim, TABLE);
         match kind {
