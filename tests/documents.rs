@@ -204,7 +204,9 @@ fn write_based_on_a_deleted_document_spares_its_successor() {
 
             let deleted = send(0, after(&old, Request::delete(&path))).assert_status(204);
             assert!(
-                deleted.header("kinfold-warning").is_some_and(|it| it.starts_with("not_deleted"))
+                deleted
+                    .header("kinfold-warning")
+                    .is_some_and(|it| it.contains("created after your read"))
             );
             for request in [put(&path, json!({"a": 1})), patch(&path, MERGE_PATCH, json!({"a": 1}))]
             {
@@ -238,6 +240,40 @@ fn write_based_on_an_expired_document_spares_its_successor() {
         send(after(&old, put(&path, json!({"coins": 11})))).assert_error(status, code);
         assert_eq!(body(&read(&cluster, &path)), json!({"b": 1, "c": 1}));
     }
+}
+
+#[test]
+fn save_restores_a_deleted_document_only_if_that_loses_no_edit_and_no_ttl() {
+    let cluster = shared_cluster();
+    let send = |request| cluster.client(0).send(request);
+    for (key, query, has_later_edit) in [("edited", "", true), ("expiring", "?expires=1h", false)] {
+        let path = item_url("players", key);
+        let old = send(put(&format!("{path}{query}"), json!({"coins": 10}))).assert_status(204);
+        if has_later_edit {
+            send(patch(&path, MERGE_PATCH, json!({"coins": 0}))).assert_status(200);
+        }
+        send(Request::delete(&path)).assert_status(204);
+        send(after(&old, put(&path, json!({"coins": 10, "a": 1}))))
+            .assert_error(409, "version_too_old");
+        cluster.client(1).get(&path).assert_status(404);
+    }
+}
+
+#[test]
+fn context_of_a_minimal_patch_works_for_the_next_one() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "minimal"));
+    let send = |request| cluster.client(0).send(with_header(request, "prefer", "return=minimal"));
+    send(put(&path, json!({"coins": 10, "name": "Ada"}))).assert_status(204);
+    let increment = patch(&path, JSON_PATCH, json!([{"op": "incr", "path": "/coins", "value": 5}]));
+    let mut last = send(increment.clone()).assert_status(204);
+    for request in [
+        increment,
+        patch(&path, MERGE_PATCH, json!({"name": "Bob"})),
+        patch(&path, MERGE_PATCH, json!({"a": 1})),
+    ] {
+        last = send(after(&last, request)).assert_status(204);
+    }
+    assert_eq!(body(&read(&cluster, &path)), json!({"a": 1, "coins": 20, "name": "Bob"}));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use kinfold_reconciler::json::text;
 use crate::conflicts::is_expired_marker;
 use crate::edit::Failure;
 use crate::history::{ClientCopy, History};
-use crate::state::{Actor, is_predecessor};
+use crate::state::Actor;
 use crate::tree::{Container, Content, Key, Node, unquote};
 use crate::version::{self, Version};
 
@@ -21,20 +21,31 @@ pub struct Item<'a, 'i> {
 /// What a write's context says about the client's version.
 enum Knowledge {
     Exact(Version),
+    /// Also exact, but the client has only the fields that it has written since a PUT without a context.
+    Partial(Version),
     /// The client may have seen more.
     AtLeast(Version),
 }
 
+/// The version that a client has edited.
+pub struct Restored<'a> {
+    pub version: Version,
+    pub tree: Node<'a>,
+    /// Whether the client has never read the item, and has only the fields that it has written.
+    pub is_partial: bool,
+}
+
 impl<'a> Item<'a, '_> {
-    /// Returns the client's version and its tree, or `None` if the write applies to the current version.
+    /// Returns the client's version, or `None` if the write applies to the current version.
     pub fn restore(
         &mut self,
         (write, details): (&Write, &Details),
         (format, body): (Format, &str),
-    ) -> Result<Option<(Version, Node<'a>)>, Failure> {
-        let (version, is_exact) = match self.knowledge(write, details)? {
-            Knowledge::Exact(version) => (version, true),
-            Knowledge::AtLeast(version) => (version, false),
+    ) -> Result<Option<Restored<'a>>, Failure> {
+        let (version, is_exact, is_partial) = match self.knowledge(write, details)? {
+            Knowledge::Exact(version) => (version, true, false),
+            Knowledge::Partial(version) => (version, true, true),
+            Knowledge::AtLeast(version) => (version, false, false),
         };
         // The deletion may have lost to a concurrent edit, and then the item is still the client's.
         let may_be_successor = self.incarnation > 0 || version.is_empty(self.actors);
@@ -47,12 +58,11 @@ impl<'a> Item<'a, '_> {
         if is_exact && version.is_restorable(self.actors) {
             let records = self.history.records(self.actors.len())?;
             let tree = version.restore(self.tree, records, self.actors)?;
-            // A client whose item has lost to a successor must not edit that.
-            let is_replaced = |tree: &Node<'_>| {
-                tree.entries.is_empty() && tree.children.iter().any(|(key, _)| is_predecessor(key))
-            };
-            let tree = tree.filter(|tree| !is_replaced(tree)).ok_or(WriteError::VersionTooOld)?;
-            return Ok(Some((version, tree)));
+            // The client's writes are no document if they are only patches, or have lost to a successor.
+            let is_document =
+                |tree: &Node<'_>| !tree.entries.is_empty() || version.is_empty(self.actors);
+            let tree = tree.filter(is_document).ok_or(WriteError::VersionTooOld)?;
+            return Ok(Some(Restored { version, tree, is_partial }));
         }
         let is_harmless = format == Format::MergePatch
             && !version.is_empty(self.actors)
@@ -95,8 +105,38 @@ impl<'a> Item<'a, '_> {
                 return Ok(Knowledge::AtLeast(version));
             }
         }
-        Ok(Knowledge::Exact(version))
+        let is_partial = is_own_copy && copy == Some(&ClientCopy::Rewritten);
+        Ok(if is_partial { Knowledge::Partial(version) } else { Knowledge::Exact(version) })
     }
+}
+
+/// Returns whether `json` sets an array or a sum, or removes a field, that the `current` object has and the
+/// client's partial `copy` lacks. That would count as a concurrent creation, and not replace the value.
+pub fn needs_missing_field<'a>(
+    version: &Version,
+    mut copy: Option<&mut Node<'a>>,
+    current: &mut Node<'a>,
+    (json, is_merge_patch): (&'a str, bool),
+) -> bool {
+    let has_value =
+        |node: &&mut Node<'a>| node.entries.iter().any(|it| it.is_value() && !it.is_filler());
+    let is_seen = |node: &&mut Node<'a>| node.entries.iter().any(|it| version.has_seen(it.stamp));
+    let mut fields = text::members(json).filter(|_| Container::of(json) == Some(Container::Object));
+    fields.any(|(name, value)| {
+        let path = [Key::Field(unquote(name))];
+        let Some(current) = current.get_mut(&path).filter(has_value) else { return false };
+        let is_sum = current.entries.iter().any(|entry| matches!(entry.content, Content::Sum(_)));
+        let copy = copy.as_mut().and_then(|copy| copy.get_mut(&path)).filter(is_seen);
+        match Container::of(value) {
+            Some(Container::Object) => {
+                needs_missing_field(version, copy, current, (value, is_merge_patch))
+            }
+            _ if copy.is_some() => false,
+            Some(Container::Array) => true,
+            None if value == "null" => is_merge_patch,
+            None => is_sum,
+        }
+    })
 }
 
 /// Returns whether a merge patch of `node` could undo a change that its client has not seen.

@@ -6,7 +6,7 @@ use kinfold_reconciler::Event;
 use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::document::{Base, Details, Format, Report, Write, WriteError};
 
-use crate::base::Item;
+use crate::base::{Item, needs_missing_field};
 use crate::edit::{Editor, Failure};
 use crate::history::{ClientCopy, RecordWriter};
 use crate::options::{Options, Policy};
@@ -55,7 +55,14 @@ fn empty_state(
     if write.predates_deletion && !is_whole || options.delete_wins && is_blind_patch_of_deleted {
         return Err(WriteError::Deleted);
     }
-    if write.base == Base::Lost {
+    let missed_writes = match &write.base {
+        Base::Read(unseen) => {
+            unseen.iter().map(|span| span.last.saturating_sub(span.first) + 1).sum()
+        }
+        _ => 0,
+    };
+    // A copy that lacks more than the deletion would undo the edits before that.
+    if write.base == Base::Lost || write.predates_deletion && missed_writes > 1 {
         return Err(WriteError::VersionTooOld);
     }
     let incarnation = match write.incarnation {
@@ -109,13 +116,14 @@ pub fn apply(
     let (mut tree, history) = (mem::take(&mut state.root), mem::take(&mut state.history));
 
     // Make `tree` the client's. `current` is the item's, if that differs.
-    let (mut version, mut current) = (Version::default(), None);
+    let (mut version, mut current, mut is_partial) = (Version::default(), None, false);
     let (incarnation, actors) = (state.incarnation, &state.actors);
     let mut item = Item { incarnation, actors, history: &history, tree: &mut tree };
     if stored.is_some()
-        && let Some((restored, client_tree)) = item.restore(request, (format, &body))?
+        && let Some(restored) = item.restore(request, (format, &body))?
     {
-        (version, current) = (restored, Some(mem::replace(&mut tree, client_tree)));
+        (version, is_partial) = (restored.version, restored.is_partial);
+        current = Some(mem::replace(&mut tree, restored.tree));
     }
     let counters = Vec::from_iter(state.actors.iter().map(|actor| actor.last).enumerate());
     let stamp = state.begin_edit(event);
@@ -144,6 +152,15 @@ pub fn apply(
     };
     let (new, intent) =
         patched.as_ref().map_or((&body, &Intent::None), |(new, intent)| (new, intent));
+    // An increment needs no old value, and the other operations fail without one.
+    let may_set_any_field = format != Format::JsonPatch || body.contains(r#""op":"add""#);
+    if let Some(current) = current.as_mut().filter(|_| is_partial && may_set_any_field) {
+        let named =
+            if format == Format::MergePatch { (&body[..], true) } else { (&new[..], false) };
+        if needs_missing_field(&version, Some(&mut tree), current, named) {
+            return Err(WriteError::VersionTooOld.into());
+        }
+    }
 
     let everything = Version::default();
     let mut editor = Editor {

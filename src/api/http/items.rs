@@ -486,7 +486,8 @@ async fn apply_operation(
     };
     let is_minimal = prefers_return(header_flags, &parts.headers, "minimal");
     let omit_view = is_minimal || !target.may_read(request);
-    let has_context = client_context.is_some();
+    let has_context =
+        client_context.as_ref().is_some_and(|it| !it.is_empty() || !target.table.has_documents());
     let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
     let content_type = headers::content_type_or_empty(&parts.headers);
     let operation = documents::with_number_type(node, &target.table, content_type, operation);

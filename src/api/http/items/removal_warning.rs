@@ -8,6 +8,7 @@
 
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
+use kinfold_causality::incarnation::{ItemIncarnation, is_absent_context};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::editing::deletion::removes_observed_contents;
@@ -28,6 +29,7 @@ const USE_CLEAR: &str = "not_deleted: a concurrent operation kept the item, incl
     context of your read";
 const DELETE_AGAIN: &str = "not_deleted: a concurrent operation kept the item, including contents \
     that you had read; read the item and delete it again";
+const IS_NEW: &str = "not_deleted: the item was created after your read, and is kept";
 const NOT_CLEARED: &str = "not_deleted: if a product was added eight times since your read, the \
     cart still has the quantity of it that you read; compare the cart with your read, and set that \
     product's quantity";
@@ -103,7 +105,12 @@ fn warning(
         (Removal::Delete, Response::Siblings { set, .. }) => {
             // A replica that has not received the delete still returns the deleted versions.
             let mut kept = set.siblings().filter(|(dot, _)| !written.covers(*dot));
+            let is_successor =
+                ItemIncarnation::recorded_in(written) < ItemIncarnation::recorded_in(set.context());
             let warning = match clear::is_supported(table) {
+                _ if table.has_documents() && (is_successor || is_absent_context(written)) => {
+                    IS_NEW
+                }
                 true if removes_observed_contents(table) => READ_AGAIN,
                 true => USE_CLEAR,
                 false => DELETE_AGAIN,

@@ -107,6 +107,9 @@ impl<'a> Operation<'a> {
         let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
         let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
         let kept_expiry = self.kept_expiry(io, &row.set);
+        let is_gone = row.set.is_absent() || row.set.is_expired(io.cluster_time_us());
+        let is_expiry_unknown = kept_expiry == Some(KeptExpiry::Unknown)
+            || is_gone && self.would_drop_expiry(io, &row.set);
         let keeps_expiry = matches!(kept_expiry, Some(KeptExpiry::At(_)));
         let expires = self.operation_expiry(io, &row.set, keeps_expiry);
         let (context, created_at_us) =
@@ -115,7 +118,6 @@ impl<'a> Operation<'a> {
             edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)
         };
         let document_base = |edit| {
-            let is_gone = row.set.is_absent() || row.set.is_expired(io.cluster_time_us());
             let item = (context, self.incarnation(io, &row.set), is_gone);
             let limits = (max_actors, io.cluster.membership.common_format_version());
             documents::resolve_base(edit, item, limits, resolve).map(Some)
@@ -161,7 +163,7 @@ impl<'a> Operation<'a> {
             row,
             dot_and_timestamp: (dot, written_at_us),
             expires,
-            is_expiry_unknown: kept_expiry == Some(KeptExpiry::Unknown),
+            is_expiry_unknown,
             state_content_type: if has_decimals {
                 decimals::STATE_CONTENT_TYPE
             } else {
@@ -239,6 +241,10 @@ impl<'a> Operation<'a> {
                 written_at_us: Some(set.newest_us()),
                 conflicts: view.conflicts,
             }),
+            // A patch without a context leaves its client with no copy of the document.
+            (None, Some(copy)) if copy.is_empty() && table.has_documents() && !self.is_put() => {
+                Response::Written { context: copy }
+            }
             (None, Some(copy)) => {
                 let is_overstated = previous_context.is_some_and(|previous| {
                     documents::overstates_copy(&copy, [&previous, set.context()], limits.max_actors)
@@ -253,10 +259,14 @@ impl<'a> Operation<'a> {
         Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
 
+    fn is_put(&self) -> bool {
+        matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document)
+    }
+
     /// Returns the warnings that follow from a document type's report, once all members can decode them.
     fn warnings(&self, io: &Io<'_>, report: WriteReport) -> Vec<WriteWarning> {
-        let is_put = matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document);
-        let is_sum_unsafe = report.changes_sum && is_put && self.change.idempotency.is_none();
+        let is_sum_unsafe =
+            report.changes_sum && self.is_put() && self.change.idempotency.is_none();
         let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
         warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
         warnings.retain(|_| io.cluster.membership.all_support_format(documents::MIN_VERSION));
@@ -316,6 +326,17 @@ impl<'a> Operation<'a> {
             let read = self.change.operation.client_context().cloned().unwrap_or_default();
             KeptExpiry::of(&self.target.table, set, &read, io.cluster_time_us())
         })
+    }
+
+    /// Returns whether an edit would restore a document without the TTL that it had. The edit of an existing
+    /// one keeps that, unless the request or the table sets another.
+    fn would_drop_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> bool {
+        let table = &self.target.table;
+        let OperationKind::Edit(edit) = self.kind else { return false };
+        table.has_documents()
+            && self.change.expiry_us(io, table).is_none()
+            && KeptExpiry::of(table, set, &edit.client_context, io.cluster_time_us())
+                == KeptExpiry::Unknown
     }
 
     /// Returns the record of the change that determines the expiry after an operation at

@@ -92,3 +92,29 @@ fn client_whose_restored_item_has_lost_cannot_edit_the_successor() {
         Err(WriteError::VersionTooOld)
     );
 }
+
+#[test]
+fn client_that_has_not_read_the_item_cannot_misapply_a_change() {
+    set_fields(r#"{"/n":"sum","/o/n":"sum"}"#);
+    let mut replica = Replica::with(r#"{"l":[1],"n":10,"name":"Ada","o":{"n":1}}"#);
+    let patched = [replica.write(Format::MergePatch, r#"{"name":"Bob"}"#, None).unwrap()].into();
+    let partial = [replica.write(Format::Whole, r#"{"a":1}"#, None).unwrap()].into();
+    for (format, body, seen) in [
+        (Format::MergePatch, r#"{"b":1}"#, &patched),
+        (Format::MergePatch, r#"{"name":null}"#, &partial),
+        (Format::MergePatch, r#"{"o":{"n":2}}"#, &partial),
+        (Format::Whole, r#"{"a":1,"n":10}"#, &partial),
+        (Format::JsonPatch, r#"[{"op":"add","path":"/l","value":[2]}]"#, &partial),
+    ] {
+        assert_eq!(
+            replica.write(format, body, Some(seen)),
+            Err(WriteError::VersionTooOld),
+            "{body}"
+        );
+    }
+    replica
+        .write(Format::JsonPatch, r#"[{"op":"incr","path":"/n","value":1}]"#, Some(&partial))
+        .unwrap();
+    replica.put(r#"{"b":[1],"name":null}"#, &partial);
+    assert_eq!(replica.json(), json!({"b": [1], "l": [1], "n": 11, "name": "Bob", "o": {"n": 1}}));
+}
