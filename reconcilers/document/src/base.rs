@@ -1,11 +1,13 @@
 //! Decides to which version of an item a write applies, or rejects it.
 
+use std::mem;
+
 use kinfold_reconciler::document::{Base, Details, Format, Write, WriteError};
 use kinfold_reconciler::json::text;
 
 use crate::conflicts::is_expired_marker;
 use crate::edit::Failure;
-use crate::history::{ClientCopy, History};
+use crate::history::{ClientCopy, History, Record};
 use crate::state::Actor;
 use crate::tree::{Container, Content, Key, Node, unquote};
 use crate::version::{self, Version};
@@ -42,7 +44,12 @@ impl<'a> Item<'a, '_> {
         (write, details): (&Write, &Details),
         (format, body): (Format, &str),
     ) -> Result<Option<Restored<'a>>, Failure> {
-        let (version, is_exact, is_partial) = match self.knowledge(write, details)? {
+        if write.base == Base::Current {
+            return Ok(None);
+        }
+        // An edit of the current version decodes no record, and any other decodes them once.
+        let mut records = None;
+        let (version, is_exact, is_partial) = match self.knowledge(write, details, &mut records)? {
             Knowledge::Exact(version) => (version, true, false),
             Knowledge::Partial(version) => (version, true, true),
             Knowledge::AtLeast(version) => (version, false, false),
@@ -56,9 +63,10 @@ impl<'a> Item<'a, '_> {
             return Ok(None);
         }
         if is_exact && version.is_restorable(self.actors) {
-            let records = self.history.records(self.actors.len())?;
+            let records = mem::take(self.records(&mut records)?);
             let tree = version.restore(self.tree, records, self.actors)?;
-            // The client's writes are no document if they are only patches, or have lost to a successor.
+            // The tree has no root if the client has only ever patched the item without reading it, or if
+            // its item has lost to a newer one with the same key. It then has no document to edit.
             let is_document =
                 |tree: &Node<'_>| !tree.entries.is_empty() || version.is_empty(self.actors);
             let tree = tree.filter(is_document).ok_or(WriteError::VersionTooOld)?;
@@ -70,9 +78,25 @@ impl<'a> Item<'a, '_> {
         if is_harmless { Ok(None) } else { Err(WriteError::VersionTooOld.into()) }
     }
 
-    fn knowledge(&self, write: &Write, details: &Details) -> Result<Knowledge, Failure> {
+    /// Returns the log's records, which it decodes into `cache` on the first call.
+    fn records<'c>(
+        &self,
+        cache: &'c mut Option<Vec<Record<'a>>>,
+    ) -> Result<&'c mut Vec<Record<'a>>, Failure> {
+        Ok(match cache {
+            Some(records) => records,
+            None => cache.insert(self.history.records(self.actors.len())?),
+        })
+    }
+
+    /// Works out which writes the client of a write with a context has seen.
+    fn knowledge(
+        &self,
+        write: &Write,
+        details: &Details,
+        records: &mut Option<Vec<Record<'a>>>,
+    ) -> Result<Knowledge, Failure> {
         let (actors, listed) = (self.actors, Version::with_only(&details.seen, self.actors));
-        let records = || self.history.records(actors.len());
         // The context that a PUT without one returns lists only that PUT, and later the client's saves. It
         // is complete however old the item is, whereas the node assumes that a client has seen old writes.
         let lists_only_edits = !details.is_truncated
@@ -81,12 +105,13 @@ impl<'a> Item<'a, '_> {
             && !listed.has_forgotten_writes(actors);
         let is_own_copy = lists_only_edits
             && !listed.is_current()
-            && listed.first_copy(&records()?).is_some_and(|copy| *copy != ClientCopy::Edited);
+            && listed
+                .first_copy(self.records(records)?)
+                .is_some_and(|copy| *copy != ClientCopy::Edited);
         let (mut version, unseen) = match &write.base {
-            Base::Current => return Ok(Knowledge::Exact(Version::default())),
             _ if is_own_copy => (listed, &[][..]),
-            Base::Lost => return Ok(Knowledge::AtLeast(listed)),
             Base::Read(unseen) => (Version::without(unseen, actors), &unseen[..]),
+            _ => return Ok(Knowledge::AtLeast(listed)),
         };
         // An import has no dot of its own, so any unseen write that is no edit could be the import.
         let may_lack_import =
@@ -94,8 +119,7 @@ impl<'a> Item<'a, '_> {
         if version.is_current() && !may_lack_import {
             return Ok(Knowledge::Exact(version));
         }
-        let records = records()?;
-        let copy = version.first_copy(&records);
+        let copy = version.first_copy(self.records(records)?);
         if let Some(ClientCopy::Complete(counters)) = copy {
             version.add_writes(counters);
         } else if may_lack_import {

@@ -502,6 +502,12 @@ impl<'a> Operation<'a> {
     }
 }
 
+/// Returns whether each operation of a valid JSON Patch is an `incr`.
+pub fn has_only_increments(patch: &str) -> bool {
+    let is_increment = |operation: Operation<'_>| matches!(operation.action, Action::Increment(_));
+    text::items(patch).all(|json| Operation::parse(json).is_ok_and(is_increment))
+}
+
 /// Applies a JSON Patch.
 pub fn json_patch<'a>(
     json: &'a str,

@@ -9,7 +9,6 @@
 //! | A1 to A100 | no | A101 may have removed one of the client's entries, and its record is gone |
 //! | only A1100, its own PUT without a context | yes | Only later, logged writes can have removed its entries |
 
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use kinfold_reconciler::Span;
@@ -189,12 +188,12 @@ pub struct SeenRemovals<'a, 'v> {
     history: &'a History<'a>,
     version: &'v Version,
     actor_count: usize,
-    trees: OnceCell<TreesByPath<'a>>,
+    trees: Option<TreesByPath<'a>>,
 }
 
 impl<'a, 'v> SeenRemovals<'a, 'v> {
     pub fn new(history: &'a History<'a>, version: &'v Version, actor_count: usize) -> Self {
-        SeenRemovals { history, version, actor_count, trees: OnceCell::new() }
+        SeenRemovals { history, version, actor_count, trees: None }
     }
 
     fn decode(&self) -> Result<TreesByPath<'a>, Fault> {
@@ -211,13 +210,13 @@ impl<'a, 'v> SeenRemovals<'a, 'v> {
 
     /// Returns the entries that were removed from one register.
     pub fn at(&mut self, path: &[Step<'a>]) -> Result<Vec<Entry<'a>>, Fault> {
-        if self.trees.get().is_none() {
-            self.trees = self.decode()?.into();
+        if self.trees.is_none() {
+            self.trees = Some(self.decode()?);
         }
         let (keys, mut entries) =
             (Vec::from_iter(path.iter().map(|(key, _)| key.clone())), Vec::new());
         for depth in 0..=keys.len() {
-            let tree = self.trees.get_mut().and_then(|trees| trees.get_mut(&keys[..depth]));
+            let tree = self.trees.as_mut().and_then(|trees| trees.get_mut(&keys[..depth]));
             let register = tree.and_then(|tree| tree.get_mut(&keys[depth..]));
             entries.extend(register.into_iter().flat_map(|node| node.entries.iter().cloned()));
         }

@@ -152,9 +152,11 @@ pub fn apply(
     };
     let (new, intent) =
         patched.as_ref().map_or((&body, &Intent::None), |(new, intent)| (new, intent));
-    // An increment needs no old value, and the other operations fail without one.
-    let may_set_any_field = format != Format::JsonPatch || body.contains(r#""op":"add""#);
-    if let Some(current) = current.as_mut().filter(|_| is_partial && may_set_any_field) {
+    // An increment is the only change that is right whatever the field's value was.
+    if is_partial
+        && !(format == Format::JsonPatch && patch::has_only_increments(&body))
+        && let Some(current) = &mut current
+    {
         let named =
             if format == Format::MergePatch { (&body[..], true) } else { (&new[..], false) };
         if needs_missing_field(&version, Some(&mut tree), current, named) {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use kinfold_reconciler::varint::Fault;
 use kinfold_reconciler::{Dot, Span};
 
+pub use crate::diff::longest_increasing_subsequence;
 use crate::draft::Draft;
 pub use crate::entry::id as entry_id;
 use crate::run::ElementKind;

@@ -51,8 +51,8 @@ impl ItemIncarnation {
         // A restore leaves the tombstone as a sibling.
         let recorded = Self::recorded_in(set.context());
         let versions = set.siblings().map(|(_, version)| version);
-        let tombstones =
-            versions.filter(|version| version.is_tombstone() && !recorded.outlives(version));
+        let tombstones = versions
+            .filter(|version| version.is_tombstone() && !recorded.is_newer_than_tombstone(version));
         tombstones.map(|tombstone| Self(tombstone.written_at_us)).fold(recorded, Self::max)
     }
 
@@ -62,7 +62,7 @@ impl ItemIncarnation {
     }
 
     /// Returns whether `version` is the tombstone of an earlier incarnation.
-    pub fn outlives(self, version: &Version) -> bool {
+    pub fn is_newer_than_tombstone(self, version: &Version) -> bool {
         let deleted = version.content_type.strip_prefix(TOMBSTONE_TYPE_PREFIX);
         version.is_tombstone()
             && deleted.and_then(|it| it.parse().ok()).is_some_and(|it| Self(it) < self)

@@ -6,7 +6,7 @@ use std::mem;
 
 use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::json::text;
-use kinfold_sequence::embedded::entry_id;
+use kinfold_sequence::embedded::{entry_id, longest_increasing_subsequence};
 
 use super::pairing::Pairing;
 use super::{Children, Editor, Failure, Outcome};
@@ -93,26 +93,6 @@ impl<'a> Names<'a> {
     }
 }
 
-/// Marks a longest ascending subsequence of the `ranks` that are not `None`.
-fn longest_ascending(ranks: &[Option<usize>]) -> Vec<bool> {
-    let (mut tails, mut predecessors) = (Vec::<usize>::new(), vec![None; ranks.len()]);
-    for (index, rank) in ranks.iter().enumerate().filter(|(_, rank)| rank.is_some()) {
-        let length = match tails.last() {
-            Some(last) if ranks[*last] < *rank => tails.len(),
-            _ => tails.partition_point(|tail| ranks[*tail] < *rank),
-        };
-        predecessors[index] = tails[..length].last().copied();
-        match tails.get_mut(length) {
-            Some(tail) => *tail = index,
-            None => tails.push(index),
-        }
-    }
-    let mut is_member = vec![false; ranks.len()];
-    let members = std::iter::successors(tails.last().copied(), |index| predecessors[*index]);
-    members.for_each(|index| is_member[index] = true);
-    is_member
-}
-
 impl OldList<'_> {
     /// Returns the step for each source. As many kept elements as possible stay at their positions.
     fn plan(&self, node: &Node<'_>, sources: &[Source]) -> Vec<Step> {
@@ -124,19 +104,25 @@ impl OldList<'_> {
                 false => self.positions.binary_search(position).ok(),
             }
         };
-        let ranks = Vec::from_iter(sources.iter().map(rank));
-        let stays = longest_ascending(&ranks);
-        let step = |((source, rank), stays): ((&Source, Option<usize>), bool)| {
+        let mut ranks = Vec::from_iter(sources.iter().map(rank));
+        if !ranks.iter().flatten().is_sorted_by(|one, next| one < next) {
+            let ranked =
+                ranks.iter_mut().enumerate().filter_map(|(index, it)| Some([index, it.take()?]));
+            for [index, rank] in longest_increasing_subsequence(ranked.collect()) {
+                ranks[index] = Some(rank);
+            }
+        }
+        let step = |(source, rank): (&Source, Option<usize>)| {
             let Some(child) = source.index().map(|old| self.children[old]) else {
                 return Step::Insert;
             };
-            match (source, rank.filter(|_| stays), &node.children[child].0) {
+            match (source, rank, &node.children[child].0) {
                 (_, Some(rank), _) => Step::Stay { child, rank },
                 (Source::Kept(_) | Source::Moved(_), _, Key::Id(_)) => Step::Move { child },
                 _ => Step::Succeed { child },
             }
         };
-        sources.iter().zip(ranks).zip(stays).map(step).collect()
+        sources.iter().zip(ranks).map(step).collect()
     }
 
     /// Returns the gap between two elements that stay, given the ranks after the one and of the other.

@@ -218,7 +218,7 @@ pub fn split(region: &Hunk, points: &[Point]) -> impl DoubleEndedIterator<Item =
 }
 
 /// Returns the largest subset of `points` that is in the same order in both versions.
-fn longest_increasing_subsequence(mut points: Vec<Point>) -> Vec<Point> {
+pub fn longest_increasing_subsequence(mut points: Vec<[usize; 2]>) -> Vec<[usize; 2]> {
     points.sort_unstable();
     let (mut tails, mut predecessors) = (Vec::<usize>::new(), Vec::new());
     for (index, point) in points.iter().enumerate() {

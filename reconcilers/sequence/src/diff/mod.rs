@@ -10,6 +10,7 @@ mod tokens;
 use std::ops::Range;
 
 use self::align::Aligner;
+pub use self::align::longest_increasing_subsequence;
 pub use self::text::diff_texts;
 use self::tokens::Tokens;
 pub use self::tokens::{ends_with_word, is_word_boundary, starts_with_word, would_join};

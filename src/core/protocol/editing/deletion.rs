@@ -66,8 +66,9 @@ pub(crate) fn expand_tombstones(
         return;
     }
     if table.has_documents() {
-        siblings
-            .retain(|sibling| !ItemIncarnation::recorded_in(context).outlives(&sibling.version));
+        siblings.retain(|sibling| {
+            !ItemIncarnation::recorded_in(context).is_newer_than_tombstone(&sibling.version)
+        });
     }
     if !removes_observed_contents(table) {
         return;

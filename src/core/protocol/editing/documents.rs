@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use kinfold_causality::context::{Context, MAX_CLOUD_DOTS};
+use kinfold_causality::dot::Actor;
 use kinfold_causality::incarnation::ItemIncarnation;
 use serde::{Deserialize, Serialize};
 
@@ -111,17 +112,22 @@ fn may_be_truncated(context: &Context, max_actors: usize) -> bool {
         || node_entries(context).any(|(_, counters)| counters.dot_cloud.len() >= MAX_CLOUD_DOTS)
 }
 
-/// Returns whether the context of a client's `copy` has stopped describing it. That happens if it is full,
-/// and a write has truncated from the item an actor that it lacks, whose writes would then count as seen.
-pub(crate) fn overstates_copy(
-    copy: &Context,
-    [before, after]: [&Context; 2],
+/// Returns the item's actors that a client has not seen, if its context is full after one more write.
+///
+/// A full context implies that its client has seen every actor that the item has truncated, so it becomes
+/// wrong when the item truncates one of these.
+pub(crate) fn unseen_actors_of_full_context(
+    client: &Context,
+    item: &Context,
     max_actors: usize,
-) -> bool {
-    let is_unseen_and_gone = |actor| copy.max_counter(actor) == 0 && after.max_counter(actor) == 0;
-    // The write may add an actor to the copy.
-    let is_full = node_entries(copy).count() + 1 >= max_actors;
-    !copy.is_empty() && is_full && node_entries(before).any(|(actor, _)| is_unseen_and_gone(actor))
+) -> Vec<Actor> {
+    if client.is_empty() || node_entries(client).count() + 1 < max_actors {
+        return Vec::new();
+    }
+    node_entries(item)
+        .map(|(actor, _)| actor)
+        .filter(|actor| client.max_counter(*actor) == 0)
+        .collect()
 }
 
 /// Returns the base of an edit, or of an operation without a context. `resolve` is

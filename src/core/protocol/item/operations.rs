@@ -220,8 +220,9 @@ impl<'a> Operation<'a> {
             .client_copy()
             .map(|copy| if has_all(&copy) { row.set.context().clone() } else { copy });
         let limits = io.cluster.context_limits(key);
-        let previous_context =
-            (table.has_documents() && client_copy.is_some()).then(|| row.set.context().clone());
+        let unseen_actors = client_copy.as_ref().filter(|_| table.has_documents()).map(|copy| {
+            documents::unseen_actors_of_full_context(copy, row.set.context(), limits.max_actors)
+        });
         let row = match self.change.idempotency {
             Some(key) if is_deduplicated_by_module => {
                 plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, limits)
@@ -246,9 +247,11 @@ impl<'a> Operation<'a> {
                 Response::Written { context: copy }
             }
             (None, Some(copy)) => {
-                let is_overstated = previous_context.is_some_and(|previous| {
-                    documents::overstates_copy(&copy, [&previous, set.context()], limits.max_actors)
-                });
+                // If this write has truncated one of those, the client must read again.
+                let is_overstated = unseen_actors
+                    .into_iter()
+                    .flatten()
+                    .any(|actor| set.context().max_counter(actor) == 0);
                 let context = editing::context_after(copy, dot_and_timestamp, set.context());
                 Response::Written { context: if is_overstated { Context::new() } else { context } }
             }
@@ -269,7 +272,10 @@ impl<'a> Operation<'a> {
             report.changes_sum && self.is_put() && self.change.idempotency.is_none();
         let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
         warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
-        warnings.retain(|_| io.cluster.membership.all_support_format(documents::MIN_VERSION));
+        if !warnings.is_empty() && !io.cluster.membership.all_support_format(documents::MIN_VERSION)
+        {
+            warnings.clear();
+        }
         warnings
     }
 

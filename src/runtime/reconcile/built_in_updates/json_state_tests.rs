@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kinfold_causality::siblings::Version;
 use kinfold_laws::SampleRng;
+use kinfold_protocol::editing::documents::DocumentBase;
 use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
@@ -57,7 +58,9 @@ fn save(
         last_counter: 1,
     };
     let unseen_writes = unseen.iter().map(unseen_write).collect();
-    let edit_base = Some(EditBase { is_full_document: true, unseen_writes, ..EditBase::default() });
+    // The latest build writes all that an upgraded cluster does, which a linked site or a downgrade then reads.
+    let base = DocumentBase { format_version: 10, ..DocumentBase::default() };
+    let edit_base = Some(EditBase { is_full_document: true, unseen_writes, document: base });
     let save = Operation { edit_base, ..operation(&document.to_string(), node, 1, None) };
     call(build, states, ModuleTask::Merge, Some(save))
 }

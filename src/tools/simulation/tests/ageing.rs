@@ -147,6 +147,15 @@ impl AgedItem {
         }
     }
 
+    /// Makes the next write start a new actor, whichever node coordinates it.
+    fn restart_all(&mut self) {
+        for node in self.sim.members() {
+            self.sim.crash(node);
+            self.sim.start(node);
+        }
+        self.wait_until_stable();
+    }
+
     /// Passes a token through a client, and returns its context.
     fn issue(&mut self, token: &str) -> Context {
         assert!(
@@ -376,11 +385,7 @@ fn context_of_a_put_without_one_works_at_any_age() {
     };
     put(&mut item, 0, json!({"other": 1}), Context::new());
     for restart in 0..RESTARTS_PER_CYCLE {
-        for node in item.sim.members() {
-            item.sim.crash(node);
-            item.sim.start(node);
-        }
-        item.wait_until_stable();
+        item.restart_all();
         let node = item.sim.rng.choose(&item.sim.members());
         let mut copy = json!({"revision": restart, "starting": true});
         // A PUT with all fields, or one that must leave the other field alone.
@@ -396,6 +401,23 @@ fn context_of_a_put_without_one_works_at_any_age() {
     }
     item.measure();
     assert!(item.actors.len() >= 20, "the item's context has dropped no actor");
+}
+
+#[test]
+fn saves_of_a_partial_copy_never_remove_a_field_that_it_lacks() {
+    let mut item = AgedItem::new("json", 0);
+    item.request(0, 1, save(&json!({"other": 1}), Context::new()));
+    let (mut context, mut ended_chains) = (Context::new(), 0);
+    for number in 2..2 + RESTARTS_PER_CYCLE {
+        item.restart_all();
+        match item.request(0, number, save(&json!({"n": number}), context)) {
+            Response::Written { context: next } => context = next,
+            other => panic!("save {number}: {other:?}"),
+        }
+        ended_chains += u64::from(context.is_empty());
+        assert_eq!(final_value(&mut item.sim, TABLE), json!({"n": number, "other": 1}).to_string());
+    }
+    assert_eq!(ended_chains, 1, "the actor of the other field is truncated once");
 }
 
 #[test]

@@ -104,6 +104,7 @@ fn client_that_has_not_read_the_item_cannot_misapply_a_change() {
         (Format::MergePatch, r#"{"name":null}"#, &partial),
         (Format::MergePatch, r#"{"o":{"n":2}}"#, &partial),
         (Format::Whole, r#"{"a":1,"n":10}"#, &partial),
+        (Format::JsonPatch, r#"[{"op":"copy","from":"/a","path":"/n"}]"#, &partial),
         (Format::JsonPatch, r#"[{"op":"add","path":"/l","value":[2]}]"#, &partial),
     ] {
         assert_eq!(

@@ -82,9 +82,9 @@ fn fuel_is_linear_up_to_the_default_size_limit() {
     }
 }
 
-/// Returns a map of one-digit tiles, of which every `stride`-th has changed.
-fn tiles(count: usize, stride: usize) -> String {
-    format!("[{}]", list(count, |n| ((n * n + usize::from(n % stride == 1)) % 7).to_string()))
+/// Returns a map of one-digit tiles. Maps with different `first` digits have no tile in common.
+fn tiles(count: usize, first: usize) -> String {
+    format!("[{}]", list(count, |n| (first + n * n % 5).to_string()))
 }
 
 #[test]
@@ -99,16 +99,18 @@ fn documents_of_the_smallest_values_can_be_edited_at_any_size() {
         };
         let unseen_writes = unseen.iter().map(range).collect();
         let edit_base = Some(EditBase { is_full_document, unseen_writes, ..EditBase::default() });
-        let operation = Operation { edit_base, ..operation(body, node, 1, None) };
+        // A stamp is longest if its edit is years after the creation.
+        let written_at_us = node * 100_000_000_000_000;
+        let operation = Operation { edit_base, written_at_us, ..operation(body, node, 1, None) };
         run(&build, states, Some(operation)).0
     };
     // The memory limit per input byte is lowest for 64 KiB, and the host's limit matters at 1 MiB.
     for count in [32_000, 520_000] {
-        let created = write(&[], 1, &tiles(count, 1), true, &[]);
+        let created = write(&[], 1, &tiles(count, 0), true, &[]);
         let patch = |index| format!(r#"[{{"op":"replace","path":"/{index}","value":9}}]"#);
         let patched = write(&[&created], 2, &patch(5), false, &[]);
         write(&[&patched], 3, &patch(count - 1), false, &[2]);
-        let repainted = write(&[&created], 4, &tiles(count, 2), true, &[]);
+        let repainted = write(&[&created], 4, &tiles(count, 5), true, &[]);
         write(&[&patched, &repainted], 5, "[]", true, &[]);
     }
 }
