@@ -53,7 +53,7 @@ impl BuiltIns {
         let workers = Arc::new(WorkerPool::start(self.sandbox.clone()).expect("worker threads"));
         let quarantine = Arc::new(QuarantineRunner::new(workers, clock.clone()));
         let fallback = Arc::new(VersionFallbackRunner::new(quarantine, clock.clone()));
-        Arc::new(SingleFlightRunner::new(fallback, clock))
+        Arc::new(SingleFlightRunner::new(fallback))
     }
 }
 

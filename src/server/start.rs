@@ -156,7 +156,7 @@ async fn exit_if_data_dir_lost(host: Arc<dyn Host>, name: String, dir: PathBuf, 
 fn build_module_runner(workers: Arc<WorkerPool>, clock: &Arc<dyn Clock>) -> Arc<dyn ModuleRunner> {
     let quarantine_runner = Arc::new(QuarantineRunner::new(workers, clock.clone()));
     let fallback_runner = Arc::new(VersionFallbackRunner::new(quarantine_runner, clock.clone()));
-    Arc::new(SingleFlightRunner::new(fallback_runner, clock.clone()))
+    Arc::new(SingleFlightRunner::new(fallback_runner))
 }
 
 /// The components of a running node, which are shut down after its connections have closed.

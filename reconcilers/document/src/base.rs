@@ -1,16 +1,16 @@
 //! Decides to which version of an item a write applies, or rejects it.
 
-use std::mem;
-
 use kinfold_reconciler::document::{Base, Details, Format, Write, WriteError};
 use kinfold_reconciler::json::text;
 
 use crate::conflicts::is_expired_marker;
+use crate::digests::{self, Values};
 use crate::edit::Failure;
-use crate::history::{ClientCopy, History, Record};
+use crate::history::{ClientCopy, History, LogReader, UNKNOWN_TIME};
 use crate::state::Actor;
-use crate::tree::{Container, Content, Key, Node, unquote};
+use crate::tree::{Container, Content, Entry, Key, Node, unquote};
 use crate::version::{self, Version};
+use crate::view::View;
 
 /// The parts of a stored state.
 pub struct Item<'a, 'i> {
@@ -47,9 +47,9 @@ impl<'a> Item<'a, '_> {
         if write.base == Base::Current {
             return Ok(None);
         }
-        // An edit of the current version decodes no record, and any other decodes them once.
-        let mut records = None;
-        let (version, is_exact, is_partial) = match self.knowledge(write, details, &mut records)? {
+        // An edit of the current version does not decode the log, and any other decodes it once.
+        let mut log = None;
+        let (version, is_exact, is_partial) = match self.knowledge(write, details, &mut log)? {
             Knowledge::Exact(version) => (version, true, false),
             Knowledge::Partial(version) => (version, true, true),
             Knowledge::AtLeast(version) => (version, false, false),
@@ -63,8 +63,7 @@ impl<'a> Item<'a, '_> {
             return Ok(None);
         }
         if is_exact && version.is_restorable(self.actors) {
-            let records = mem::take(self.records(&mut records)?);
-            let tree = version.restore(self.tree, records, self.actors)?;
+            let tree = version.restore(self.tree, self.log(&mut log)?, self.actors)?;
             // The tree has no root if the client has only ever patched the item without reading it, or if
             // its item has lost to a newer one with the same key. It then has no document to edit.
             let is_document =
@@ -78,14 +77,11 @@ impl<'a> Item<'a, '_> {
         if is_harmless { Ok(None) } else { Err(WriteError::VersionTooOld.into()) }
     }
 
-    /// Returns the log's records, which it decodes into `cache` on the first call.
-    fn records<'c>(
-        &self,
-        cache: &'c mut Option<Vec<Record<'a>>>,
-    ) -> Result<&'c mut Vec<Record<'a>>, Failure> {
+    /// Returns the log, which it decodes into `cache` on the first call.
+    fn log<'c>(&self, cache: &'c mut Option<LogReader<'a>>) -> Result<&'c LogReader<'a>, Failure> {
         Ok(match cache {
-            Some(records) => records,
-            None => cache.insert(self.history.records(self.actors.len())?),
+            Some(log) => log,
+            None => cache.insert(self.history.open(self.actors)?),
         })
     }
 
@@ -94,7 +90,7 @@ impl<'a> Item<'a, '_> {
         &self,
         write: &Write,
         details: &Details,
-        records: &mut Option<Vec<Record<'a>>>,
+        log: &mut Option<LogReader<'a>>,
     ) -> Result<Knowledge, Failure> {
         let (actors, listed) = (self.actors, Version::with_only(&details.seen, self.actors));
         // The context that a PUT without one returns lists only that PUT, and later the client's saves. It
@@ -105,9 +101,7 @@ impl<'a> Item<'a, '_> {
             && !listed.has_forgotten_writes(actors);
         let is_own_copy = lists_only_edits
             && !listed.is_current()
-            && listed
-                .first_copy(self.records(records)?)
-                .is_some_and(|copy| *copy != ClientCopy::Edited);
+            && listed.first_copy(self.log(log)?).is_some_and(|copy| *copy != ClientCopy::Edited);
         let (mut version, unseen) = match &write.base {
             _ if is_own_copy => (listed, &[][..]),
             Base::Read(unseen) => (Version::without(unseen, actors), &unseen[..]),
@@ -119,7 +113,7 @@ impl<'a> Item<'a, '_> {
         if version.is_current() && !may_lack_import {
             return Ok(Knowledge::Exact(version));
         }
-        let copy = version.first_copy(self.records(records)?);
+        let copy = version.first_copy(self.log(log)?);
         if let Some(ClientCopy::Complete(counters)) = copy {
             version.add_writes(counters);
         } else if may_lack_import {
@@ -132,6 +126,51 @@ impl<'a> Item<'a, '_> {
         let is_partial = is_own_copy && copy == Some(&ClientCopy::Rewritten);
         Ok(if is_partial { Knowledge::Partial(version) } else { Knowledge::Exact(version) })
     }
+}
+
+/// Replaces the digests of a client's tree by their values, as far as the request's `body` or the table's
+/// options have them. Returns whether any remain. Fails if the log has not kept enough to say what the client has read.
+pub fn recover_values<'a>(
+    tree: &mut Node<'a>,
+    body: &'a str,
+    view: &View<'a, 'a>,
+) -> Result<bool, WriteError> {
+    let mut values = Values::default();
+    values.want(tree);
+    if !values.is_empty() {
+        values.search(body);
+        view.options.ordered_values().for_each(|json| values.search(json));
+        values.recover(tree);
+    }
+    if is_ambiguous(tree, view) {
+        Err(WriteError::VersionTooOld)
+    } else {
+        Ok(values.missing().next().is_some())
+    }
+}
+
+/// Returns whether the value of a register depends on a time or a value that the log has not kept.
+fn is_ambiguous<'a>(node: &Node<'a>, view: &View<'a, '_>) -> bool {
+    let values = || node.entries.iter().filter(|entry| entry.is_value() && view.is_visible(entry));
+    // Equal containers merge, and so do sums.
+    let merges = |one: &Entry<'_>, other: &Entry<'_>| match (&one.content, &other.content) {
+        (Content::Sum(_), Content::Sum(_)) => true,
+        (one, other) => matches!(one, Content::Container(_)) && one == other,
+    };
+    let is_undecided = |one: &Entry<'_>, other: &Entry<'_>| {
+        // Of two values with equal times, the smaller wins.
+        let is_tied = one.is_digest() && one.stamp.time == other.stamp.time;
+        let needs_rule = view.rule.is_some() && digests::has_digest(node);
+        !one.stamp.is_same_write(other.stamp)
+            && !other.is_filler()
+            && !merges(one, other)
+            && (one.stamp.time == UNKNOWN_TIME || is_tied || needs_rule)
+    };
+    let has_rivals = node.entries.len() > 1;
+    has_rivals && values().any(|one| values().any(|other| is_undecided(one, other)))
+        // A set is sorted by value, even if some of it was written as a list.
+        || view.is_set(node) && digests::has_digest(node)
+        || node.children.iter().any(|(_, child)| is_ambiguous(child, view))
 }
 
 /// Returns whether `json` sets an array or a sum, or removes a field, that the `current` object has and the

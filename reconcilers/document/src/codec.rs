@@ -12,6 +12,7 @@
 use kinfold_reconciler::json::text::MAX_DEPTH;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
+use crate::digests::Digest;
 use crate::position::{self, ORIGIN, Position};
 use crate::sum::{Amount, ONE, Part, Sum};
 use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
@@ -97,6 +98,10 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry<'_>, base: Stamp, previous: &mut P
             }
             7 + u8::from(sum.missed.is_some())
         }
+        Content::Digest(digest) => {
+            out.extend_from_slice(&digest.bytes);
+            9 + u8::from(digest.is_container)
+        }
     };
     out[start] |= kind;
 }
@@ -125,6 +130,20 @@ fn put_key(out: &mut Vec<u8>, key: &Key<'_>, flags: u8, previous: &mut Previous)
 pub fn put_path<'k>(out: &mut Vec<u8>, path: impl ExactSizeIterator<Item = &'k Key<'k>>) {
     varint::put(out, path.len() as u64);
     path.for_each(|key| put_key(out, key, 0, &mut None));
+}
+
+/// Appends a path in a sorted sequence, without the keys and segments that it shares with the `previous` one.
+pub fn put_next_path(out: &mut Vec<u8>, path: &[Key<'_>], previous: &[Key<'_>]) {
+    let shared = path.iter().zip(previous).take_while(|(one, other)| one == other).count();
+    varint::put(out, shared as u64);
+    varint::put(out, (path.len() - shared) as u64);
+    let position = &mut previous.get(shared).and_then(Key::slot).cloned();
+    path[shared..].iter().for_each(|key| put_key(out, key, 0, position));
+}
+
+/// Appends the content of an entry with this stamp.
+pub fn put_content(out: &mut Vec<u8>, content: Content<'_>, stamp: Stamp) {
+    put_entry(out, &Entry { stamp, content }, stamp, &mut None);
 }
 
 /// Appends a tree. Its stamps are relative to `base`.
@@ -159,6 +178,19 @@ pub struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
+    pub fn new(bytes: &'a [u8], actor_count: usize) -> Self {
+        Decoder { reader: Reader::new(bytes), actor_count }
+    }
+
+    /// Reads exactly `length` bytes.
+    #[inline]
+    pub fn take(&mut self, length: usize) -> Result<&'a [u8], Fault> {
+        let split = self.reader.rest().split_at_checked(length);
+        let (bytes, rest) = split.ok_or("unexpected end of input")?;
+        self.reader = Reader::new(rest);
+        Ok(bytes)
+    }
+
     /// Reads a count, which cannot exceed the number of remaining bytes.
     pub fn count(&mut self) -> Result<usize, Fault> {
         let count = self.reader.number()?;
@@ -169,6 +201,11 @@ impl<'a> Decoder<'a> {
 
     pub fn actor(&mut self) -> Result<usize, Fault> {
         let actor = self.reader.number()?;
+        self.checked_actor(actor)
+    }
+
+    #[inline]
+    pub fn checked_actor(&self, actor: u64) -> Result<usize, Fault> {
         (actor < self.actor_count as u64).then_some(actor as usize).ok_or("an actor is unknown")
     }
 
@@ -227,6 +264,9 @@ impl<'a> Decoder<'a> {
             5 => Content::Removed,
             6 => Content::Text(self.reader.bytes()?.into()),
             kind @ (7 | 8) => Content::Sum(Box::new(self.sum(stamp, kind == 8)?)),
+            kind @ (9 | 10) => {
+                Content::Digest(Digest { bytes: self.reader.array()?, is_container: kind == 10 })
+            }
             _ => return Err("an entry has an unknown kind"),
         };
         Ok(Entry { stamp, content })
@@ -253,6 +293,27 @@ impl<'a> Decoder<'a> {
             path.push(self.key(kind, &mut None)?);
         }
         Ok(path)
+    }
+
+    pub fn next_path(&mut self, previous: &[Key<'a>]) -> Result<Vec<Key<'a>>, Fault> {
+        let shared = usize::try_from(self.reader.number()?).unwrap_or(usize::MAX);
+        let (prefix, count) =
+            (previous.get(..shared).ok_or("a path is incomplete")?, self.count()?);
+        if shared + count > MAX_TREE_DEPTH {
+            return Err("the tree is too deep");
+        }
+        let mut path = Vec::with_capacity(shared + count);
+        path.extend_from_slice(prefix);
+        let position = &mut previous.get(shared).and_then(Key::slot).cloned();
+        for _ in 0..count {
+            let kind = self.reader.byte()?;
+            path.push(self.key(kind, position)?);
+        }
+        Ok(path)
+    }
+
+    pub fn content(&mut self, stamp: Stamp) -> Result<Content<'a>, Fault> {
+        Ok(self.entry(stamp, &mut None)?.content)
     }
 
     pub fn tree(&mut self, base: Stamp) -> Result<Node<'a>, Fault> {

@@ -1,7 +1,4 @@
 //! Lists the values that have lost to a concurrent change.
-//!
-//! A change inside a value that was removed concurrently is an *orphan*. The removal wins, and the conflict
-//! shows the changed value, which the log completes for as long as it has the removal.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -10,10 +7,10 @@ use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
 
 use crate::elements::inherited_family;
-use crate::history::Record;
 use crate::options;
-use crate::state::is_predecessor;
-use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
+use crate::orphans::Reviver;
+use crate::state::{State, is_predecessor};
+use crate::tree::{Container, Content, Entry, Key, Node};
 use crate::view::{Candidate, Resolution, View};
 
 /// Returns whether each register of a tree has one entry that accounts for its children, and no element can
@@ -58,8 +55,8 @@ struct Rivals {
 /// Finds the conflicts of a tree.
 pub struct Conflicts<'a, 'v> {
     view: View<'a, 'v>,
-    /// What the log has removed, oldest first. `None` if the conflicts are only counted.
-    removals: Option<Vec<(Vec<Key<'a>>, Node<'a>)>>,
+    /// `None` if the conflicts are only counted.
+    reviver: Option<Reviver<'a>>,
     count: u32,
     json: Vec<u8>,
 }
@@ -67,26 +64,16 @@ pub struct Conflicts<'a, 'v> {
 impl<'a, 'v> Conflicts<'a, 'v> {
     /// Returns the number of paths that have a conflict.
     pub fn count(view: View<'a, 'v>, root: &Node<'a>) -> Result<u32, Fault> {
-        let mut conflicts = Conflicts { view, removals: None, count: 0, json: Vec::new() };
+        let mut conflicts = Conflicts { view, reviver: None, count: 0, json: Vec::new() };
         conflicts.visit_root(root)?;
         Ok(conflicts.count)
     }
 
     /// Returns the conflicts as a JSON array.
-    pub fn list(
-        view: View<'a, 'v>,
-        root: &Node<'a>,
-        records: Vec<Record<'a>>,
-    ) -> Result<Vec<u8>, Fault> {
-        let mut removals = Vec::new();
-        for mut record in records {
-            while let Some(removal) = record.next_removal()? {
-                removals.push(removal);
-            }
-        }
-        let mut conflicts =
-            Conflicts { view, removals: Some(removals), count: 0, json: vec![b'['] };
-        conflicts.visit_root(root)?;
+    pub fn list(view: View<'a, 'v>, state: &'a State<'a>) -> Result<Vec<u8>, Fault> {
+        let reviver = Some(Reviver::new(state)?);
+        let mut conflicts = Conflicts { view, reviver, count: 0, json: vec![b'['] };
+        conflicts.visit_root(&state.root)?;
         conflicts.json.pop_if(|last| *last == b',');
         conflicts.json.push(b']');
         Ok(conflicts.json)
@@ -121,7 +108,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
             || !rivals.values.is_empty()
         {
             self.count += 1;
-            if self.removals.is_some() {
+            if self.reviver.is_some() {
                 self.describe(node, &resolution, rivals)?;
             }
         }
@@ -185,11 +172,11 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         }
         values.extend(rivals.values.into_iter().map(Some));
         for kind in [Container::Object, Container::Array] {
-            if self.has_orphans(node, kind) {
-                let mut path = Vec::from_iter(self.view.path.iter().map(|(key, _)| key.clone()));
-                let mut revived = node.clone();
-                revived.children.retain(|(key, _)| !is_predecessor(key));
-                self.revive(&mut revived, &mut path, Some(kind));
+            if let Some(reviver) = &self.reviver
+                && self.has_orphans(node, kind)
+            {
+                let path = self.view.path.iter().map(|(key, _)| key.clone()).collect();
+                let revived = reviver.revive(node, path, kind)?;
                 values.push(Some(self.view.json_of(&revived, Candidate::Container(kind))?));
             }
         }
@@ -204,51 +191,5 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let values = Vec::from_iter(values.iter().map(|value| value.as_deref().unwrap_or("null")));
         self.json.extend_from_slice(format!(r#","values":[{}]}},"#, values.join(",")).as_bytes());
         Ok(())
-    }
-
-    /// Gives orphans their parents back. `kind` selects the children of the first level.
-    fn revive(&self, node: &mut Node<'a>, path: &mut Vec<Key<'a>>, kind: Option<Container>) {
-        let orphan = || {
-            node.children
-                .iter()
-                .find(|(_, child)| child.is_removed() || child.has_change())
-                .map(|(key, _)| key.container())
-        };
-        let Some(kind) = kind.or_else(|| orphan().filter(|_| !self.view.is_present(node))) else {
-            return;
-        };
-        let marker = Content::Container(kind);
-        if node.entries.iter().all(|entry| entry.content != marker) {
-            let mut removals = self.removals.iter().flatten().rev();
-            let is_container = |entry: &Entry<'_>| {
-                entry.content == marker
-                    || matches!(entry.content, Content::Json(json) if Container::of(json) == Some(kind))
-            };
-            let removed = removals
-                .find(|(other, removed)| other == path && removed.entries.iter().any(is_container));
-            let mut removed = removed.map(|(_, removed)| removed.clone()).unwrap_or_default();
-            apply_removals(&mut removed, node);
-            node.union(removed);
-            node.entries.push(Entry {
-                stamp: Stamp { time: u64::MAX, ..Stamp::default() },
-                content: marker,
-            });
-        }
-        for (key, child) in &mut node.children {
-            path.push(key.clone());
-            self.revive(child, path, None);
-            path.pop();
-        }
-    }
-}
-
-/// Removes from a value the parts that its `orphans` mark as removed.
-fn apply_removals<'a>(value: &mut Node<'a>, orphans: &Node<'a>) {
-    for (key, orphan) in &orphans.children {
-        match value.get_mut(std::slice::from_ref(key)) {
-            Some(part) if orphan.is_removed() => *part = Node::default(),
-            Some(part) => apply_removals(part, orphan),
-            None => {}
-        }
     }
 }

@@ -18,12 +18,13 @@ use kinfold_reconciler::varint::Fault;
 use kinfold_sequence::embedded;
 
 use crate::conflicts::is_settled;
+use crate::digests::has_placeholder;
 use crate::history::RecordWriter;
 use crate::options::{self, ElementKey, Policy};
 use crate::patch::Intent;
 use crate::state::{Actor, invalid_state};
 use crate::texts;
-use crate::tree::{Container, Content, Entry, Key, Node, Stamp, sort_children, unquote};
+use crate::tree::{Container, Content, Entry, Key, Node, Stamp, unquote};
 use crate::version::SeenRemovals;
 use crate::view::{Candidate, Resolution, View};
 
@@ -49,6 +50,8 @@ pub struct Editor<'a, 'v> {
     /// Whether the value takes the place of an old element. Its sums then start as plain numbers, which do
     /// not add up if another client writes the same copy.
     pub is_copy: bool,
+    /// Whether the client's tree has digests, so that the new document may have their placeholders.
+    pub has_digests: bool,
     pub removals: SeenRemovals<'a, 'v>,
     pub record: RecordWriter,
     /// The actors that the edit adds to those of the view.
@@ -78,12 +81,7 @@ impl<'a, 'n> Children<'a, 'n> {
     }
 
     fn finish(self) {
-        if !self.added.is_empty() {
-            self.node.children.reserve_exact(self.added.len());
-            self.node.children.extend(self.added);
-            sort_children(&mut self.node.children);
-        }
-        self.node.children.retain(|(_, child)| !child.is_empty());
+        self.node.add_children(self.added);
     }
 }
 
@@ -106,20 +104,20 @@ impl<'a> Editor<'a, '_> {
         node.entries.push(Entry { stamp: self.stamp, content });
     }
 
-    fn log(&mut self, removed: &Node<'_>) {
+    fn log(&mut self, removed: Node<'_>) {
         self.record.add(self.view.path.iter().map(|(key, _)| key), removed);
     }
 
     /// Removes the selected entries of one register, but not of its children.
     fn remove_entries(&mut self, node: &mut Node<'a>, select: impl Fn(&Entry<'a>) -> bool) {
         let entries = node.entries.extract_if(.., |entry| select(entry)).collect();
-        self.log(&Node { entries, children: Vec::new() });
+        self.log(Node { entries, children: Vec::new() });
     }
 
     /// Removes all of a tree that the client has seen.
     fn remove(&mut self, node: &mut Node<'a>) {
         let removed = node.extract(&|entry| self.view.is_visible(entry));
-        self.log(&removed);
+        self.log(removed);
     }
 
     /// Like [`Self::remove`], but leaves an element at its position.
@@ -127,6 +125,12 @@ impl<'a> Editor<'a, '_> {
         let positions = Vec::from_iter(node.entries.extract_if(.., |entry| entry.is_position()));
         self.remove(node);
         node.entries.extend(positions);
+    }
+
+    /// Rejects a write that would store a value of which only the digest is known.
+    fn require_known(&self, new: &str) -> Outcome {
+        let is_unknown = self.has_digests && has_placeholder(new);
+        if is_unknown { Err(WriteError::VersionTooOld.into()) } else { Ok(()) }
     }
 
     fn unprocessable(&self, new: &str, expected: &str) -> Failure {
@@ -143,7 +147,7 @@ impl<'a> Editor<'a, '_> {
         }
         if matches!(intent, Intent::Rewrite) && !self.record.is_paused {
             // One tree takes less of the log than each of its entries with a path.
-            self.log(node);
+            self.log(node.clone());
             self.record.is_paused = true;
             self.write(node, new, intent)?;
             self.record.is_paused = false;
@@ -165,6 +169,12 @@ impl<'a> Editor<'a, '_> {
             }
             return Ok(());
         }
+        // A merge patch takes a placeholder for a string, and so has dropped the value's other fields.
+        if matches!(old.winner, Some(Candidate::Digest(digest)) if digest.is_container)
+            && matches!(intent, Intent::Fields { .. })
+        {
+            return Err(WriteError::VersionTooOld.into());
+        }
         let old_json = self.view.json(node)?;
         let is_forced = match intent {
             Intent::Assign => true,
@@ -174,6 +184,8 @@ impl<'a> Editor<'a, '_> {
         if old_json.as_deref() == Some(new) && !is_forced {
             return Ok(());
         }
+        self.require_known(new)?;
+        let is_old_unknown = matches!(old.winner, Some(Candidate::Digest(_)));
         let is_field = matches!(self.view.path.last(), Some((Key::Field(_), _)));
         if new == "null" && is_field && old_json.as_deref().is_none_or(|old| old == "null") {
             match intent.resolves() {
@@ -189,9 +201,19 @@ impl<'a> Editor<'a, '_> {
                 if old_json.starts_with('"')
                     && new.starts_with('"')
                     && old.ruling.is_none()
-                    && !intent.rewrites() =>
+                    && !intent.rewrites()
+                    && (!is_old_unknown || self.converted_text(node, &old).is_some()) =>
             {
                 return self.write_text(node, &old, new);
+            }
+            // The client may have read this value as the extreme, or may want it in place of that.
+            (Policy::Max | Policy::Min, _)
+                if is_old_unknown && matches!(intent, Intent::None) && {
+                    let mut seen = node.entries.iter().filter(|it| self.view.is_visible(it));
+                    seen.any(|entry| self.view.candidate(entry) == Some(Candidate::Json(new)))
+                } =>
+            {
+                return Err(WriteError::VersionTooOld.into());
             }
             (Policy::Order(order), old_json) => {
                 let rank = |json: &str| order.iter().position(|value| value == json);
@@ -282,17 +304,26 @@ impl<'a> Editor<'a, '_> {
         Ok(())
     }
 
+    /// Returns the text into which a concurrent edit has converted the client's string, if there is one.
+    fn converted_text(&self, node: &Node<'a>, old: &Resolution<'a>) -> Option<Candidate<'a>> {
+        let Stamp { actor, counter, .. } = oldest_of(&self.view, node, old.winner)?.stamp;
+        let text = Candidate::Text(Some((actor, counter)));
+        node.entries.iter().any(|entry| self.view.candidate(entry) == Some(text)).then_some(text)
+    }
+
     fn write_text(&mut self, node: &mut Node<'a>, old: &Resolution<'a>, new: &str) -> Outcome {
         let (actors, mut text, mut converted) = (self.view.actors, old.winner, None);
-        if let (Some(Candidate::Json(json)), Some(entry)) =
-            (old.winner, oldest_of(&self.view, node, old.winner))
-        {
-            let state = texts::from_string(&unquote(json), entry.stamp, actors)?;
-            text = Some(Candidate::Text(texts::seed_of(&state, actors)));
-            converted = Some(state.into());
+        match (old.winner, oldest_of(&self.view, node, old.winner)) {
+            (Some(Candidate::Json(json)), Some(entry)) => {
+                let state = texts::from_string(&unquote(json), entry.stamp, actors)?;
+                text = Some(Candidate::Text(texts::seed_of(&state, actors)));
+                converted = Some(state.into());
+            }
+            (Some(Candidate::Digest(_)), _) => text = self.converted_text(node, old),
+            _ => {}
         }
         // The new state includes the concurrent edits of the same text.
-        let is_converted = converted.is_some();
+        let is_converted = !matches!(old.winner, Some(Candidate::Text(_)));
         let is_included = |entry: &Entry<'a>| {
             self.view.candidate(entry) == text && !(is_converted && self.view.is_visible(entry))
         };
@@ -303,7 +334,7 @@ impl<'a> Editor<'a, '_> {
         let included = node.entries.extract_if(.., |entry| is_included(entry));
         let entries =
             included.map(|entry| Entry { content: Content::Text(Cow::default()), ..entry });
-        self.log(&Node { entries: entries.collect(), children: Vec::new() });
+        self.log(Node { entries: entries.collect(), children: Vec::new() });
         self.remove_value(node);
         self.add(node, Content::Text(state.into()));
         Ok(())

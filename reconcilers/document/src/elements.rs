@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::varint::Fault;
 
-use crate::position::{Family, Position};
+use crate::position::{Family, Hasher, Position};
 use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
 use crate::view::View;
 
@@ -132,7 +132,13 @@ impl<'a> View<'a, '_> {
     }
 
     fn merge_families(&self, node: &Node<'a>, elements: &mut Elements<'_>) {
-        let family = |element: &Element<'_>| family_of(&node.children[element.child]);
+        let mut hasher = Hasher::default();
+        let mut family = |element: &Element<'_>| match &node.children[element.child] {
+            (Key::Slot(position), _) if position.family().is_none() => {
+                Family::from_hash(hasher.hash(position))
+            }
+            child => family_of(child),
+        };
         let inherited = elements.shown.iter().filter_map(|element| element.position?.family());
         let mut members = BTreeMap::from_iter(inherited.map(|family| (family, Vec::new())));
         for element in &elements.shown {

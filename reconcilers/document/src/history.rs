@@ -1,200 +1,189 @@
 //! The log of what recent edits have removed.
 //!
-//! ```text
-//! record = length, stamp, base, (path, removed tree)…
-//! ```
+//! A log has one of two forms. Release 0.7 knows only [`records`]. A write in a cluster without such nodes
+//! converts them to the compact [`Log`], and so does a join with one.
 //!
-//! Records are sorted by time. Reads, and edits of the current version, decode none of them.
+//! Release 0.7 must still open every state, after a downgrade or at a linked site. A compact log is therefore
+//! stored inside a record that has already expired, and the state's header says that all edits are forgotten.
+//! That release then drops the log, and restores no version from before.
+//!
+//! ```text
+//! history = horizon, record count, records
+//! compact = conflict values, log
+//! ```
+
+mod edits;
+mod log;
+mod records;
+mod removals;
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
-use crate::codec::{self, Decoder};
+use self::edits::Edits;
+pub use self::edits::{ClientCopy, Edit, UNKNOWN_TIME};
+pub use self::log::{Log, LogReader};
+pub use self::records::RecordWriter;
+use self::records::Records;
+pub use self::removals::{Removal, Summary};
+use crate::digests::Retention;
 use crate::state::Actor;
-use crate::tree::{Key, Node, Stamp};
 
 /// The number of edits after which a version can no longer be restored.
-const MAX_RECORDS: u64 = 1_000;
-/// The size of the log, which every write stores again. It fits 256 KiB of replaced values, with their
-/// paths and stamps.
+const MAX_EDITS: u64 = 1_000;
+/// The size of the log, which every write stores again. It fits all edits if each replaces 30 values.
 const MAX_BYTES: usize = 512 << 10;
 
-/// What the client of an edit has afterwards, apart from the writes in its context.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ClientCopy {
-    /// Nothing else.
-    Edited,
-    /// A PUT without a context has written each of its fields, and the client has no others.
-    Rewritten,
-    /// A PUT without a context had all fields, so the client has each actor's writes up to a counter.
-    Complete(Vec<(usize, u64)>),
-}
-
-/// Encodes the record of one edit.
-pub struct RecordWriter {
-    stamp: Stamp,
-    bytes: Vec<u8>,
-    /// Whether the record already has all that the edit is removing.
-    pub is_paused: bool,
-}
-
-impl RecordWriter {
-    pub fn new(stamp: Stamp, copy: &ClientCopy) -> Self {
-        let mut bytes = Vec::new();
-        codec::put_stamp(&mut bytes, stamp, Stamp::default());
-        match copy {
-            ClientCopy::Edited => bytes.push(0),
-            ClientCopy::Rewritten => bytes.push(1),
-            ClientCopy::Complete(counters) => {
-                varint::put(&mut bytes, 2 + counters.len() as u64);
-                for (actor, counter) in counters {
-                    varint::put(&mut bytes, *actor as u64);
-                    varint::put(&mut bytes, *counter);
-                }
-            }
-        }
-        RecordWriter { stamp, bytes, is_paused: false }
-    }
-
-    /// Records that the edit has removed these entries.
-    pub fn add<'k>(
-        &mut self,
-        path: impl ExactSizeIterator<Item = &'k Key<'k>>,
-        removed: &Node<'_>,
-    ) {
-        // The log drops a larger record anyway.
-        if !removed.is_empty() && !self.is_paused && self.bytes.len() <= MAX_BYTES {
-            codec::put_path(&mut self.bytes, path);
-            codec::put_tree(&mut self.bytes, removed, self.stamp);
-        }
-    }
-}
-
-/// One edit in the log.
-pub struct Record<'a> {
-    pub stamp: Stamp,
-    pub copy: ClientCopy,
-    bytes: &'a [u8],
-    removals: Decoder<'a>,
-}
-
-impl<'a> Record<'a> {
-    fn read(log: &mut Reader<'a>, actor_count: usize) -> Result<Self, Fault> {
-        let bytes = log.bytes()?;
-        let mut decoder = Decoder { reader: Reader::new(bytes), actor_count };
-        let stamp = decoder.stamp(Stamp::default())?;
-        let copy = match decoder.reader.number()? {
-            0 => ClientCopy::Edited,
-            1 => ClientCopy::Rewritten,
-            kind => {
-                let counters = (2..kind).map(|_| Ok((decoder.actor()?, decoder.reader.number()?)));
-                ClientCopy::Complete(counters.collect::<Result<_, Fault>>()?)
-            }
-        };
-        Ok(Record { stamp, copy, bytes, removals: decoder })
-    }
-
-    /// Returns the next tree that the edit has removed, with its path.
-    pub fn next_removal(&mut self) -> Result<Option<(Vec<Key<'a>>, Node<'a>)>, Fault> {
-        if self.removals.reader.is_done() {
-            return Ok(None);
-        }
-        Ok(Some((self.removals.path()?, self.removals.tree(self.stamp)?)))
-    }
-
-    /// Encodes the record with each actor index `i` replaced by `indexes[i]`.
-    fn remap(mut self, indexes: &[usize]) -> Result<Vec<u8>, Fault> {
-        if let ClientCopy::Complete(counters) = &mut self.copy {
-            counters.iter_mut().for_each(|(actor, _)| *actor = indexes[*actor]);
-        }
-        let stamp = Stamp { actor: indexes[self.stamp.actor], ..self.stamp };
-        let mut writer = RecordWriter::new(stamp, &self.copy);
-        while let Some((path, mut removed)) = self.next_removal()? {
-            removed.remap(indexes);
-            writer.add(path.iter(), &removed);
-        }
-        Ok(writer.bytes)
-    }
-}
-
-/// The records of all edits after a horizon.
+/// The removals of all edits after a horizon.
 #[derive(Clone, Debug, Default)]
 pub struct History<'a> {
-    /// The time of the newest record that was dropped.
+    /// The time of the newest edit that was dropped.
     pub horizon: u64,
-    pub count: u64,
-    pub bytes: Cow<'a, [u8]>,
+    /// The removed values that conflicts show, and of which the log has only digests. It is empty, or a JSON
+    /// array.
+    pub conflict_values: Cow<'a, str>,
+    form: Form<'a>,
 }
 
-impl History<'_> {
-    /// Returns the records, oldest first.
-    pub fn records(&self, actor_count: usize) -> Result<Vec<Record<'_>>, Fault> {
-        let (mut log, mut records) = (Reader::new(&self.bytes), Vec::new());
-        while !log.is_done() {
-            records.push(Record::read(&mut log, actor_count)?);
-        }
-        Ok(records)
+#[derive(Clone, Debug)]
+enum Form<'a> {
+    /// The cell has the same as a [`Log`], once that has been needed.
+    Records(Records<'a>, OnceCell<Vec<u8>>),
+    Compact(Cow<'a, [u8]>),
+}
+
+impl Default for Form<'_> {
+    fn default() -> Self {
+        Form::Records(Records::default(), OnceCell::new())
+    }
+}
+
+impl<'a> History<'a> {
+    fn from_records(records: Records<'a>) -> Self {
+        let (horizon, form) = (records.horizon, Form::Records(records, OnceCell::new()));
+        History { horizon, form, ..History::default() }
     }
 
-    /// Returns the log with the newest edit's record, and without the records beyond its limits.
+    /// Wraps an encoded [`Log`], and notes in `actors` which edits it has dropped.
+    fn from_log(log: Cow<'a, [u8]>, actors: &mut [Actor<'_>]) -> Result<Self, Fault> {
+        let edits = Edits::decode(&mut Reader::new(&log), actors.len())?;
+        for (index, actor) in actors.iter_mut().enumerate() {
+            actor.forgotten = edits.forgotten(index);
+        }
+        Ok(History { horizon: edits.horizon(), form: Form::Compact(log), ..History::default() })
+    }
+
+    /// Reads a history, and corrects `actors` if it is compact.
+    pub fn decode(reader: &mut Reader<'a>, actors: &mut [Actor<'_>]) -> Result<Self, Fault> {
+        let (horizon, count, bytes) = (reader.number()?, reader.number()?, reader.bytes()?);
+        let Some(compact) = records::unwrap(bytes)? else {
+            let count = count.min(bytes.len() as u64);
+            return Ok(History::from_records(Records { horizon, count, bytes: bytes.into() }));
+        };
+        let mut compact = Reader::new(compact);
+        let values = str::from_utf8(compact.bytes()?).map_err(|_| "a value is not UTF-8")?;
+        let history = History::from_log(compact.rest().into(), actors)?;
+        Ok(History { conflict_values: values.into(), ..history })
+    }
+
+    /// Appends the history of a state whose newest edit has the time `clock`.
+    pub fn encode(&self, out: &mut Vec<u8>, clock: u64) {
+        match &self.form {
+            Form::Records(records, _) => {
+                varint::put(out, records.horizon);
+                varint::put(out, records.count);
+                varint::put_bytes(out, &records.bytes);
+            }
+            Form::Compact(log) => {
+                varint::put(out, clock);
+                varint::put(out, 1);
+                let mut values = Vec::new();
+                varint::put_bytes(&mut values, self.conflict_values.as_bytes());
+                records::put_wrapped(out, &[&values, log]);
+            }
+        }
+    }
+
+    /// Returns the highest counter of an actor that release 0.7 must regard as forgotten.
+    pub fn forgotten_by_old_release(&self, actor: &Actor<'_>) -> u64 {
+        if self.is_compact() && !actor.is_import() { actor.last } else { actor.forgotten }
+    }
+
+    pub fn is_compact(&self) -> bool {
+        matches!(self.form, Form::Compact(_))
+    }
+
+    /// Returns the size of the log in bytes.
+    pub fn size(&self) -> usize {
+        match &self.form {
+            Form::Records(records, _) => records.bytes.len(),
+            Form::Compact(log) => log.len(),
+        }
+    }
+
+    /// Decodes the edits and the paths of the log.
+    pub fn open(&self, actors: &[Actor<'_>]) -> Result<LogReader<'_>, Fault> {
+        let log = match &self.form {
+            Form::Compact(log) => &log[..],
+            Form::Records(records, log) => match log.get() {
+                Some(log) => log,
+                None => {
+                    let converted = Log::convert(records, actors, Retention::Values)?;
+                    log.get_or_init(|| converted)
+                }
+            },
+        };
+        LogReader::new(Log::decode(log, actors.len())?)
+    }
+
+    /// Returns the history as an encoded [`Log`].
+    fn to_log(&self, actors: &[Actor<'_>], retention: Retention) -> Result<Cow<'_, [u8]>, Fault> {
+        Ok(match &self.form {
+            Form::Compact(log) => Cow::Borrowed(log),
+            Form::Records(records, _) => Log::convert(records, actors, retention)?.into(),
+        })
+    }
+
+    /// Returns the log with the newest edit's record, and without the edits beyond its limits. It has no
+    /// conflict values.
     pub fn append(
         &self,
         record: RecordWriter,
         actors: &mut [Actor<'_>],
     ) -> Result<History<'static>, Fault> {
-        let (mut horizon, mut count, mut rest) = (self.horizon, self.count + 1, &self.bytes[..]);
-        while !rest.is_empty() {
-            let mut log = Reader::new(rest);
-            let Stamp { time, actor, counter } = Record::read(&mut log, actors.len())?.stamp;
-            if time > horizon
-                && count <= MAX_RECORDS
-                && rest.len() + record.bytes.len() <= MAX_BYTES
-            {
-                break;
+        match (&self.form, record.compaction()) {
+            (Form::Records(records, _), None) => {
+                records.append(record, actors).map(History::from_records)
             }
-            actors[actor].forget(counter);
-            (horizon, count, rest) = (time, count.saturating_sub(1), log.rest());
+            (_, retention) => {
+                let retention = retention.expect("a compact log stays compact");
+                let log = self.to_log(actors, retention)?;
+                let log = Log::decode(&log, actors.len())?.append(&record, retention)?;
+                History::from_log(log.into(), actors)
+            }
         }
-        if record.bytes.len() > MAX_BYTES {
-            actors[record.stamp.actor].forget(record.stamp.counter);
-            return Ok(History { horizon: record.stamp.time, ..History::default() });
-        }
-        let mut bytes = Vec::with_capacity(rest.len() + record.bytes.len() + 4);
-        bytes.extend_from_slice(rest);
-        varint::put_bytes(&mut bytes, &record.bytes);
-        Ok(History { horizon, count, bytes: bytes.into() })
     }
 
-    /// Returns the union of two logs. `indexes` maps the actors of `other` to `actors`.
+    /// Returns the union of two logs, without conflict values. `indexes` maps `their_actors` to `actors`.
     pub fn join(
         &self,
-        other: &History<'_>,
+        (other, their_actors): (&History<'_>, &[Actor<'_>]),
         indexes: &[usize],
         actors: &mut [Actor<'_>],
+        retention: Retention,
     ) -> Result<History<'static>, Fault> {
-        let ours =
-            self.records(actors.len())?.into_iter().map(|record| (record.stamp, false, record));
-        let theirs = other.records(indexes.len())?.into_iter().map(|record| {
-            (Stamp { actor: indexes[record.stamp.actor], ..record.stamp }, true, record)
-        });
-        let mut records = Vec::from_iter(ours.chain(theirs));
-        let order = |stamp: &Stamp| (stamp.time, stamp.counter, actors[stamp.actor].key());
-        records.sort_by(|one, next| order(&one.0).cmp(&order(&next.0)));
-        records.dedup_by_key(|(stamp, ..)| *stamp);
-
-        let (horizon, mut count) = (self.horizon.max(other.horizon), 0);
-        let mut bytes = Vec::with_capacity(self.bytes.len().max(other.bytes.len()));
-        for (stamp, is_theirs, record) in records {
-            if stamp.time <= horizon {
-                actors[stamp.actor].forget(stamp.counter);
-                continue;
+        if let (Form::Records(ours, _), Form::Records(theirs, _)) = (&self.form, &other.form) {
+            for (actor, index) in their_actors.iter().zip(indexes) {
+                actors[*index].forget(actor.forgotten);
             }
-            count += 1;
-            let encoded: Cow<'_, [u8]> =
-                if is_theirs { record.remap(indexes)?.into() } else { record.bytes.into() };
-            varint::put_bytes(&mut bytes, &encoded);
+            return ours.join(theirs, indexes, actors).map(History::from_records);
         }
-        Ok(History { horizon, count, bytes: bytes.into() })
+        let (ours, theirs) =
+            (self.to_log(actors, retention)?, other.to_log(their_actors, retention)?);
+        let theirs = LogReader::new(Log::decode(&theirs, their_actors.len())?)?;
+        let log = Log::decode(&ours, actors.len())?.join(&theirs, indexes, actors)?;
+        History::from_log(log.into(), actors)
     }
 }

@@ -39,12 +39,12 @@
 //! | `tree` | registers, and the join of two trees |
 //! | `position`, `elements` | the order of array elements, and concurrent copies of one |
 //! | `sum`, `texts` | fields whose changes add up, or merge as text |
-//! | `history` | the log of removed entries |
+//! | `history`, `digests` | the log of removed entries, and what it keeps of their values |
 //! | `state`, `codec` | whole states, their join and their encoding |
 //! | `base`, `version` | the version that a client read |
 //! | `options` | the table's policies |
-//! | `view`, `conflicts` | what a read returns |
-//! | `patch` | JSON Merge Patch and JSON Patch |
+//! | `view`, `conflicts`, `orphans` | what a read returns |
+//! | `patch`, `scope` | JSON Merge Patch and JSON Patch, and the fields that they name |
 //! | `edit` | records the difference between two versions |
 //! | `write` | the steps of one write |
 //! | `types` | the module's interface |
@@ -57,12 +57,15 @@
 mod base;
 mod codec;
 mod conflicts;
+mod digests;
 mod edit;
 mod elements;
 mod history;
 mod options;
+mod orphans;
 mod patch;
 mod position;
+mod scope;
 mod state;
 mod sum;
 mod texts;

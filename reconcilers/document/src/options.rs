@@ -16,10 +16,16 @@ pub struct ElementKey<'k>(Option<&'k str>);
 
 impl ElementKey<'_> {
     /// Returns the key of an element, or `None` unless it is an object whose key is not null.
+    #[inline]
     pub fn of(self, element: &str) -> Option<&str> {
-        if Container::of(element) != Some(Container::Object) {
-            return None;
+        if Container::of(element) == Some(Container::Object) {
+            self.of_object(element)
+        } else {
+            None
         }
+    }
+
+    fn of_object(self, element: &str) -> Option<&str> {
         let names = self.0.as_ref().map_or(&DEFAULT_KEYS[..], std::slice::from_ref);
         let keys = text::members(element).filter(|(_, value)| *value != "null");
         let keys = keys
@@ -172,6 +178,14 @@ impl Options {
         let field =
             fields.find(|(pattern, _)| pattern.len() == path.len() && matches(pattern, path));
         field.map_or(&Policy::Latest, |(_, policy)| policy)
+    }
+
+    /// Returns the values that any policy `order` permits.
+    pub fn ordered_values(&self) -> impl Iterator<Item = &String> {
+        self.fields.iter().flat_map(|(_, policy)| match policy {
+            Policy::Order(values) => &values[..],
+            _ => &[],
+        })
     }
 
     /// Returns whether a policy affects how a value inside the one at `path` is recorded.

@@ -502,39 +502,56 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// Returns whether each operation of a valid JSON Patch is an `incr`.
-pub fn has_only_increments(patch: &str) -> bool {
-    let is_increment = |operation: Operation<'_>| matches!(operation.action, Action::Increment(_));
-    text::items(patch).all(|json| Operation::parse(json).is_ok_and(is_increment))
+/// A parsed JSON Patch.
+pub struct JsonPatch<'a>(Vec<Operation<'a>>);
+
+fn locate(index: usize, message: &str) -> String {
+    format!("operation {index} of the patch: {message}")
 }
 
-/// Applies a JSON Patch.
-pub fn json_patch<'a>(
-    json: &'a str,
-    patch: &'a str,
-    can_increment: IncrementRule<'_>,
-) -> Result<Patched<'a>, WriteError> {
-    if !patch.starts_with('[') || text::items(patch).nth(MAX_OPERATIONS).is_some() {
-        return Err(WriteError::Invalid(format!(
-            "a JSON Patch is an array of at most {MAX_OPERATIONS} operations"
-        )));
+impl<'a> JsonPatch<'a> {
+    pub fn parse(patch: &'a str) -> Result<Self, WriteError> {
+        if !patch.starts_with('[') || text::items(patch).nth(MAX_OPERATIONS).is_some() {
+            return Err(WriteError::Invalid(format!(
+                "a JSON Patch is an array of at most {MAX_OPERATIONS} operations"
+            )));
+        }
+        let operations = text::items(patch).enumerate().map(|(index, json)| {
+            Operation::parse(json).map_err(|error| WriteError::Invalid(locate(index, &error)))
+        });
+        operations.collect::<Result<_, _>>().map(JsonPatch)
     }
-    let locate = |index: usize, message: &str| format!("operation {index} of the patch: {message}");
-    let operations = text::items(patch).enumerate().map(|(index, json)| {
-        Operation::parse(json).map_err(|error| WriteError::Invalid(locate(index, &error)))
-    });
-    let operations = operations.collect::<Result<Vec<_>, _>>()?;
-    let (mut draft, mut copied_bytes) = (Draft::Json { json, is_assigned: false }, 0);
-    for (index, operation) in operations.into_iter().enumerate() {
-        operation.apply(&mut draft, &mut copied_bytes, can_increment).map_err(
-            |error| match error {
-                WriteError::Unprocessable(message) => {
-                    WriteError::Unprocessable(locate(index, &message))
+
+    pub fn has_only_increments(&self) -> bool {
+        self.0.iter().all(|operation| matches!(operation.action, Action::Increment(_)))
+    }
+
+    /// Returns the paths of all values that the patch reads or changes.
+    pub fn paths(&self) -> impl Iterator<Item = &[String]> {
+        let sources = self.0.iter().filter_map(|operation| match &operation.action {
+            Action::Move(from) | Action::Copy(from) => Some(&from[..]),
+            _ => None,
+        });
+        self.0.iter().map(|operation| &operation.path[..]).chain(sources)
+    }
+
+    pub fn apply(
+        self,
+        json: &'a str,
+        can_increment: IncrementRule<'_>,
+    ) -> Result<Patched<'a>, WriteError> {
+        let (mut draft, mut copied_bytes) = (Draft::Json { json, is_assigned: false }, 0);
+        for (index, operation) in self.0.into_iter().enumerate() {
+            operation.apply(&mut draft, &mut copied_bytes, can_increment).map_err(|error| {
+                match error {
+                    WriteError::Unprocessable(message) => {
+                        WriteError::Unprocessable(locate(index, &message))
+                    }
+                    WriteError::Conflict(message) => WriteError::Conflict(locate(index, &message)),
+                    error => error,
                 }
-                WriteError::Conflict(message) => WriteError::Conflict(locate(index, &message)),
-                error => error,
-            },
-        )?;
+            })?;
+        }
+        Ok(draft.into_patched(false))
     }
-    Ok(draft.into_patched(false))
 }

@@ -69,11 +69,28 @@ impl Position {
     }
 
     pub fn hash(&self) -> u64 {
-        self.segments().fold(0, |seed, segment| hash(seed, &segment.to_le_bytes()))
+        Hasher::default().hash(self)
+    }
+}
+
+/// Hashes positions. Consecutive ones mostly have the same parent, whose hash it keeps.
+#[derive(Default)]
+pub struct Hasher<'p> {
+    parent: Option<(&'p Rc<[u64]>, u64)>,
+}
+
+impl<'p> Hasher<'p> {
+    pub fn hash(&mut self, Position { parent, last }: &'p Position) -> u64 {
+        let add = |seed, segment: &u64| hash(seed, &segment.to_le_bytes());
+        let known = self.parent.filter(|(other, _)| Rc::ptr_eq(other, parent));
+        let seed = known.map_or_else(|| parent.iter().fold(0, add), |(_, seed)| seed);
+        self.parent = Some((parent, seed));
+        add(seed, last)
     }
 }
 
 impl Ord for Position {
+    #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         if Rc::ptr_eq(&self.parent, &other.parent) {
             return self.last.cmp(&other.last);

@@ -1,7 +1,7 @@
 //! Whole states: a tree, its version vector and its log.
 //!
 //! ```text
-//! state = 0xf5, 1, incarnation, clock, actor count, actors, horizon, record count, log, tree
+//! state = 0xf5, 1, incarnation, clock, actor count, actors, history, tree
 //! ```
 //!
 //! No JSON text starts with that byte. A plain JSON value is a state too, so a table of such values can
@@ -16,6 +16,7 @@ use kinfold_reconciler::varint::{self, Fault, Reader};
 use kinfold_reconciler::{Dot, Event};
 
 use crate::codec::{self, Decoder};
+use crate::digests::Retention;
 use crate::history::History;
 use crate::position::Position;
 use crate::tree::{Content, Entry, Key, Node, Stamp, sort_children};
@@ -83,9 +84,9 @@ impl<'a> Stored<'a> {
     }
 
     /// Decodes the state. A plain value counts as written at `time`.
-    pub fn open(&self, time: u64) -> Result<State<'_>, String> {
+    pub fn open(&self, time: u64) -> Result<State<'_>, Fault> {
         match self {
-            Stored::State(bytes) => State::decode(bytes).map_err(invalid_state),
+            Stored::State(bytes) => State::decode(bytes),
             Stored::Plain(json) => {
                 let id = hash(0, json.as_bytes()).to_le_bytes().to_vec().into();
                 Ok(State {
@@ -132,8 +133,7 @@ impl<'a> State<'a> {
         if actors.is_empty() {
             return Err("it has no actor");
         }
-        let (horizon, count) = (reader.number()?, reader.number()?.min(bytes.len() as u64));
-        let history = History { horizon, count, bytes: reader.bytes()?.into() };
+        let history = History::decode(&mut reader, &mut actors)?;
         let mut decoder = Decoder { reader, actor_count: actors.len() };
         let root = decoder.tree(Stamp::default())?;
         decoder.reader.end()?;
@@ -147,13 +147,13 @@ impl<'a> State<'a> {
         for number in [self.incarnation, self.clock, self.actors.len() as u64] {
             varint::put(&mut out, number);
         }
-        for Actor { id, first, last, forgotten } in &self.actors {
-            varint::put_bytes(&mut out, id);
-            [first, last, forgotten].into_iter().for_each(|number| varint::put(&mut out, *number));
+        for actor in &self.actors {
+            varint::put_bytes(&mut out, &actor.id);
+            for number in [actor.first, actor.last, self.history.forgotten_by_old_release(actor)] {
+                varint::put(&mut out, number);
+            }
         }
-        varint::put(&mut out, self.history.horizon);
-        varint::put(&mut out, self.history.count);
-        varint::put_bytes(&mut out, &self.history.bytes);
+        self.history.encode(&mut out, self.clock);
         codec::put_tree(&mut out, &self.root, Stamp::default());
         out
     }
@@ -190,7 +190,12 @@ impl<'a> State<'a> {
     }
 
     /// Merges another state into this one. An earlier incarnation becomes a conflict, unless `deletes_win`.
-    pub fn join(&mut self, mut other: State<'a>, deletes_win: bool) -> Result<(), Fault> {
+    pub fn join(
+        &mut self,
+        mut other: State<'a>,
+        deletes_win: bool,
+        retention: Retention,
+    ) -> Result<(), Fault> {
         if self.incarnation < other.incarnation {
             mem::swap(self, &mut other);
         }
@@ -204,7 +209,7 @@ impl<'a> State<'a> {
         for actor in &other.actors {
             let index = self.actors.iter().position(|ours| ours.key() == actor.key());
             indexes.push(index.unwrap_or_else(|| {
-                self.actors.push(Actor { last: 0, ..actor.clone() });
+                self.actors.push(Actor { last: 0, forgotten: 0, ..actor.clone() });
                 self.actors.len() - 1
             }));
         }
@@ -213,7 +218,6 @@ impl<'a> State<'a> {
         for (actor, index) in other.actors.iter().zip(&indexes) {
             their_counters[*index] = actor.last;
             self.actors[*index].last = actor.last.max(our_counters[*index]);
-            self.actors[*index].forget(actor.forgotten);
         }
         other.root.remap(&indexes);
         let is_new_to =
@@ -221,7 +225,12 @@ impl<'a> State<'a> {
         self.root.join(other.root, &|ours| is_new_to(&their_counters, ours), &|theirs| {
             is_new_to(&our_counters, theirs)
         });
-        self.history = self.history.join(&other.history, &indexes, &mut self.actors)?;
+        self.history = self.history.join(
+            (&other.history, &other.actors),
+            &indexes,
+            &mut self.actors,
+            retention,
+        )?;
         self.clock = self.clock.max(other.clock);
         Ok(())
     }
@@ -232,7 +241,7 @@ impl<'a> State<'a> {
             Vec::from_iter(self.actors.iter().map(|actor| Actor { last: 0, ..actor.clone() }));
         actors.sort_by(|one, other| one.key().cmp(&other.key()));
         let mut sorted = State { incarnation: self.incarnation, actors, ..State::default() };
-        sorted.join(self, false)?;
+        sorted.join(self, false, Retention::Values)?;
         sorted.root.normalize();
         Ok(sorted.encode(0))
     }

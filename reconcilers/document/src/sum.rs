@@ -92,6 +92,34 @@ impl Sum {
         self.include(Part { actor, counter, amount: earlier.wrapping_add(difference) });
     }
 
+    /// Returns `other` with only the parts that differ from this sum's. Those that it lacks have the counter 0.
+    pub fn changes_to(&self, other: &Sum) -> Sum {
+        let mut changes = Sum { parts: Vec::new(), missed: other.missed };
+        let find = |sum: &Sum, actor| {
+            Some(sum.parts[sum.parts.binary_search_by_key(&actor, |part| part.actor).ok()?])
+        };
+        for part in other.parts.iter().filter(|part| find(self, part.actor) != Some(**part)) {
+            changes.include(*part);
+        }
+        for part in self.parts.iter().filter(|part| find(other, part.actor).is_none()) {
+            changes.include(Part { counter: 0, amount: 0, ..*part });
+        }
+        changes
+    }
+
+    /// Returns the sum from which [`Self::changes_to`] has derived `changes`.
+    pub fn with_changes(&self, changes: Sum) -> Sum {
+        let mut parts = self.parts.clone();
+        for part in changes.parts {
+            match parts.binary_search_by_key(&part.actor, |part| part.actor) {
+                Ok(index) if part.counter == 0 => drop(parts.remove(index)),
+                Ok(index) => parts[index] = part,
+                Err(index) => parts.insert(index, part),
+            }
+        }
+        Sum { parts, missed: changes.missed }
+    }
+
     pub fn total(&self) -> Amount {
         self.parts.iter().fold(0, |total, part| total.wrapping_add(part.amount))
     }

@@ -10,8 +10,12 @@ use std::mem;
 use kinfold_reconciler::json::text;
 use kinfold_sequence::embedded::entry_id;
 
+use crate::digests::Digest;
 use crate::position::{self, Gap, Position};
 use crate::sum::Sum;
+
+/// The number of new children up to which moving the others for each is cheaper than sorting all.
+const MAX_INSERTIONS: usize = 16;
 
 /// The time and the dot of an edit. `actor` indexes the state's actors.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -64,6 +68,14 @@ impl Key<'_> {
     pub fn container(&self) -> Container {
         if matches!(self, Key::Field(_)) { Container::Object } else { Container::Array }
     }
+
+    pub fn is_element(&self) -> bool {
+        self.container() == Container::Array
+    }
+
+    pub fn slot(&self) -> Option<&Position> {
+        if let Key::Slot(position) = self { Some(position) } else { None }
+    }
 }
 
 /// What an edit has written to a register.
@@ -82,6 +94,8 @@ pub enum Content<'a> {
     Sum(Box<Sum>),
     /// A state of the type `text`. It is empty in the log, if a later state includes it.
     Text(Cow<'a, [u8]>),
+    /// A value that the log has not kept. It occurs only there, and in a restored version.
+    Digest(Digest),
 }
 
 /// One value of a register.
@@ -100,6 +114,10 @@ impl<'a> Entry<'a> {
 
     pub fn is_filler(&self) -> bool {
         self.stamp.time == 0 && self.content == Content::Json("null")
+    }
+
+    pub fn is_digest(&self) -> bool {
+        matches!(self.content, Content::Digest(_))
     }
 
     pub fn is_position(&self) -> bool {
@@ -130,7 +148,8 @@ impl<'a> Entry<'a> {
         self.stamp.is_same_write(other.stamp) && self.is_position() == other.is_position()
     }
 
-    fn packed(&self) -> Option<(Container, &'a str)> {
+    /// Returns the kind and the JSON of a packed value.
+    pub fn packed(&self) -> Option<(Container, &'a str)> {
         let Content::Json(json) = self.content else { return None };
         Some((Container::of(json)?, json))
     }
@@ -196,6 +215,21 @@ impl<'a> Node<'a> {
     /// Returns the index of a child, or the index at which it belongs.
     pub fn find(&self, key: &Key<'_>) -> Result<usize, usize> {
         self.children.binary_search_by(|(other, _)| other.cmp(key))
+    }
+
+    /// Adds children with new keys, and drops the empty ones.
+    pub fn add_children(&mut self, added: Vec<(Key<'a>, Node<'a>)>) {
+        self.children.reserve_exact(added.len());
+        if added.len() > MAX_INSERTIONS {
+            self.children.extend(added);
+            sort_children(&mut self.children);
+        } else {
+            for child in added {
+                let index = self.children.partition_point(|(key, _)| *key < child.0);
+                self.children.insert(index, child);
+            }
+        }
+        self.children.retain(|(_, child)| !child.is_empty());
     }
 
     /// Unpacks one level.

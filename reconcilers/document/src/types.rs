@@ -15,7 +15,9 @@ use kinfold_reconciler::{
 use serde_json::Value;
 
 use crate::conflicts::Conflicts;
+use crate::digests::Retention;
 use crate::options::Options;
+use crate::orphans::keep_conflict_values;
 use crate::state::{State, Stored, invalid_state};
 use crate::version::Version;
 use crate::view::{self, RuleFn};
@@ -73,7 +75,7 @@ impl<R: Rule> Document<R> {
     ) -> Result<T, String> {
         let (options, version, stored) =
             (&Options::current()?, &Version::default(), Stored::new(bytes)?);
-        let state = &stored.open(0)?;
+        let state = &stored.open(0).map_err(invalid_state)?;
         let (rule, actors) = (Self::RULE, &state.actors[..]);
         let view = || view::View { options, rule, actors, version, path: Vec::new() };
         read(state, &view).map_err(invalid_state)
@@ -105,11 +107,13 @@ impl<R: Rule> DataType for Document<R> {
         if stored.len() < siblings.len() && deletes_win {
             return Ok(Outcome::Deleted);
         }
-        let mut states = stored.iter().map(|(stored, time)| stored.open(*time));
+        let open = || stored.iter().map(|(stored, time)| stored.open(*time));
+        let mut states = open().map(|state| state.map_err(invalid_state));
         let Some(mut joined) = states.next().transpose()? else { return Ok(Outcome::Deleted) };
         for state in states {
-            joined.join(state?, deletes_win).map_err(invalid_state)?;
+            joined.join(state?, deletes_win, Retention::of(Self::RULE)).map_err(invalid_state)?;
         }
+        keep_conflict_values(&mut joined, || open().collect(), None).map_err(invalid_state)?;
         Ok(Outcome::Merged(joined.encode(size_hint)))
     }
 
@@ -180,8 +184,7 @@ impl<R: Rule> DocumentType for Document<R> {
 
     fn read(bytes: &[u8]) -> Result<DocumentView, String> {
         Self::with_state(bytes, |state, view| {
-            let mut body =
-                Vec::with_capacity(bytes.len().saturating_sub(state.history.bytes.len()));
+            let mut body = Vec::with_capacity(bytes.len().saturating_sub(state.history.size()));
             view().put(&mut body, &state.root)?;
             if body.is_empty() {
                 body.extend_from_slice(b"null");
@@ -191,9 +194,7 @@ impl<R: Rule> DocumentType for Document<R> {
     }
 
     fn conflicts(bytes: &[u8]) -> Result<Vec<u8>, String> {
-        Self::with_state(bytes, |state, view| {
-            Conflicts::list(view(), &state.root, state.history.records(state.actors.len())?)
-        })
+        Self::with_state(bytes, |state, view| Conflicts::list(view(), state))
     }
 }
 

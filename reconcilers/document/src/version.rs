@@ -9,12 +9,12 @@
 //! | A1 to A100 | no | A101 may have removed one of the client's entries, and its record is gone |
 //! | only A1100, its own PUT without a context | yes | Only later, logged writes can have removed its entries |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_reconciler::Span;
 use kinfold_reconciler::varint::Fault;
 
-use crate::history::{ClientCopy, History, Record};
+use crate::history::{ClientCopy, History, LogReader, Summary};
 use crate::options::Step;
 use crate::state::Actor;
 use crate::texts;
@@ -63,8 +63,8 @@ impl Version {
     }
 
     /// Returns what the client had after the first logged write that it has seen.
-    pub fn first_copy<'r>(&self, records: &'r [Record<'_>]) -> Option<&'r ClientCopy> {
-        records.iter().find(|record| self.has_seen(record.stamp)).map(|record| &record.copy)
+    pub fn first_copy<'r>(&self, log: &'r LogReader<'_>) -> Option<&'r ClientCopy> {
+        log.edits.iter().find(|edit| self.has_seen(edit.stamp)).map(|edit| &edit.copy)
     }
 
     /// Adds each actor's writes up to a counter.
@@ -145,32 +145,37 @@ impl Version {
     pub fn restore<'a>(
         &self,
         current: &Node<'a>,
-        records: Vec<Record<'a>>,
+        log: &LogReader<'a>,
         actors: &[Actor<'_>],
     ) -> Result<Option<Node<'a>>, Fault> {
-        let (seen, unseen): (Vec<_>, Vec<_>) =
-            records.into_iter().partition(|record| self.has_seen(record.stamp));
         let mut restored = Node::default();
-        for mut record in unseen {
-            while let Some((path, mut removed)) = record.next_removal()? {
+        let may_be_ours = |Summary { edit, sole_write }| {
+            !self.has_seen(edit) && sole_write.is_none_or(|write| self.has_seen(write))
+        };
+        for (path, list) in log.lists() {
+            for mut removed in log.select(list, may_be_ours)?.into_iter().map(|it| it.tree) {
                 // A later state of a text includes the earlier ones.
                 removed.retain(&|entry| {
                     self.has_seen(entry.stamp)
                         || matches!(&entry.content, Content::Text(state) if !state.is_empty())
                 });
                 if !removed.is_empty() {
-                    restored.descend(&path).union(removed);
+                    restored.descend(path).union(removed);
                 }
             }
         }
         // Concurrent edits can remove the same entry.
-        for mut record in seen {
-            while !restored.is_empty()
-                && let Some((path, removed)) = record.next_removal()?
-            {
-                if let Some(node) = restored.get_mut(&path) {
-                    node.subtract(removed);
-                }
+        let mut writes = BTreeSet::new();
+        restored.for_each(&mut |entry| _ = writes.insert((entry.stamp.actor, entry.stamp.counter)));
+        let may_be_restored = |Summary { edit, sole_write }| {
+            sole_write.is_none_or(|write| writes.contains(&(write.actor, write.counter)))
+                && self.has_seen(edit)
+        };
+        for (path, list) in log.lists() {
+            if let Some(node) = restored.get_mut(path) {
+                log.select(list, may_be_restored)?
+                    .into_iter()
+                    .for_each(|it| node.subtract(it.tree));
             }
         }
         let mut tree = current.clone();
@@ -180,44 +185,42 @@ impl Version {
     }
 }
 
-/// Removed trees by their paths.
-type TreesByPath<'a> = BTreeMap<Vec<Key<'a>>, Node<'a>>;
-
-/// The entries whose removal a client has seen. The log is decoded only if they are needed.
+/// The entries whose removal a client has seen. The log is decoded only as far as they are needed.
 pub struct SeenRemovals<'a, 'v> {
     history: &'a History<'a>,
     version: &'v Version,
-    actor_count: usize,
-    trees: Option<TreesByPath<'a>>,
+    actors: &'v [Actor<'v>],
+    log: Option<LogReader<'a>>,
+    /// The union of the removals at each path that has been needed.
+    trees: BTreeMap<Vec<Key<'a>>, Node<'a>>,
 }
 
 impl<'a, 'v> SeenRemovals<'a, 'v> {
-    pub fn new(history: &'a History<'a>, version: &'v Version, actor_count: usize) -> Self {
-        SeenRemovals { history, version, actor_count, trees: None }
+    pub fn new(history: &'a History<'a>, version: &'v Version, actors: &'v [Actor<'v>]) -> Self {
+        SeenRemovals { history, version, actors, log: None, trees: BTreeMap::new() }
     }
 
-    fn decode(&self) -> Result<TreesByPath<'a>, Fault> {
-        let mut trees = TreesByPath::new();
-        for mut record in self.history.records(self.actor_count)? {
-            while self.version.has_seen(record.stamp)
-                && let Some((path, removed)) = record.next_removal()?
-            {
-                trees.entry(path).or_default().union(removed);
-            }
+    fn tree(&mut self, path: &[Key<'a>]) -> Result<&mut Node<'a>, Fault> {
+        let log = match &mut self.log {
+            Some(log) => log,
+            log => log.insert(self.history.open(self.actors)?),
+        };
+        if !self.trees.contains_key(path) {
+            let mut tree = Node::default();
+            let mut removals = log.select_at(path, |it| self.version.has_seen(it.edit))?;
+            removals.sort_by_key(|removal| removal.edit.time);
+            removals.into_iter().for_each(|removal| tree.union(removal.tree));
+            self.trees.insert(path.to_vec(), tree);
         }
-        Ok(trees)
+        Ok(self.trees.get_mut(path).expect("it was just inserted"))
     }
 
     /// Returns the entries that were removed from one register.
     pub fn at(&mut self, path: &[Step<'a>]) -> Result<Vec<Entry<'a>>, Fault> {
-        if self.trees.is_none() {
-            self.trees = Some(self.decode()?);
-        }
         let (keys, mut entries) =
             (Vec::from_iter(path.iter().map(|(key, _)| key.clone())), Vec::new());
         for depth in 0..=keys.len() {
-            let tree = self.trees.as_mut().and_then(|trees| trees.get_mut(&keys[..depth]));
-            let register = tree.and_then(|tree| tree.get_mut(&keys[depth..]));
+            let register = self.tree(&keys[..depth])?.get_mut(&keys[depth..]);
             entries.extend(register.into_iter().flat_map(|node| node.entries.iter().cloned()));
         }
         Ok(entries)

@@ -7,6 +7,7 @@ use kinfold_reconciler::json::text::{self, Ordered};
 use kinfold_reconciler::varint::Fault;
 use kinfold_sequence::embedded;
 
+use crate::digests::{self, Digest};
 use crate::options::{self, Options, Policy, Step};
 use crate::state::Actor;
 use crate::sum::{self, Sum};
@@ -24,6 +25,7 @@ pub enum Candidate<'a> {
     Container(Container),
     Sum,
     Text(Seed),
+    Digest(Digest),
 }
 
 /// The outcome of a register.
@@ -74,6 +76,7 @@ impl<'a, 'v> View<'a, 'v> {
             Content::Container(container) => Candidate::Container(*container),
             Content::Sum(_) => Candidate::Sum,
             Content::Text(state) => Candidate::Text(texts::seed_of(state, self.actors)),
+            Content::Digest(digest) => Candidate::Digest(*digest),
             Content::Position(_) | Content::Removed => return None,
         })
     }
@@ -137,7 +140,10 @@ impl<'a, 'v> View<'a, 'v> {
     fn choose_by_policy(&self, values: &[(Candidate<'a>, Option<Cow<'a, str>>)]) -> Option<usize> {
         let values = values.iter().map(|(_, json)| json.as_deref()).collect::<Option<Vec<_>>>()?;
         let indexes = 0..values.len();
+        let unknown = values.iter().position(|json| digests::has_placeholder(json));
         match self.policy() {
+            // Any value could be the extreme. A write that depends on a placeholder is rejected.
+            Policy::Max | Policy::Min if unknown.is_some() => unknown,
             Policy::Max => indexes.max_by_key(|index| Ordered(values[*index])),
             // Without this filter, null would be the minimum of any values.
             Policy::Min => {
@@ -161,6 +167,7 @@ impl<'a, 'v> View<'a, 'v> {
     ) -> Result<Option<Cow<'a, str>>, Fault> {
         Ok(Some(match candidate {
             Candidate::Json(json) => json.into(),
+            Candidate::Digest(digest) => digest.placeholder().into(),
             Candidate::Container(_) => return Ok(None),
             Candidate::Sum => sum::format(self.sum(node)).into(),
             Candidate::Text(_) => {

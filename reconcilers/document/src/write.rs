@@ -6,19 +6,22 @@ use kinfold_reconciler::Event;
 use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::document::{Base, Details, Format, Report, Write, WriteError};
 
-use crate::base::{Item, needs_missing_field};
+use crate::base::{Item, needs_missing_field, recover_values};
+use crate::digests::{Retention, Values};
 use crate::edit::{Editor, Failure};
-use crate::history::{ClientCopy, RecordWriter};
+use crate::history::{ClientCopy, Edit, RecordWriter};
 use crate::options::{Options, Policy};
-use crate::patch::{self, Intent};
+use crate::orphans::keep_conflict_values;
+use crate::patch::{self, Intent, JsonPatch, Patched};
+use crate::scope::{self, Scope};
 use crate::state::{State, Stored, parse_json};
 use crate::tree::{Container, Entry, Key};
 use crate::version::{SeenRemovals, Version};
 use crate::view::{RuleFn, View};
 
 /// The format version of release 0.8. Earlier nodes rewrite an array whose elements are stored under a key
-/// other than `id`, and discard all but the latest incarnation even if edits win.
-const KEYS_AND_SUCCESSORS_VERSION: u32 = 10;
+/// other than `id`, discard all but the latest incarnation even if edits win, and drop a compact log.
+const FORMAT_OF_0_8: u32 = 10;
 /// The number of incarnations that restored copies of an item choose from, which makes equal ones unlikely.
 const RESTORED_INCARNATIONS: u64 = 1 << 20;
 
@@ -66,7 +69,7 @@ fn empty_state(
         return Err(WriteError::VersionTooOld);
     }
     let incarnation = match write.incarnation {
-        _ if !options.delete_wins && details.format_version < KEYS_AND_SUCCESSORS_VERSION => 0,
+        _ if !options.delete_wins && details.format_version < FORMAT_OF_0_8 => 0,
         // The client's copy restores the item. It must merge neither with another client's, which has the
         // same contents, nor with a new item.
         incarnation if write.predates_deletion => {
@@ -92,6 +95,50 @@ fn insertion_tag(
     tag.map(|tag| tag as u32)
 }
 
+/// What a request's body says.
+enum Change<'b> {
+    /// The client's new document.
+    Replace,
+    /// The same from a PUT without a context, which removes no field.
+    SetFields,
+    MergePatch,
+    JsonPatch(JsonPatch<'b>),
+}
+
+impl<'b> Change<'b> {
+    fn parse(write: &Write, format: Format, body: &'b str) -> Result<Self, WriteError> {
+        Ok(match format {
+            Format::MergePatch => Change::MergePatch,
+            Format::JsonPatch => Change::JsonPatch(JsonPatch::parse(body)?),
+            _ if write.base == Base::Current && !write.is_strict => Change::SetFields,
+            _ => Change::Replace,
+        })
+    }
+
+    fn scope<'s>(&'s self, body: &'s str) -> Scope<'s> {
+        match self {
+            Change::Replace | Change::SetFields => Scope::All,
+            Change::MergePatch => Scope::of_merge_patch(body),
+            Change::JsonPatch(patch) => Scope::of_paths(patch.paths()),
+        }
+    }
+
+    /// Returns the client's new document, or `None` if that is the body.
+    fn apply(
+        self,
+        (old, body): (&'b str, &'b str),
+        can_increment: patch::IncrementRule<'_>,
+    ) -> Result<Option<Patched<'b>>, WriteError> {
+        Ok(match self {
+            Change::Replace => None,
+            Change::SetFields if patch::has_all_fields(old, body) => None,
+            Change::SetFields => Some(patch::set_fields(old, body)),
+            Change::MergePatch => Some(patch::merge_patch(old, body)),
+            Change::JsonPatch(patch) => Some(patch.apply(old, can_increment)?),
+        })
+    }
+}
+
 /// Applies a write, and returns the new state.
 pub fn apply(
     stored: Option<&[u8]>,
@@ -110,7 +157,7 @@ pub fn apply(
     let size_hint = stored.map_or(body.len(), <[u8]>::len);
     let stored = stored.map(Stored::new).transpose().map_err(WriteError::Invalid)?;
     let mut state = match &stored {
-        Some(stored) => stored.open(0).map_err(WriteError::Invalid)?,
+        Some(stored) => stored.open(0)?,
         None => empty_state(request, is_whole, options, event)?,
     };
     let (mut tree, history) = (mem::take(&mut state.root), mem::take(&mut state.history));
@@ -129,67 +176,82 @@ pub fn apply(
     let stamp = state.begin_edit(event);
     let view = |version| View { options, rule, actors: &state.actors, version, path: Vec::new() };
 
+    // A patch does not have the values that its client has left alone.
+    let mut unsent = Values::default();
+    if current.is_some() && !is_whole {
+        unsent.want(&tree);
+    }
+
+    // Take out the part of the client's tree that the write concerns.
+    let change = Change::parse(write, format, &body)?;
+    let mut part = change.scope(&body).extract(&mut tree, &mut view(&version));
+    let has_digests = current.is_some() && recover_values(&mut part, &body, &view(&version))?;
+
     // Find the client's new document.
-    let sets_fields = is_whole && write.base == Base::Current && !write.is_strict;
-    let old = if is_whole && !sets_fields { None } else { view(&version).json(&tree)? };
-    let (old, mut copy) = (old.as_deref().unwrap_or("{}"), ClientCopy::Edited);
+    let sets_fields = matches!(change, Change::SetFields);
+    // An increment is the only change that is right whatever the field's value was.
+    let is_relative = matches!(&change, Change::JsonPatch(patch) if patch.has_only_increments());
+    let old = if matches!(change, Change::Replace) { None } else { view(&version).json(&part)? };
     let can_increment = |path: &[String]| {
         let path = Vec::from_iter(path.iter().map(|token| (Key::Field(token.into()), 0)));
         write.is_strict || *options.policy(&path) == Policy::Sum
     };
-    let patched = match format {
-        Format::MergePatch => Some(patch::merge_patch(old, &body)),
-        Format::JsonPatch => Some(patch::json_patch(old, &body, &can_increment)?),
-        _ if !sets_fields => None,
-        _ if patch::has_all_fields(old, &body) => {
-            copy = ClientCopy::Complete(counters);
-            None
-        }
-        _ => {
-            copy = ClientCopy::Rewritten;
-            Some(patch::set_fields(old, &body))
-        }
+    let patched = match change.apply((old.as_deref().unwrap_or("{}"), &body), &can_increment) {
+        // The operation might have succeeded with the value of a placeholder.
+        Err(WriteError::Conflict(_)) if has_digests => Err(WriteError::VersionTooOld),
+        result => result,
+    }?;
+    let copy = match patched {
+        _ if !sets_fields => ClientCopy::Edited,
+        Some(_) => ClientCopy::Rewritten,
+        None => ClientCopy::Complete(counters),
     };
     let (new, intent) =
         patched.as_ref().map_or((&body, &Intent::None), |(new, intent)| (new, intent));
-    // An increment is the only change that is right whatever the field's value was.
     if is_partial
-        && !(format == Format::JsonPatch && patch::has_only_increments(&body))
+        && !is_relative
         && let Some(current) = &mut current
     {
         let named =
             if format == Format::MergePatch { (&body[..], true) } else { (&new[..], false) };
-        if needs_missing_field(&version, Some(&mut tree), current, named) {
+        if needs_missing_field(&version, Some(&mut part), current, named) {
             return Err(WriteError::VersionTooOld.into());
         }
     }
 
+    let is_copy_complete = matches!(copy, ClientCopy::Complete(_));
+    let is_compact = history.is_compact() || details.format_version >= FORMAT_OF_0_8;
     let everything = Version::default();
     let mut editor = Editor {
         view: view(&version),
         stamp,
         tag: insertion_tag(request, format, event),
-        has_other_keys: details.format_version >= KEYS_AND_SUCCESSORS_VERSION,
+        has_other_keys: details.format_version >= FORMAT_OF_0_8,
         is_copy: false,
-        removals: SeenRemovals::new(&history, &version, state.actors.len()),
-        record: RecordWriter::new(stamp, &copy),
+        has_digests,
+        removals: SeenRemovals::new(&history, &version, &state.actors),
+        record: RecordWriter::new(&Edit { stamp, copy }, is_compact.then(|| Retention::of(rule))),
         new_actors: Vec::new(),
         kept_field: None,
         changes_sum: false,
     };
-    editor.write(&mut tree, new, intent)?;
+    editor.write(&mut part, new, intent)?;
+    scope::put_back(&mut tree, part);
     editor.view = view(&everything);
     let report = Report {
         state: Vec::new(),
         kept_field: editor.kept_field.take(),
         // Creating an item without a context is idempotent.
         changes_sum: editor.changes_sum && (stored.is_some() || write.base != Base::Current),
-        is_copy_complete: matches!(copy, ClientCopy::Complete(_)),
+        is_copy_complete,
     };
     if write.is_strict {
         let state = editor.view.json(&tree)?.unwrap_or_else(|| new.clone()).into_bytes();
         return Ok(Report { state, changes_sum: false, ..report });
     }
+    // Only a write from an older version creates orphans.
+    let may_need_values =
+        current.is_some() || !history.is_compact() || !history.conflict_values.is_empty();
     if let Some(current) = current {
         let edited = mem::replace(&mut tree, current);
         let is_new = |entry: &Entry<'_>| entry.stamp.is_same_write(stamp);
@@ -198,6 +260,14 @@ pub fn apply(
     editor.enforce_limits(&mut tree, history.horizon)?;
     let mut actors = [&state.actors[..], &editor.new_actors].concat();
     let history = history.append(editor.record, &mut actors)?;
-    let state = State { incarnation, clock: state.clock, actors, history, root: tree };
+    let mut state = State { incarnation, clock: state.clock, actors, history, root: tree };
+    if may_need_values {
+        let sources = || stored.iter().map(|stored| stored.open(0)).collect();
+        let missing = keep_conflict_values(&mut state, sources, Some((stamp, &body)))?;
+        // The conflict would show only a part of the value that the client has changed.
+        if missing.into_iter().any(|digest| unsent.wants(digest)) {
+            return Err(WriteError::VersionTooOld.into());
+        }
+    }
     Ok(Report { state: state.encode(size_hint), ..report })
 }

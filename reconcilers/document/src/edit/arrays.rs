@@ -346,6 +346,7 @@ impl<'a> Editor<'a, '_> {
         self.remove_elements(node, &fates, intent);
         let mut children = Children::new(node);
         for (json, _) in members.into_iter().filter(|(_, (_, is_present))| !is_present) {
+            self.require_known(json)?;
             let child = children.get(&Key::Member(json));
             self.enter(&Key::Member(json), 0, |editor| editor.remove(child));
             self.add(child, Content::Json(""));

@@ -55,7 +55,7 @@ impl<'a> Editor<'a, '_> {
             node.retain(&|entry| entry.content != Content::Removed || entry.stamp.time > horizon);
             let positions =
                 node.extract(&|entry| entry.is_position() && entry.stamp.time <= horizon);
-            self.log(&positions);
+            self.log(positions);
         }
         let Some(Candidate::Container(container)) = resolution.winner else { return Ok(()) };
         let mut indexes = vec![0; node.children.len()];
@@ -78,7 +78,8 @@ impl<'a> Editor<'a, '_> {
         let trace =
             markers.max_by_key(|(_, child)| child.time_and_size()).map(|(key, _)| key.clone());
         for ((key, child), index) in node.children.iter_mut().zip(indexes) {
-            if key.container() == container && trace.as_ref() != Some(key) {
+            let is_leaf = child.children.is_empty() && is_settled(child, horizon);
+            if !is_leaf && key.container() == container && trace.as_ref() != Some(key) {
                 self.enter(key, index, |editor| editor.sweep(child, horizon, should_remove))?;
             }
         }
@@ -124,6 +125,6 @@ impl<'a> Editor<'a, '_> {
             }
         }
         node.children.retain(|(_, child)| !child.is_empty());
-        self.log(&removed);
+        self.log(removed);
     }
 }

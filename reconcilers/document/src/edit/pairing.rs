@@ -148,17 +148,26 @@ impl<'p> Pairing<'p> {
     /// whether the array has a *fixed layout*, like a seating plan or a grid, in which an index is a place.
     fn align(&self) -> (Vec<Hunk>, bool) {
         // No JSON value starts with `#`.
-        let line =
-            |json: &'p str| self.unique_id(json).map_or(["", json, "\n"], |id| ["#", id, "\n"]);
-        let [old, new] = [self.old, self.new]
-            .map(|values| String::from_iter(values.iter().flat_map(|json| line(json))));
+        let line = |json: &'p str| self.unique_id(json).map_or((None, json), |id| (Some('#'), id));
+        let [old, new] = [self.old, self.new].map(|values| {
+            let mut lines = String::new();
+            for json in values {
+                let (marker, text) = line(json);
+                lines.extend(marker);
+                lines.push_str(text);
+                lines.push('\n');
+            }
+            lines
+        });
         let hunks = diff_lines(&old, &new);
         if self.old.len() != self.new.len() {
             return (hunks, false);
         }
-        let lines = old.lines().zip(new.lines()).enumerate();
-        let changed =
-            Vec::from_iter(lines.filter(|(_, (old, new))| old != new).map(|(index, _)| index));
+        let is_changed = |index: &usize| {
+            let (old, new) = (self.old[*index], self.new[*index]);
+            old != new && line(old) != line(new)
+        };
+        let changed = Vec::from_iter((0..self.old.len()).filter(is_changed));
         let shifted: usize = hunks.iter().map(|(old, new)| old.len().max(new.len())).sum();
         // Among rows, vacancies and repeated values, a diff finds moves that no client has made.
         let is_place = |json: &str| json.starts_with('[') || json.contains("null");

@@ -22,8 +22,8 @@ use super::workers::Execution;
 /// The stack space that a thread needs for inline calls, in addition to its own: the module's
 /// limit, and as much again for the host functions around and below it.
 pub const INLINE_STACK_BYTES: usize = 2 * MAX_WASM_STACK_BYTES;
-/// Maximum input size of an inline request. It fits a counter with full idempotency windows.
-pub(super) const MAX_INPUT_BYTES: usize = 16 << 10;
+/// Maximum input size of an inline request. It fits a small document with a full history.
+pub(super) const MAX_INPUT_BYTES: usize = 32 << 10;
 /// Maximum fuel for all calls of an inline request: about 0.2 ms, beyond which the handoffs are a
 /// small part of the cost.
 pub(super) const MAX_FUEL: u64 = 500_000;

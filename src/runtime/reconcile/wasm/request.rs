@@ -232,7 +232,7 @@ fn execute_request(
         };
         if !shrinks && view.as_ref().is_some_and(|view| limits.allows(&[], &view.body)) {
             let reason = "the item's metadata, such as its edit history, has used up the table's \
-                          limit (max_value_bytes); copy its value to a new key, or raise the limit";
+                          limit (max_value_bytes); read the item, DELETE it, and PUT its value again, or raise the limit";
             return Ok(bad_operation_response(reason.to_owned(), OperationFault::Other));
         }
         if !shrinks {

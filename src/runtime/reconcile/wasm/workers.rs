@@ -1,5 +1,5 @@
 //! The worker thread pool that executes module requests in a [`Sandbox`], with a fast lane and a
-//! slow lane. A small request bypasses the threads if its result is cached or it can run inline.
+//! slow lane. A request bypasses the threads if its result is cached or it can run inline.
 //! Requests for large items have their own queue and threads, so that they delay no small item.
 //!
 //! Guarantees: every request gets exactly one response, even on shutdown or if host code panics. A
@@ -53,7 +53,8 @@ struct PoolState {
     queue: Mutex<JobQueue>,
     slow_lane: SlowLane,
     inline_lane: InlineLane,
-    results: ResultCache,
+    /// Shared by both pools.
+    results: Arc<ResultCache>,
     work_available: Condvar,
     rejected_count: AtomicU64,
     clock: Arc<dyn Clock>,
@@ -155,14 +156,14 @@ impl SlowLane {
 }
 
 impl PoolState {
-    fn new(sandbox: Arc<Sandbox>, slow_lane: SlowLane, clock: Arc<dyn Clock>) -> Arc<Self> {
+    fn new(sandbox: Arc<Sandbox>, slow_lane: SlowLane, results: Arc<ResultCache>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let scheduler = Scheduler::new(sandbox.limits().queue);
         Arc::new(PoolState {
             sandbox,
             queue: Mutex::new(JobQueue { scheduler, is_closed: false }),
             slow_lane,
             inline_lane: InlineLane::new(),
-            results: ResultCache::default(),
+            results,
             work_available: Condvar::new(),
             rejected_count: AtomicU64::new(0),
             clock,
@@ -235,7 +236,7 @@ impl PoolState {
             module.log.record(self.clock.now().wall_us, request, &reply, &output);
         }
         let execution = Execution { reply, fuel, has_output };
-        self.results.insert(key, request, &execution);
+        self.results.insert(key, request, &execution, self.clock.now().monotonic_ms);
         execution
     }
 
@@ -352,9 +353,10 @@ impl WorkerPool {
     ) -> Result<Self, SandboxError> {
         let is_simulated = kinfold_base::simulated::is_active();
         let worker_count = if is_simulated { 0 } else { sandbox.limits().worker_count() };
+        let results = Arc::new(ResultCache::default());
         let workers = WorkerPool {
-            small: PoolState::new(sandbox.clone(), SMALL_SLOW_LANE, clock.clone()),
-            large: PoolState::new(sandbox, LARGE_SLOW_LANE, clock),
+            small: PoolState::new(sandbox.clone(), SMALL_SLOW_LANE, results.clone(), clock.clone()),
+            large: PoolState::new(sandbox, LARGE_SLOW_LANE, results, clock),
             is_simulated,
         };
         for _ in 0..worker_count {

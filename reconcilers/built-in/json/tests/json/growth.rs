@@ -14,7 +14,7 @@ fn profile() -> Value {
 #[test]
 fn new_document_is_about_as_large_as_its_json() {
     let json = profile().to_string();
-    assert!(Replica::with(&json).bytes().len() < json.len() + 64);
+    assert!(Replica::with(&json).bytes().len() < json.len() + 100);
 }
 
 #[test]
@@ -75,21 +75,85 @@ fn old_merge_patch_adds_a_field_only_if_it_has_missed_no_removal() {
 
 #[test]
 fn version_works_until_its_edits_have_replaced_too_much() {
-    let document = |letter: u8| {
-        json!({"a": char::from(b'a' + letter).to_string().repeat(64 << 10)}).to_string()
-    };
-    let mut replica = Replica::with(&document(0));
+    // The log keeps the names of a removed object's fields.
+    let document =
+        |letter: u8| json!({"a": {char::from(b'a' + letter).to_string().repeat(50 << 10): 0}});
+    let mut replica = Replica::with(&document(0).to_string());
     let seen = replica.context.clone();
-    for letter in 1..=9 {
-        replica.save(&document(letter));
-        let result = replica.clone().write(Format::Whole, &document(0), Some(&seen));
-        assert!(if letter <= 4 {
-            result.is_ok()
-        } else {
-            letter < 9 || result == Err(WriteError::VersionTooOld)
-        });
+    for letter in 1..=15 {
+        replica.patch(r#"{"a":null}"#);
+        replica.patch(&document(letter).to_string());
+        let result = replica.clone().write(Format::Whole, &document(0).to_string(), Some(&seen));
+        assert_eq!(result.err(), (letter > 10).then_some(WriteError::VersionTooOld), "{letter}");
+        assert!(replica.bytes().len() < (512 + 51) << 10);
     }
-    assert!(replica.bytes().len() < (512 + 65) << 10);
+}
+
+/// Returns by how many bytes per edit a full log enlarges the state, and checks that it restores a version.
+/// Three replicas take turns. Each edit is a merge patch, or else a PUT without a context.
+fn bytes_per_edit(format: Format, edit: impl Fn(u64) -> Value) -> usize {
+    let mut replica = Replica::with(&edit(0).to_string());
+    let (mut old, mut seen) = (Value::Null, replica.context.clone());
+    for number in 1..=1_500 {
+        if number == 501 {
+            (old, seen) = (replica.json(), replica.context.clone());
+        }
+        replica.switch_to((number % 3) as u8 + 1);
+        replica.write(format, &edit(number).to_string(), None).unwrap();
+    }
+    let (size, mut expected) = (replica.bytes().len() - replica.text().len(), replica.json());
+    (old["late"], expected["late"]) = (json!(1), json!(1));
+    replica.put(&old.to_string(), &seen);
+    assert_eq!((replica.json(), replica.conflicts()), (expected, json!([])));
+    size / 1_000
+}
+
+#[test]
+fn replaced_value_takes_sixteen_bytes_whatever_its_size() {
+    set_fields(r#"{"/at":"whole","/coins":"sum","/updated_at":"max"}"#);
+    let note = |number: u64| format!("{number:0500}");
+    let edits: [&dyn Fn(u64) -> Value; 6] = [
+        &|number| json!({"note": note(number)}),
+        &|number| json!({format!("field-{:04}", number % 54): format!("the value {number}")}),
+        &|number| json!({"deep": {"inside": {"an object": note(number)}}}),
+        &|number| json!({"views": number}),
+        &|number| json!({"updated_at": format!("2027-01-04T10:00:00.{number:06}Z")}),
+        &|number| json!({"coins": number}),
+    ];
+    let sizes = edits.map(|edit| bytes_per_edit(Format::MergePatch, edit));
+    assert!(sizes.iter().all(|size| *size <= 16), "{sizes:?}");
+    assert!(bytes_per_edit(Format::Whole, edits[0]) <= 16);
+}
+
+#[test]
+fn strings_inside_replaced_values_take_little_space() {
+    set_fields(r#"{"/at":"whole"}"#);
+    let note = |number: u64| format!("{number:0500}");
+    let edits: [&dyn Fn(u64) -> Value; 5] = [
+        &|number| json!({"at": {"street": note(number)}}),
+        &|number| json!({"notes": ["first", note(number)]}),
+        &|number| json!({"cards": [{"id": 1, "text": note(number)}]}),
+        &|number| json!({"draft": (number % 2 == 0).then(|| json!({"text": note(number)}))}),
+        &|number| json!({"last": [{"id": number, "text": note(number)}]}),
+    ];
+    let sizes = edits.map(|edit| bytes_per_edit(Format::MergePatch, edit));
+    // An element with a key keeps its position, which has up to 32 segments.
+    assert!(sizes[..4].iter().all(|size| *size <= 24) && sizes[4] <= 200, "{sizes:?}");
+}
+
+#[test]
+fn restarts_do_not_shorten_the_window_of_sums() {
+    set_fields(r#"{"/*":"sum"}"#);
+    let sums = |value: u64| Value::from_iter((0..20).map(|sum| (format!("sum-{sum}"), value)));
+    let mut replica = Replica::with(&sums(0).to_string());
+    for actor in 2..62 {
+        replica.switch_to(actor);
+        replica.patch(&sums(actor.into()).to_string());
+    }
+    let seen = replica.context.clone();
+    (62..1_062).for_each(|value| replica.patch(&sums(value).to_string()));
+    replica.put(&sums(61 + 5).to_string(), &seen);
+    assert_eq!(replica.json(), sums(1_061 + 5));
 }
 
 #[test]

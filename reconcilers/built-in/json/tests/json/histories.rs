@@ -10,6 +10,7 @@ use crate::replica::{Context, Doc, Replica, WriteId, details, seeds, set_fields}
 
 const SEEDS: u64 = 150;
 const FIELDS: [&str; 6] = ["a", "a", "b", "b", "id", "_id"];
+const LONGER_STRING: &str = "a string that is too long for the log even in a conflict";
 const STEPS: u64 = 60;
 
 fn index(rng: &mut SampleRng, length: usize) -> usize {
@@ -19,7 +20,7 @@ fn index(rng: &mut SampleRng, length: usize) -> usize {
 pub fn random_value(rng: &mut SampleRng, depth: u64) -> Value {
     match rng.below(if depth == 0 { 3 } else { 8 }) {
         0 => json!(rng.below(3)),
-        1 => json!(rng.pick(&["a", "a b", "b c\n"])),
+        1 => json!(rng.pick(&["a", "a b", "b c\n", "a long string", LONGER_STRING])),
         2 => Value::Null,
         3 | 4 => (0..rng.below(4)).map(|_| random_value(rng, depth - 1)).collect(),
         _ => (0..rng.below(4))
@@ -86,7 +87,7 @@ fn run<M>(
 }
 
 /// Changes a value somewhere, perhaps its type.
-fn change(rng: &mut SampleRng, value: &mut Value, depth: u64) {
+pub fn change(rng: &mut SampleRng, value: &mut Value, depth: u64) {
     match (value, rng.below(8)) {
         (Value::Object(object), 0) => drop(object.remove(rng.pick(&FIELDS))),
         (Value::Object(object), choice) if choice < 7 || depth == 3 => {

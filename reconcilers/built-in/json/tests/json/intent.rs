@@ -31,6 +31,8 @@ type Verdict = Result<(), String>;
 struct Tally {
     writes: u64,
     rejections: u64,
+    /// The other rejected writes: patches that needed a replaced value.
+    unknown_values: u64,
     rounds: u64,
     rounds_with_conflicts: u64,
 }
@@ -121,10 +123,16 @@ impl History<'_> {
         let details = Details { operation_id, ..details(Some(&read.seen)) };
         self.log
             .push(format!("{:?} to replica {replica}, {operation_id:?}: {body}", draft.actions));
+        // A PUT has every value that its client has left alone.
+        let may_need_old_value = self.author.schema.has_long_tokens && format != Format::Whole;
         match self.replicas[replica].write_with(format, &body, Some(&read.seen), &details) {
             Ok(_) => Ok(Some(Accepted { actions: draft.actions, document: draft.document })),
             Err(WriteError::VersionTooOld | WriteError::Deleted) if may_reject => {
                 self.tally.rejections += 1;
+                Ok(None)
+            }
+            Err(WriteError::VersionTooOld) if may_need_old_value => {
+                self.tally.unknown_values += 1;
                 Ok(None)
             }
             Err(error) => Err(format!("a valid write was rejected: {error}")),
@@ -197,6 +205,7 @@ fn concurrent_writes_are_applied_or_listed() {
         (0..ROUNDS).try_for_each(|_| history.concurrent_round())
     });
     assert!(tally.rounds_with_conflicts > 0 && tally.rounds_with_conflicts < tally.rounds / 4);
+    assert!(tally.unknown_values < tally.writes / 200);
 }
 
 #[test]
@@ -237,7 +246,7 @@ fn write_from_a_forgotten_version_is_applied_or_rejected() {
         let draft = history.random_draft(&old);
         let mut writes = Vec::from_iter(history.send(0, &old, draft, false)?);
         // Replacing more than the history holds is quicker than a thousand edits.
-        for padding in [json!("x".repeat(520 << 10)), Value::Null] {
+        for padding in [json!({"x".repeat(520 << 10): 0}), Value::Null] {
             history.replicas[0].patch(&json!({"padding": padding}).to_string());
         }
         for _ in 0..4 {

@@ -1,6 +1,7 @@
 //! Tests the type `json` as nodes and clients use it.
 
 mod arrays;
+mod digests;
 mod growth;
 mod histories;
 mod intent;

@@ -85,6 +85,12 @@ impl Replica {
         Replica { actor, counter: 0, ..self.clone() }
     }
 
+    /// Continues as another actor, which may have written before.
+    pub fn switch_to(&mut self, actor: u8) {
+        let last = self.context.range((actor, 0)..=(actor, u64::MAX)).next_back();
+        (self.actor, self.counter) = (actor, last.map_or(0, |(_, counter)| *counter));
+    }
+
     pub fn write(
         &mut self,
         format: Format,
@@ -101,16 +107,24 @@ impl Replica {
         seen: Option<&Context>,
         details: &Details,
     ) -> Result<WriteId, WriteError> {
+        self.submit_with(&self.request(format, body, seen), details)
+    }
+
+    /// Returns what the node passes to the module for a request with the context `seen`.
+    pub fn request(&self, format: Format, body: &str, seen: Option<&Context>) -> Write {
         let unseen = |seen| Base::Read(to_spans(self.context.difference(seen)));
-        let write = Write {
+        Write {
             body: body.into(),
             format,
             base: seen.map_or(Base::Current, unseen),
             incarnation: self.deletion.0,
             predates_deletion: seen.is_some_and(|seen| !self.deletion.1.is_subset(seen)),
             is_strict: false,
-        };
-        self.submit_with(&write, details)
+        }
+    }
+
+    pub fn next_event(&self) -> Event {
+        Event { written_at: CLOCK.get() + 1_000, ..testing::event(self.actor, self.counter + 1) }
     }
 
     pub fn submit(&mut self, write: &Write) -> Result<WriteId, WriteError> {
@@ -118,9 +132,8 @@ impl Replica {
     }
 
     pub fn submit_with(&mut self, write: &Write, details: &Details) -> Result<WriteId, WriteError> {
-        CLOCK.set(CLOCK.get() + 1_000);
-        let event =
-            Event { written_at: CLOCK.get(), ..testing::event(self.actor, self.counter + 1) };
+        let event = self.next_event();
+        CLOCK.set(event.written_at);
         self.report = Doc::write_with_details(self.state.as_deref(), write, details, &event)?;
         self.state = Some(std::mem::take(&mut self.report.state));
         Ok(self.mint())

@@ -137,20 +137,46 @@ fn skip_value(text: &str, length: usize) -> &str {
 /// Returns the length in bytes of the first JSON value in `text`.
 pub(super) fn value_length(text: impl AsRef<[u8]>) -> usize {
     let text = text.as_ref();
-    let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
-    for (at, byte) in text.iter().enumerate() {
+    let (mut depth, mut at) = (0_usize, 0);
+    while let Some(byte) = text.get(at) {
         match byte {
-            _ if escaped => escaped = false,
-            b'\\' if quoted => escaped = true,
-            b'"' => quoted = !quoted,
-            _ if quoted => {}
+            b'0'..=b'9' => {}
+            b'"' => at = closing_quote(text, at + 1),
             b'[' | b'{' => depth += 1,
             b',' | b':' | b']' | b'}' if depth == 0 => return at,
             b']' | b'}' => depth -= 1,
             _ => {}
         }
+        at += 1;
     }
     text.len()
+}
+
+/// Returns the index of the quote that ends the string whose contents start at `at`, or at least the length of
+/// `text` if there is none. Examines eight bytes at a time.
+#[inline(always)]
+fn closing_quote(text: &[u8], mut at: usize) -> usize {
+    const ONES: u64 = u64::MAX / 255;
+    // Sets the high bit of the first byte that equals `byte`, and perhaps those of later ones.
+    let mark = |word: u64, byte: u8| {
+        let difference = word ^ (ONES * u64::from(byte));
+        difference.wrapping_sub(ONES) & !difference & (ONES << 7)
+    };
+    loop {
+        while let Some(word) = text.get(at..).and_then(<[u8]>::first_chunk) {
+            let word = u64::from_le_bytes(*word);
+            let marks = mark(word, b'"') | mark(word, b'\\');
+            at += (marks.trailing_zeros() / 8) as usize;
+            if marks != 0 {
+                break;
+            }
+        }
+        match text.get(at) {
+            None | Some(b'"') => return at,
+            Some(b'\\') => at += 2,
+            Some(_) => at += 1,
+        }
+    }
 }
 
 /// Iterates over the decoded bytes of a JSON string literal.

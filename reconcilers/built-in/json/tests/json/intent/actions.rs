@@ -26,6 +26,8 @@ pub struct Schema {
     /// Whether clients number the rows, which changes many of them in one save.
     pub has_positions: bool,
     pub has_whole_rows: bool,
+    /// Whether the log keeps only digests of the tokens.
+    pub has_long_tokens: bool,
 }
 
 impl Schema {
@@ -144,6 +146,7 @@ impl Author {
             key: rng.pick(&[None, None, None, Some("id"), Some("_id"), Some("uuid"), Some("sku")]),
             has_positions: rng.below(2) == 0,
             has_whole_rows: rng.below(4) == 0,
+            has_long_tokens: seed % 2 == 1,
         };
         Author { rng, schema, owners: BTreeMap::new() }
     }
@@ -154,7 +157,8 @@ impl Author {
 
     /// Returns a new token of the element `owner`, or the identity of a new element.
     fn token(&mut self, owner: Option<&Identity>) -> String {
-        let token = format!("t{}x", self.owners.len());
+        let suffix = if self.schema.has_long_tokens { "x".repeat(40) } else { "x".into() };
+        let token = format!("t{}{suffix}", self.owners.len());
         self.owners.insert(token.clone(), owner.unwrap_or(&token).clone());
         token
     }

@@ -1,0 +1,224 @@
+//! The log as release 0.7 stores it, with a complete record for each edit. An edit collects its removals in
+//! this form too.
+//!
+//! ```text
+//! record = length, stamp, client's copy, (path, removed tree)…
+//! ```
+//!
+//! Records are sorted by time.
+
+use std::borrow::Cow;
+
+use kinfold_reconciler::varint::{self, Fault, Reader};
+
+use super::edits::{ClientCopy, Edit};
+use super::{MAX_BYTES, MAX_EDITS};
+use crate::codec::{self, Decoder};
+use crate::digests::Retention;
+use crate::state::Actor;
+use crate::tree::{Key, Node, Stamp};
+
+/// How a record with a compact log starts. Its stamp is 0, which no edit has. It has edited the client's copy,
+/// and has removed one entry at the empty path, which is a text.
+const WRAPPER_START: [u8; 7] = [0, 0, 0, 0, 0, 1, 6];
+/// What follows the text: the entry has no children.
+const WRAPPER_END: [u8; 1] = [0];
+
+/// Appends a log whose only record holds these bytes.
+pub fn put_wrapped(out: &mut Vec<u8>, parts: &[&[u8]]) {
+    let length: usize = parts.iter().map(|part| part.len()).sum();
+    let mut start = WRAPPER_START.to_vec();
+    varint::put(&mut start, length as u64);
+    let record_length = start.len() + length + WRAPPER_END.len();
+    let mut prefix = Vec::new();
+    varint::put(&mut prefix, record_length as u64);
+    varint::put(out, (prefix.len() + record_length) as u64);
+    for part in [&prefix[..], &start].iter().chain(parts).chain([&&WRAPPER_END[..]]) {
+        out.extend_from_slice(part);
+    }
+}
+
+/// Returns the bytes that [`put_wrapped`] has put into a log, or `None` if that has ordinary records.
+pub fn unwrap(log: &[u8]) -> Result<Option<&[u8]>, Fault> {
+    let first = if log.is_empty() { log } else { Reader::new(log).bytes()? };
+    first.strip_prefix(&WRAPPER_START).map(|rest| Reader::new(rest).bytes()).transpose()
+}
+
+/// Encodes the record of one edit.
+pub struct RecordWriter {
+    stamp: Stamp,
+    bytes: Vec<u8>,
+    compaction: Option<Retention>,
+    /// Whether the record already has all that the edit is removing.
+    pub is_paused: bool,
+}
+
+impl RecordWriter {
+    /// Starts a record. It is for a compact log if `compaction` says what that keeps.
+    pub fn new(Edit { stamp, copy }: &Edit, compaction: Option<Retention>) -> Self {
+        let mut bytes = Vec::new();
+        codec::put_stamp(&mut bytes, *stamp, Stamp::default());
+        match copy {
+            ClientCopy::Edited => bytes.push(0),
+            ClientCopy::Rewritten => bytes.push(1),
+            ClientCopy::Complete(counters) => {
+                varint::put(&mut bytes, 2 + counters.len() as u64);
+                for (actor, counter) in counters {
+                    varint::put(&mut bytes, *actor as u64);
+                    varint::put(&mut bytes, *counter);
+                }
+            }
+        }
+        RecordWriter { stamp: *stamp, bytes, compaction, is_paused: false }
+    }
+
+    pub(super) fn compaction(&self) -> Option<Retention> {
+        self.compaction
+    }
+
+    /// Returns whether the log must drop the record at once. It then lacks some removals.
+    pub(super) fn is_too_large(&self) -> bool {
+        self.bytes.len() > MAX_BYTES
+    }
+
+    pub(super) fn decode(&self, actor_count: usize) -> Result<Record<'_>, Fault> {
+        Record::decode(&self.bytes, actor_count)
+    }
+
+    /// Records that the edit has removed these entries.
+    pub fn add<'k>(
+        &mut self,
+        path: impl ExactSizeIterator<Item = &'k Key<'k>> + Clone,
+        mut removed: Node<'_>,
+    ) {
+        if !removed.is_empty() && !self.is_paused && !self.is_too_large() {
+            let retention = self.compaction.unwrap_or(Retention::Values);
+            retention.apply(&mut removed, path.clone().any(Key::is_element));
+            codec::put_path(&mut self.bytes, path);
+            codec::put_tree(&mut self.bytes, &removed, self.stamp);
+        }
+    }
+}
+
+/// One edit in the log.
+pub struct Record<'a> {
+    pub edit: Edit,
+    bytes: &'a [u8],
+    removals: Decoder<'a>,
+}
+
+impl<'a> Record<'a> {
+    fn decode(bytes: &'a [u8], actor_count: usize) -> Result<Self, Fault> {
+        let mut decoder = Decoder::new(bytes, actor_count);
+        let stamp = decoder.stamp(Stamp::default())?;
+        let copy = match decoder.reader.number()? {
+            0 => ClientCopy::Edited,
+            1 => ClientCopy::Rewritten,
+            kind => {
+                let counters = (2..kind).map(|_| Ok((decoder.actor()?, decoder.reader.number()?)));
+                ClientCopy::Complete(counters.collect::<Result<_, Fault>>()?)
+            }
+        };
+        Ok(Record { edit: Edit { stamp, copy }, bytes, removals: decoder })
+    }
+
+    /// Returns the next tree that the edit has removed, with its path.
+    pub fn next_removal(&mut self) -> Result<Option<(Vec<Key<'a>>, Node<'a>)>, Fault> {
+        if self.removals.reader.is_done() {
+            return Ok(None);
+        }
+        Ok(Some((self.removals.path()?, self.removals.tree(self.edit.stamp)?)))
+    }
+
+    /// Encodes the record with each actor index `i` replaced by `indexes[i]`.
+    fn remap(mut self, indexes: &[usize]) -> Result<Vec<u8>, Fault> {
+        self.edit.remap(indexes);
+        let mut writer = RecordWriter::new(&self.edit, None);
+        while let Some((path, mut removed)) = self.next_removal()? {
+            removed.remap(indexes);
+            writer.add(path.iter(), removed);
+        }
+        Ok(writer.bytes)
+    }
+}
+
+/// The records of all edits after a horizon.
+#[derive(Clone, Debug, Default)]
+pub struct Records<'a> {
+    /// The time of the newest record that was dropped.
+    pub horizon: u64,
+    pub count: u64,
+    pub bytes: Cow<'a, [u8]>,
+}
+
+impl Records<'_> {
+    /// Returns the records, oldest first.
+    pub fn decode(&self, actor_count: usize) -> Result<Vec<Record<'_>>, Fault> {
+        let (mut log, mut records) = (Reader::new(&self.bytes), Vec::new());
+        while !log.is_done() {
+            records.push(Record::decode(log.bytes()?, actor_count)?);
+        }
+        Ok(records)
+    }
+
+    /// Returns the log with the newest edit's record, and without the records beyond its limits.
+    pub fn append(
+        &self,
+        record: RecordWriter,
+        actors: &mut [Actor<'_>],
+    ) -> Result<Records<'static>, Fault> {
+        let (mut horizon, mut count, mut rest) = (self.horizon, self.count + 1, &self.bytes[..]);
+        while !rest.is_empty() {
+            let mut log = Reader::new(rest);
+            let Stamp { time, actor, counter } =
+                Record::decode(log.bytes()?, actors.len())?.edit.stamp;
+            if time > horizon && count <= MAX_EDITS && rest.len() + record.bytes.len() <= MAX_BYTES
+            {
+                break;
+            }
+            actors[actor].forget(counter);
+            (horizon, count, rest) = (time, count.saturating_sub(1), log.rest());
+        }
+        if record.is_too_large() {
+            actors[record.stamp.actor].forget(record.stamp.counter);
+            return Ok(Records { horizon: record.stamp.time, ..Records::default() });
+        }
+        let mut bytes = Vec::with_capacity(rest.len() + record.bytes.len() + 4);
+        bytes.extend_from_slice(rest);
+        varint::put_bytes(&mut bytes, &record.bytes);
+        Ok(Records { horizon, count, bytes: bytes.into() })
+    }
+
+    /// Returns the union of two logs. `indexes` maps the actors of `other` to `actors`.
+    pub fn join(
+        &self,
+        other: &Records<'_>,
+        indexes: &[usize],
+        actors: &mut [Actor<'_>],
+    ) -> Result<Records<'static>, Fault> {
+        let ours =
+            self.decode(actors.len())?.into_iter().map(|record| (record.edit.stamp, false, record));
+        let theirs = other.decode(indexes.len())?.into_iter().map(|record| {
+            let stamp = record.edit.stamp;
+            (Stamp { actor: indexes[stamp.actor], ..stamp }, true, record)
+        });
+        let mut records = Vec::from_iter(ours.chain(theirs));
+        let order = |stamp: &Stamp| (stamp.time, stamp.counter, actors[stamp.actor].key());
+        records.sort_by(|one, next| order(&one.0).cmp(&order(&next.0)));
+        records.dedup_by_key(|(stamp, ..)| *stamp);
+
+        let (horizon, mut count) = (self.horizon.max(other.horizon), 0);
+        let mut bytes = Vec::with_capacity(self.bytes.len().max(other.bytes.len()));
+        for (stamp, is_theirs, record) in records {
+            if stamp.time <= horizon {
+                actors[stamp.actor].forget(stamp.counter);
+                continue;
+            }
+            count += 1;
+            let encoded: Cow<'_, [u8]> =
+                if is_theirs { record.remap(indexes)?.into() } else { record.bytes.into() };
+            varint::put_bytes(&mut bytes, &encoded);
+        }
+        Ok(Records { horizon, count, bytes: bytes.into() })
+    }
+}

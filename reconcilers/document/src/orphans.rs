@@ -1,0 +1,188 @@
+//! Completes *orphans*: changes inside a value that was removed concurrently.
+//!
+//! The removal wins, and the conflict shows the changed value. The log supplies its other parts for as long
+//! as it has the removal, but only as [digests](crate::digests). The write or join that creates an orphan
+//! still has their values, and keeps them in the state's *conflict values* until the conflict is gone.
+
+use kinfold_reconciler::varint::Fault;
+
+use crate::conflicts::is_settled;
+use crate::digests::{Digest, Values};
+use crate::history::{LogReader, Removal};
+use crate::state::{State, is_predecessor};
+use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
+
+/// The total size of the conflict values. Every write stores them again.
+const MAX_CONFLICT_VALUE_BYTES: usize = 256 << 10;
+
+fn is_changed((key, child): &(Key<'_>, Node<'_>)) -> bool {
+    !is_predecessor(key) && (child.is_removed() || child.has_change())
+}
+
+fn holds(node: &Node<'_>, kind: Container) -> bool {
+    node.entries.iter().any(|entry| match entry.packed() {
+        Some((container, _)) => container == kind,
+        None => entry.content == Content::Container(kind),
+    })
+}
+
+/// Returns the removed parent of the orphans of one kind, without the parts that they remove or replace.
+fn removed_parent<'a>(
+    log: &LogReader<'a>,
+    path: &[Key<'_>],
+    (orphans, kind): (&Node<'a>, Container),
+) -> Result<Node<'a>, Fault> {
+    let removals = log.select_at(path, |removal| removal.sole_write.is_none())?.into_iter();
+    let parents = removals.filter(|removal| holds(&removal.tree, kind));
+    let newest = parents.max_by_key(|Removal { edit, .. }| (edit.time, edit.counter));
+    let mut parent = newest.map(|removal| removal.tree).unwrap_or_default();
+    apply_changes(&mut parent, orphans);
+    Ok(parent)
+}
+
+fn apply_changes<'a>(value: &mut Node<'a>, orphans: &Node<'a>) {
+    for (key, orphan) in &orphans.children {
+        let Some(part) = value.get_mut(std::slice::from_ref(key)) else { continue };
+        if orphan.is_removed() {
+            *part = Node::default();
+            continue;
+        }
+        if orphan.entries.iter().any(|entry| entry.is_value() && !entry.is_filler()) {
+            part.entries.retain(|entry| !entry.is_digest());
+        }
+        apply_changes(part, orphan);
+    }
+}
+
+/// Gives orphans their parents back, with the parts whose values are known.
+pub struct Reviver<'a> {
+    log: LogReader<'a>,
+    conflict_values: &'a str,
+}
+
+impl<'a> Reviver<'a> {
+    pub fn new(state: &'a State<'_>) -> Result<Self, Fault> {
+        let log = state.history.open(&state.actors)?;
+        Ok(Reviver { log, conflict_values: &state.history.conflict_values })
+    }
+
+    /// Returns a copy of the register at `path` that has the parent of its orphans of one kind.
+    pub fn revive(
+        &self,
+        node: &Node<'a>,
+        mut path: Vec<Key<'a>>,
+        kind: Container,
+    ) -> Result<Node<'a>, Fault> {
+        let mut revived = node.clone();
+        revived.children.retain(|(key, _)| !is_predecessor(key));
+        self.add_parents(&mut revived, &mut path, kind)?;
+        let mut values = Values::default();
+        values.want(&revived);
+        values.search(self.conflict_values);
+        values.recover(&mut revived);
+        revived.retain(&|entry| !entry.is_digest());
+        Ok(revived)
+    }
+
+    fn add_parents(
+        &self,
+        node: &mut Node<'a>,
+        path: &mut Vec<Key<'a>>,
+        kind: Container,
+    ) -> Result<(), Fault> {
+        if !holds(node, kind) {
+            let parent = removed_parent(&self.log, path, (node, kind))?;
+            node.union(parent);
+            let stamp = Stamp { time: u64::MAX, ..Stamp::default() };
+            node.entries.push(Entry { stamp, content: Content::Container(kind) });
+        }
+        for (key, child) in &mut node.children {
+            let orphan = child.children.iter().find(|it| is_changed(it));
+            if let Some(kind) = orphan.map(|(key, _)| key.container())
+                && !child.entries.iter().any(Entry::is_value)
+            {
+                path.push(key.clone());
+                self.add_parents(child, path, kind)?;
+                path.pop();
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A register with orphans of one kind, and its path.
+type OrphanSite<'n, 'a> = (Vec<Key<'a>>, &'n Node<'a>, Container);
+
+fn find_orphans<'n, 'a>(
+    node: &'n Node<'a>,
+    path: &mut Vec<Key<'a>>,
+    found: &mut Vec<OrphanSite<'n, 'a>>,
+) {
+    for kind in [Container::Object, Container::Array] {
+        let mut children = node.children.iter().filter(|(key, _)| key.container() == kind);
+        if !holds(node, kind) && children.any(is_changed) {
+            found.push((path.clone(), node, kind));
+        }
+    }
+    for (key, child) in &node.children {
+        if !child.children.is_empty() && !is_predecessor(key) && !is_settled(child, 0) {
+            path.push(key.clone());
+            find_orphans(child, path, found);
+            path.pop();
+        }
+    }
+}
+
+/// Sets the conflict values of a new state from the states and the `request` from which it stems. Returns the
+/// digests whose values none of them has.
+pub fn keep_conflict_values<'s>(
+    state: &mut State<'_>,
+    sources: impl FnOnce() -> Result<Vec<State<'s>>, Fault>,
+    request: Option<(Stamp, &str)>,
+) -> Result<Vec<Digest>, Fault> {
+    let mut orphans = Vec::new();
+    if state.history.is_compact() {
+        find_orphans(&state.root, &mut Vec::new(), &mut orphans);
+    }
+    if orphans.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (sources, log) = (sources()?, state.history.open(&state.actors)?);
+    let mut values = Values::default();
+    for (path, node, kind) in &orphans {
+        values.want(&removed_parent(&log, path, (node, *kind))?);
+    }
+    if values.is_empty() {
+        return Ok(Vec::new());
+    }
+    if let Some((write, body)) = request {
+        let mut has_orphan = false;
+        for (_, node, _) in &orphans {
+            node.for_each(&mut |entry| has_orphan |= entry.stamp.is_same_write(write));
+        }
+        if has_orphan {
+            values.search(body);
+        }
+    }
+    values.search_tree(&state.root);
+    for source in &sources {
+        values.search_tree(&source.root);
+        values.search(&source.history.conflict_values);
+        if !source.history.is_compact() {
+            let log = source.history.open(&source.actors)?;
+            for (path, ..) in &orphans {
+                log.select_at(path, |_| true)?.iter().for_each(|it| values.search_tree(&it.tree));
+            }
+        }
+    }
+    let mut bytes = 0;
+    let kept = values.found().take_while(|json| {
+        bytes += json.len();
+        bytes <= MAX_CONFLICT_VALUE_BYTES
+    });
+    let (kept, missing) = (Vec::from_iter(kept).join(","), values.missing().collect());
+    if !kept.is_empty() {
+        state.history.conflict_values = format!("[{kept}]").into();
+    }
+    Ok(missing)
+}
