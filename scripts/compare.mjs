@@ -16,8 +16,9 @@
 // port last. Values have about 900 bytes. `writes` includes etcd and Redis if they are on the PATH. `writes` and
 // `schema` spread requests over all nodes. The others send each item request to the leader of its (first) item.
 //
-// `merges` spreads requests over all nodes, has its own values, and includes Redis (7.2 or later) if it is on the PATH.
-// It takes about 15 minutes, or three with `--short`. Other arguments select the workloads whose names contain them.
+// `merges` spreads requests over all nodes, has its own values, and includes `redis-server` (7.2 or later) and
+// `postgres` if they are on the PATH. It takes about 25 minutes, or six with `--short`. Other arguments select the
+// workloads whose names contain them.
 // `typescript` builds a module, for which it needs npm.
 //
 // Environment: AT_ONCE (concurrent requests, 32), ROUNDS (after one warm-up round, 5), ROUND_MS (per round, 4000),

@@ -25,17 +25,31 @@ const IDLE = { intervalMs: 250, maxUs: 4 * TICK_US };
 /** Ends the wait for processes that never become idle, such as debug builds. */
 const MAX_DRAIN_INTERVALS = 40;
 
+/** Returns a process and its running children, of which PostgreSQL has one per connection. */
+const withChildren = ({ pid }) => [pid, ...(readFileSync(`/proc/${pid}/task/${pid}/children`, "utf8").match(/\d+/g) ?? [])];
+
+/** Returns a file of a process, or undefined if that has just exited. Its parent then accounts for it. */
+function readProcFile(pid, name) {
+  try {
+    return readFileSync(`/proc/${pid}/${name}`, "utf8");
+  } catch (error) {
+    if (!["ENOENT", "ESRCH"].includes(error.code)) throw error;
+  }
+}
+
 /**
  * Returns the total CPU time and disk writes of the processes so far.
  * @param {Workload["members"]} members
  */
 export function usage(members) {
   const total = { us: 0, bytes: 0 };
-  for (const { pid } of members) {
-    const fields = readFileSync(`/proc/${pid}/stat`, "utf8").split(") ").pop().split(" ");
+  for (const pid of members.flatMap(withChildren)) {
+    const [stat, io] = [readProcFile(pid, "stat"), readProcFile(pid, "io")];
+    if (!stat || !io) continue;
+    const fields = stat.split(") ").pop().split(" ");
     // User and system time, of the process and of its finished children.
     total.us += fields.slice(11, 15).reduce((sum, ticks) => sum + Number(ticks), 0) * TICK_US;
-    total.bytes += Number(/^write_bytes: (\d+)/m.exec(readFileSync(`/proc/${pid}/io`, "utf8"))[1]);
+    total.bytes += Number(/^write_bytes: (\d+)/m.exec(io)[1]);
   }
   return total;
 }

@@ -1,9 +1,13 @@
-// Compares merges and data types with plain puts and gets, and with the closest Redis commands. Writes carry an
-// idempotency key, as those of the client libraries do, and do not request the new value. Reads repeat, so caches apply.
+// Compares merges and data types with plain puts and gets, with the closest Redis commands, and with PostgreSQL's
+// `jsonb`. Writes carry an idempotency key, as those of the client libraries do, and do not request the new value.
+// Reads repeat, so caches apply.
+
+import { createHash } from "node:crypto";
 
 import { roundRobin, send } from "./http.mjs";
 import { FAILED, drain, measureRounds, median } from "./measure.mjs";
-import { findRedis, startDefaultNodes, startRedis } from "./systems.mjs";
+import { startPostgres } from "./postgres.mjs";
+import { findProgram, findRedis, startDefaultNodes, startRedis } from "./systems.mjs";
 
 const CONFIG = `[tables]
 raw = {}
@@ -21,7 +25,11 @@ const SHORT_RUN = { rounds: 3, durationMs: 1000 };
 /** Enough items that concurrent requests rarely use the same one. */
 const MANY_ITEMS = 2000;
 /** Enough documents that reading them in turn never hits the result cache. */
-const UNCACHED_ITEMS = 4000;
+const UNCACHED_ITEMS = 16_000;
+/** For aged or large documents. Used in turn, these are enough that concurrent requests use different ones. */
+const SOME_ITEMS = 64;
+/** The number of edits that a document remembers. */
+const HISTORY_EDITS = 1000;
 /** Large items are slow to create, so there is only one per connection. */
 const FEW_ITEMS = 32;
 /** Overload and timeouts are counted. Any other error ends the run. */
@@ -33,9 +41,14 @@ const elements = (count) => range(count).map(element);
 const CART = Object.fromEntries(range(10).map((number) => [`product-${number}`, 1]));
 const CART_JSON = JSON.stringify(CART);
 const LARGE_JSON = JSON.stringify(elements(10_000));
-/** Returns a document of 2 kB and 40 fields, of which one depends on `id`. */
-const profile = (id) =>
-  JSON.stringify({ ...Object.fromEntries(elements(39).map((name) => [name, "v".repeat(28)])), visits: id });
+/** Returns up to 500 characters that depend on `seed`, and that do not compress well. */
+const text = (seed, length) => createHash("shake256", { outputLength: 250 }).update(`${seed}`).digest("hex").slice(0, length);
+/** Returns a function from an `id` to a document of 50 bytes per field, in which one field has that value. */
+function documentOf(fieldCount) {
+  const fields = JSON.stringify(Object.fromEntries(elements(fieldCount - 1).map((name) => [name, text(name, 28)])));
+  return (id) => `${fields.slice(0, -1)},"visits":${id}}`;
+}
+const [profile, catalog] = [documentOf(40), documentOf(1000)];
 const FIELDS = range(1000).map((number) => [element(number), number]);
 
 /**
@@ -65,6 +78,13 @@ const HOT_COUNTER = items("counts", "hot", 1, INCREMENT);
 const SIBLINGS = ["x", "y", "z"].map((product) => put(JSON.stringify({ ...CART, [product]: 1 })));
 const profiles = (table) => items(table, "p", UNCACHED_ITEMS, overwrite(profile(0)));
 const DOCUMENTS = profiles("documents");
+const catalogs = (table, prefix) => items(table, prefix, SOME_ITEMS, put(catalog(0)));
+/** Returns documents whose history is full of the patches that `edit` returns. */
+const aged = (prefix, document, edit) =>
+  items("documents", prefix, SOME_ITEMS, put(document), ...range(HISTORY_EDITS).map((number) => operate(edit(number))));
+const AGED_BY_FIELDS = aged("f", profile(0), (number) => ({ [element(number % 39)]: text(number, 28) }));
+const AGED_BY_NOTES = aged("n", documentOf(30)(0), (number) => ({ note: text(number, 500) }));
+const visit = (id) => operate({ visits: id });
 const LARGE_SETS = sets(10_000);
 const MAPS = items("maps", "k", FEW_ITEMS, operate({ set: Object.fromEntries(FIELDS) }, ["HSET", ...FIELDS.flat()]));
 
@@ -103,11 +123,19 @@ const GROUPS = [
   [
     ["lww overwrite of 2 kB", profiles("lww"), (id) => overwrite(profile(id))],
     ["json put of 2 kB", DOCUMENTS, (id) => overwrite(profile(id))],
-    ["json patch of 2 kB", items("documents", "q", MANY_ITEMS, put(profile(0))), (id) => operate({ visits: id })],
+    ["json patch of 2 kB", items("documents", "q", MANY_ITEMS, put(profile(0))), visit],
+    ["json patch of 2 kB after 1,000 small edits", AGED_BY_FIELDS, visit],
+    ["json patch of 2 kB after 1,000 notes", AGED_BY_NOTES, visit],
+    ["json patch of 50 kB", catalogs("documents", "c"), visit],
   ],
   [
     ["plain get of 2 kB", profiles("raw"), () => get()],
     ["uncached json get of 2 kB", DOCUMENTS, () => get()],
+    ["json get of 2 kB after 1,000 small edits", AGED_BY_FIELDS, () => get()],
+  ],
+  [
+    ["lww get of 50 kB", catalogs("lww", "r"), () => get()],
+    ["json get of 50 kB", catalogs("documents", "r"), () => get()],
   ],
   [
     ["plain put of 200 kB", NEW_ITEMS, () => put(LARGE_JSON)],
@@ -149,6 +177,18 @@ async function startRedisSystem(program) {
   return { suffix: `, ${name}`, members, isRedis: true, supports, execute, created: new Set() };
 }
 
+async function startPostgresSystem(program) {
+  const { name, members, execute } = await startPostgres(program);
+  return {
+    suffix: `, ${name}`,
+    members,
+    isRedis: false,
+    supports: ({ table }) => table === "documents",
+    execute: (_, key, { method, body }) => execute(method, key, body),
+    created: new Set(),
+  };
+}
+
 /** Creates the items, unless an earlier workload has. */
 async function create(system, items) {
   const { table, prefix, count, setup } = items;
@@ -160,13 +200,13 @@ async function create(system, items) {
       for (const request of setup) await system.execute(table, prefix + number, request, "?w=all&timeout_ms=60000");
     }
   };
-  await Promise.all(range(count >= MANY_ITEMS ? 32 : 2).map(work));
+  await Promise.all(range(count > FEW_ITEMS ? 32 : 2).map(work));
 }
 
 /** @returns {import("./measure.mjs").Workload} */
 function workloadOf(system, name, { table, prefix, count }, nextRequest) {
   // Two concurrent writes with one context would conflict, so such workloads use the items in turn.
-  const isInTurn = nextRequest(0).hasContext || count === UNCACHED_ITEMS;
+  const isInTurn = nextRequest(0).hasContext || [UNCACHED_ITEMS, SOME_ITEMS].includes(count);
   let turn = 0;
   const request = () => {
     const id = ++lastId;
@@ -205,10 +245,11 @@ export async function compareMerges(program, filters, isShort) {
   const isSelected = ([name]) => filters.length === 0 || filters.some((text) => name.includes(text));
   const groups = GROUPS.filter((group) => group.some(isSelected));
   if (groups.length === 0) throw new Error(`no workload name contains ${filters.join(" or ")}`);
-  const redisProgram = findRedis();
+  const [redisProgram, postgresProgram] = [findRedis(), findProgram("postgres")];
   const systems = [await startKinfoldSystem(program)];
   if (process.env.EARLIER) systems.push(await startKinfoldSystem(process.env.EARLIER, true));
   if (redisProgram) systems.push(await startRedisSystem(redisProgram));
+  if (postgresProgram) systems.push(await startPostgresSystem(postgresProgram));
 
   for (const [baseline, ...others] of groups) {
     const workloads = [];

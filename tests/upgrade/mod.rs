@@ -10,6 +10,7 @@
 mod catalog;
 mod clients;
 mod config_files;
+mod documents;
 mod ensure_table;
 mod history;
 mod items;

@@ -101,7 +101,7 @@ impl<'a> History<'a> {
                 varint::put(out, 1);
                 let mut values = Vec::new();
                 varint::put_bytes(&mut values, self.conflict_values.as_bytes());
-                records::put_wrapped(out, &[&values, log]);
+                records::put_wrapped(out, clock, &[&values, log]);
             }
         }
     }

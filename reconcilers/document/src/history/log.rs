@@ -193,7 +193,7 @@ impl<'a> LogReader<'a> {
             let index = times.binary_search_by_key(&edit.counter, |(counter, _)| *counter).ok()?;
             Some(times[index].1)
         };
-        list.select(self.times.len(), &time_of, is_selected)
+        list.select(self.times.len(), &time_of, &is_selected)
     }
 
     /// Decodes the selected removals at exactly this path.

@@ -18,19 +18,22 @@ use crate::digests::Retention;
 use crate::state::Actor;
 use crate::tree::{Key, Node, Stamp};
 
-/// How a record with a compact log starts. Its stamp is 0, which no edit has. It has edited the client's copy,
-/// and has removed one entry at the empty path, which is a text.
-const WRAPPER_START: [u8; 7] = [0, 0, 0, 0, 0, 1, 6];
+/// How a record with a compact log starts: with actor 0 and counter 0, which no edit has. Its time follows.
+const WRAPPER_DOT: [u8; 2] = [0, 0];
+/// The record has edited the client's copy, and has removed one entry at the empty path, which is a text.
+const WRAPPER_REMOVAL: [u8; 4] = [0, 0, 1, 6];
 /// What follows the text: the entry has no children.
 const WRAPPER_END: [u8; 1] = [0];
 
-/// Appends a log whose only record holds these bytes.
-pub fn put_wrapped(out: &mut Vec<u8>, parts: &[&[u8]]) {
+/// Appends a log whose only record holds these bytes. Release 0.7 drops that record, and makes its `time` the
+/// horizon.
+pub fn put_wrapped(out: &mut Vec<u8>, time: u64, parts: &[&[u8]]) {
     let length: usize = parts.iter().map(|part| part.len()).sum();
-    let mut start = WRAPPER_START.to_vec();
+    let mut start = WRAPPER_DOT.to_vec();
+    varint::put_signed(&mut start, time as i64);
+    start.extend(WRAPPER_REMOVAL);
     varint::put(&mut start, length as u64);
-    let record_length = start.len() + length + WRAPPER_END.len();
-    let mut prefix = Vec::new();
+    let (mut prefix, record_length) = (Vec::new(), start.len() + length + WRAPPER_END.len());
     varint::put(&mut prefix, record_length as u64);
     varint::put(out, (prefix.len() + record_length) as u64);
     for part in [&prefix[..], &start].iter().chain(parts).chain([&&WRAPPER_END[..]]) {
@@ -41,7 +44,14 @@ pub fn put_wrapped(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// Returns the bytes that [`put_wrapped`] has put into a log, or `None` if that has ordinary records.
 pub fn unwrap(log: &[u8]) -> Result<Option<&[u8]>, Fault> {
     let first = if log.is_empty() { log } else { Reader::new(log).bytes()? };
-    first.strip_prefix(&WRAPPER_START).map(|rest| Reader::new(rest).bytes()).transpose()
+    let Some(mut record) = first.strip_prefix(&WRAPPER_DOT).map(Reader::new) else {
+        return Ok(None);
+    };
+    record.signed()?;
+    if record.array()? != WRAPPER_REMOVAL {
+        return Err("a record has no edit");
+    }
+    record.bytes().map(Some)
 }
 
 /// Encodes the record of one edit.

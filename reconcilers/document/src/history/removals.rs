@@ -244,7 +244,7 @@ impl<'a> Removals<'a> {
         self,
         actor_count: usize,
         time_of: &dyn Fn(Stamp) -> Option<u64>,
-        is_selected: impl Fn(Summary) -> bool,
+        is_selected: &dyn Fn(Summary) -> bool,
     ) -> Result<Vec<Removal<'a>>, Fault> {
         let (mut decoder, mut previous) = (Decoder::new(self.items, actor_count), None);
         // A sum depends on all sums directly before it. Those that are not selected are decoded only then.

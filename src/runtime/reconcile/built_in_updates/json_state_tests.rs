@@ -6,7 +6,7 @@ use kinfold_laws::SampleRng;
 use kinfold_protocol::editing::documents::DocumentBase;
 use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{
-    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation,
+    ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation, OperationFault,
 };
 use serde_json::{Value, json};
 
@@ -14,13 +14,13 @@ use super::fixture::{Build, operation};
 use crate::samples;
 use crate::wasm::run_blocking;
 
-/// Runs a call on `states` in a table with every policy. Returns the state and the view.
-fn call(
+/// Runs a call on `states` in a table with every policy.
+fn try_call(
     build: &Build,
     states: &[&Bytes],
     task: ModuleTask,
     operation: Option<Operation>,
-) -> (Bytes, Value) {
+) -> ModuleResponse {
     let options = json!({"fields": {
         "/at": "whole", "/best": "max", "/bio": "text", "/coins": "sum", "/tags": "set",
         "/status": {"order": ["placed", "paid", "shipped"]},
@@ -36,7 +36,17 @@ fn call(
         render: true,
         ..samples::merge(build.module.digest(), states.iter().zip(1..).map(sibling).collect())
     };
-    match run_blocking(&build.sandbox, &request) {
+    run_blocking(&build.sandbox, &request)
+}
+
+/// Like [`try_call`], but returns the state and the view.
+fn call(
+    build: &Build,
+    states: &[&Bytes],
+    task: ModuleTask,
+    operation: Option<Operation>,
+) -> (Bytes, Value) {
+    match try_call(build, states, task, operation) {
         ModuleResponse::Done { value: Some(state), view: Some(view), .. } => {
             (state, serde_json::from_slice(&view.body).expect("JSON"))
         }
@@ -52,6 +62,10 @@ fn save(
     unseen: &[u64],
     document: &Value,
 ) -> (Bytes, Value) {
+    call(build, states, ModuleTask::Merge, Some(saving(node, unseen, document)))
+}
+
+fn saving(node: u64, unseen: &[u64], document: &Value) -> Operation {
     let unseen_write = |node: &u64| DotRange {
         actor: operation("", *node, 1, None).dot.actor,
         first_counter: 1,
@@ -61,8 +75,7 @@ fn save(
     // The latest build writes all that an upgraded cluster does, which a linked site or a downgrade then reads.
     let base = DocumentBase { format_version: 10, ..DocumentBase::default() };
     let edit_base = Some(EditBase { is_full_document: true, unseen_writes, document: base });
-    let save = Operation { edit_base, ..operation(&document.to_string(), node, 1, None) };
-    call(build, states, ModuleTask::Merge, Some(save))
+    Operation { edit_base, ..operation(&document.to_string(), node, 1, None) }
 }
 
 #[test]
@@ -147,4 +160,28 @@ fn both_builds_take_turns_and_agree() {
             assert_eq!(save(&builds[1], &[&state], 100, &[node], &before).1, document);
         }
     }
+}
+
+#[test]
+fn versions_before_a_log_that_the_released_build_has_dropped_are_too_old() {
+    let (released, latest) = (Build::first_released("json"), Build::latest("json"));
+    let first = json!({"a": "the first value"});
+    let (created, _) = save(&latest, &[], 1, &[], &first);
+    let (edited, second) = save(&latest, &[&created], 2, &[], &json!({"a": "the second value"}));
+    let is_too_old = |build, state: &Bytes, unseen: &[u64]| {
+        let response =
+            try_call(build, &[state], ModuleTask::Merge, Some(saving(9, unseen, &first)));
+        matches!(
+            response,
+            ModuleResponse::BadOperation { fault: OperationFault::VersionTooOld, .. }
+        )
+    };
+    assert!(is_too_old(&released, &edited, &[2]) && !is_too_old(&latest, &edited, &[2]));
+
+    // The two builds continue at two linked sites.
+    let (there, _) = save(&released, &[&edited], 3, &[], &json!({"a": second["a"], "b": 1}));
+    let (here, _) = save(&latest, &[&edited], 4, &[], &json!({"a": second["a"], "c": 1}));
+    let (joined, view) = call(&latest, &[&here, &there], ModuleTask::Merge, None);
+    assert_eq!(save(&latest, &[&joined], 5, &[3, 4], &second).1, view);
+    assert!(is_too_old(&latest, &joined, &[2, 3, 4]));
 }

@@ -142,7 +142,8 @@ impl Entries {
     /// Returns an entry that has expired or does not fit, if there is one.
     fn next_eviction(&self, now_ms: u64) -> Option<JobKey> {
         let oldest = |queue: &Queue| queue.keys.values().next().copied();
-        let is_expired = |key: &JobKey| now_ms >= self.by_key[key].inserted_at_ms + EXPENSIVE_TTL_MS;
+        let is_expired =
+            |key: &JobKey| now_ms >= self.by_key[key].inserted_at_ms + EXPENSIVE_TTL_MS;
         if let Some(key) = oldest(&self.expensive).filter(is_expired) {
             return Some(key);
         }
@@ -181,7 +182,8 @@ impl Entry {
         if !is_expensive(execution) && (execution.has_output || size_bytes > MAX_CHEAP_BYTES) {
             return None;
         }
-        let reply = ModuleResponse::Done { value: value.cloned(), view: view.clone(), report: None };
+        let reply =
+            ModuleResponse::Done { value: value.cloned(), view: view.clone(), report: None };
         Some(Entry {
             request: without_values(request),
             execution: Execution { reply, ..*execution },
@@ -212,8 +214,11 @@ mod tests {
     }
 
     fn result(request: &ModuleRequest, view_bytes: usize, fuel: u64) -> Execution {
-        let view =
-            RenderedView { body: vec![0; view_bytes].into(), content_type: "".into(), conflicts: 0 };
+        let view = RenderedView {
+            body: vec![0; view_bytes].into(),
+            content_type: "".into(),
+            conflicts: 0,
+        };
         let value = request.siblings[0].version.value.clone();
         let reply = ModuleResponse::Done { value, view: Some(view), report: None };
         Execution { reply, fuel, has_output: false }

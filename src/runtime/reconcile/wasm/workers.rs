@@ -156,7 +156,12 @@ impl SlowLane {
 }
 
 impl PoolState {
-    fn new(sandbox: Arc<Sandbox>, slow_lane: SlowLane, results: Arc<ResultCache>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    fn new(
+        sandbox: Arc<Sandbox>,
+        slow_lane: SlowLane,
+        results: Arc<ResultCache>,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<Self> {
         let scheduler = Scheduler::new(sandbox.limits().queue);
         Arc::new(PoolState {
             sandbox,

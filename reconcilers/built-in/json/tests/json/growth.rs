@@ -14,7 +14,7 @@ fn profile() -> Value {
 #[test]
 fn new_document_is_about_as_large_as_its_json() {
     let json = profile().to_string();
-    assert!(Replica::with(&json).bytes().len() < json.len() + 100);
+    assert!(Replica::with(&json).bytes().len() < json.len() + 110);
 }
 
 #[test]

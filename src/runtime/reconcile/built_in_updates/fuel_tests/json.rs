@@ -1,6 +1,7 @@
 //! The fuel of `json` grows linearly, and documents of the default size limit fit the default limits.
 
 use bytes::Bytes;
+use kinfold_protocol::editing::documents::DocumentBase;
 use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 
@@ -80,6 +81,36 @@ fn fuel_is_linear_up_to_the_default_size_limit() {
         let is_linear = large.iter().zip(full).all(|(large, full)| full * 6 < large * 11);
         assert!(is_linear, "{large:?}, {full:?}");
     }
+}
+
+/// Applies a merge patch as write number `counter` of an upgraded cluster.
+fn patch(build: &Build, state: Option<&Bytes>, counter: u64, body: &str) -> (Bytes, u64) {
+    let document = DocumentBase { format_version: 10, ..DocumentBase::default() };
+    let edit_base = Some(EditBase { document, ..EditBase::default() });
+    run(build, state.as_slice(), Some(Operation { edit_base, ..operation(body, 1, counter, None) }))
+}
+
+#[test]
+fn patch_of_an_aged_document_can_run_inline() {
+    let build = Build::latest("json");
+    let (mut state, mut most_fuel) = (patch(&build, None, 1, &FIELDS(80, 0)).0, 0);
+    for counter in 2..1_100 {
+        let body = format!(r#"{{"field-{:06}":"{counter:020}"}}"#, counter % 50);
+        let (new_state, fuel) = patch(&build, Some(&state), counter, &body);
+        (state, most_fuel) = (new_state, most_fuel.max(fuel));
+    }
+    assert!(state.len() < 20_000 && most_fuel < 400_000, "{} bytes, {most_fuel} fuel", state.len());
+}
+
+#[test]
+fn patch_does_not_process_the_fields_beside_it() {
+    let build = Build::latest("json");
+    let document = format!(r#"{{"count":0,"numbers":{}}}"#, NUMBERS(10_000, 0));
+    let (created, _) = patch(&build, None, 1, &document);
+    let (edited, _) = patch(&build, Some(&created), 2, r#"{"count":1}"#);
+    let (_, fuel) = patch(&build, Some(&edited), 3, r#"{"count":2}"#);
+    // Decoding checks that the array is UTF-8.
+    assert!(fuel < 5 * document.len() as u64, "{fuel} fuel");
 }
 
 /// Returns a map of one-digit tiles. Maps with different `first` digits have no tile in common.
