@@ -20,9 +20,9 @@ fn read(cluster: &Cluster) -> Reply {
 
 /// Saves the version of `read` with one changed field.
 fn save(cluster: &Cluster, node: usize, read: &Reply, field: &str, value: Value) -> Reply {
-    let mut document = read.json();
+    let mut document = read.json_body();
     document[field] = value;
-    let put = Request::put(&format!("{}?w=all", item_url("tickets", "a")), document.to_string());
+    let put = Request::put(format!("{}?w=all", item_url("tickets", "a")), document.to_string());
     cluster.client(node).send(with_header(put, "kinfold-context", &read.context_token()))
 }
 
@@ -57,10 +57,10 @@ fn history_becomes_compact_once_all_nodes_are_upgraded_and_stays_readable() {
 
     (0..3).for_each(|node| restart_with_release(&cluster, node, &old));
     let (current, note) = (read(&cluster), format!("{:0500}", NOTES + 1));
-    assert_eq!(current.json(), json!({"mixed": true, "note": note, "upgraded": true}));
+    assert_eq!(current.json_body(), json!({"mixed": true, "note": note, "upgraded": true}));
     save(&cluster, 0, &first, "lost", json!(true)).assert_status(409);
     save(&cluster, 0, &current, "a", json!(1)).assert_status(204);
     save(&cluster, 1, &current, "b", json!(2)).assert_status(204);
     let expected = json!({"a": 1, "b": 2, "mixed": true, "note": note, "upgraded": true});
-    assert_eq!(read(&cluster).json(), expected);
+    assert_eq!(read(&cluster).json_body(), expected);
 }

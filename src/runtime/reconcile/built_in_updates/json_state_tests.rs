@@ -185,3 +185,26 @@ fn versions_before_a_log_that_the_released_build_has_dropped_are_too_old() {
     assert_eq!(save(&latest, &[&joined], 5, &[3, 4], &second).1, view);
     assert!(is_too_old(&latest, &joined, &[2, 3, 4]));
 }
+
+#[test]
+fn error_at_the_state_limit_has_the_remedy_for_editable_types() {
+    let build = Build::latest("json");
+    let write = |state: Option<Bytes>, counter, body: &str, max_output_bytes| {
+        let operation = operation(body, 1, counter, None);
+        let version = |state| Version::new(Some(state), "".into(), 1);
+        let sibling = state.map(|it| ModuleSibling { dot: operation.dot, version: version(it) });
+        let request = samples::merge(build.module.digest(), Vec::from_iter(sibling));
+        let request = ModuleRequest { operation: Some(operation), max_output_bytes, ..request };
+        run_blocking(&build.sandbox, &request)
+    };
+    // The state keeps the name of a removed field.
+    let (name, mut state) = ("x".repeat(1_100_000), None);
+    for (counter, value) in [(1, json!(0)), (2, Value::Null)] {
+        let response = write(state, counter, &json!({&name: value}).to_string(), 2 << 20);
+        let ModuleResponse::Done { value, .. } = response else { panic!("{response:?}") };
+        state = value;
+    }
+    let response = write(state, 3, r#"{"a":1}"#, 1_000);
+    let ModuleResponse::BadOperation { reason, .. } = response else { panic!("it is accepted") };
+    assert!(reason.contains("read the item, DELETE it, and PUT its value again"), "{reason}");
+}

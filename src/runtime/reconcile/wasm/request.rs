@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use kinfold_cluster::catalog::ModuleKind;
 use kinfold_protocol::editing::decimals;
 use kinfold_protocol::effect::{
     ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, OperationFault,
@@ -231,9 +232,15 @@ fn execute_request(
             _ => false,
         };
         if !shrinks && view.as_ref().is_some_and(|view| limits.allows(&[], &view.body)) {
-            let reason = "the item's metadata, such as its edit history, has used up the table's \
-                          limit (max_value_bytes); read the item, DELETE it, and PUT its value again, or raise the limit";
-            return Ok(bad_operation_response(reason.to_owned(), OperationFault::Other));
+            let remedy = match module.kind() {
+                ModuleKind::EditableType => "read the item, DELETE it, and PUT its value again",
+                _ => "copy its value to a new key",
+            };
+            let reason = format!(
+                "the item's metadata, such as its edit history, has used up the table's limit \
+                 (max_value_bytes); {remedy}, or raise the limit"
+            );
+            return Ok(bad_operation_response(reason, OperationFault::Other));
         }
         if !shrinks {
             return Err(CallError::OutputTooLarge { limit_bytes: request.max_output_bytes });

@@ -115,6 +115,24 @@ fn only_equal_successful_merges_are_served_from_cache() {
 }
 
 #[test]
+fn view_of_a_medium_item_is_served_from_cache() {
+    let set = built_in_module("or-set");
+    let workers = WorkerPool::start(sandbox_with(set)).expect("threads");
+    let members = Vec::from_iter((0..2_000).map(|number| format!("member-{number:040}")));
+    let addition = operation(&serde_json::json!({"add_all": members}).to_string(), 1);
+    let created =
+        run(&workers, ModuleRequest { operation: Some(addition), ..request(set, vec![]) });
+    let ModuleResponse::Done { value, .. } = created.reply else { panic!("{created:?}") };
+    let mut state = sibling(None, 1, 1, 1);
+    state.version.value = value;
+    let read =
+        || run(&workers, ModuleRequest { render: true, ..request(set, vec![state.clone()]) });
+    let first = read();
+    assert!(first.used_worker);
+    assert_eq!(read(), Outcome { used_worker: false, ..first });
+}
+
+#[test]
 fn operation_without_view_skips_rendering_only_for_built_in_modules() {
     let built_in = built_in_module("pn-counter");
     let custom_section = [0, 2, 1, b'x'];
