@@ -143,7 +143,8 @@ fn version_that_is_too_old_may_patch_only_unchanged_fields() {
     let (cluster, path) = (shared_cluster(), item_url("orders", "old"));
     let send = |request| cluster.client(0).send(request);
     send(put(&path, json!({"a": 0, "b": 0}))).assert_status(204);
-    send(patch(&path, MERGE_PATCH, json!({"a": "x".repeat(600_000)}))).assert_status(200);
+    // The history would have to keep the name of the removed field.
+    send(patch(&path, MERGE_PATCH, json!({"a": {"x".repeat(600_000): 0}}))).assert_status(200);
     let start = read(&cluster, &path);
     send(patch(&path, MERGE_PATCH, json!({"a": 1}))).assert_status(200);
     send(after(&start, put(&path, body(&start)))).assert_error(409, "version_too_old");

@@ -26,7 +26,10 @@ const IDLE = { intervalMs: 250, maxUs: 4 * TICK_US };
 const MAX_DRAIN_INTERVALS = 40;
 
 /** Returns a process and its running children, of which PostgreSQL has one per connection. */
-const withChildren = ({ pid }) => [pid, ...(readFileSync(`/proc/${pid}/task/${pid}/children`, "utf8").match(/\d+/g) ?? [])];
+function withChildren({ pid }) {
+  const children = readFileSync(`/proc/${pid}/task/${pid}/children`, "utf8");
+  return [pid, ...(children.match(/\d+/g) ?? [])];
+}
 
 /** Returns a file of a process, or undefined if that has just exited. Its parent then accounts for it. */
 function readProcFile(pid, name) {

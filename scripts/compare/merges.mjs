@@ -42,7 +42,8 @@ const CART = Object.fromEntries(range(10).map((number) => [`product-${number}`, 
 const CART_JSON = JSON.stringify(CART);
 const LARGE_JSON = JSON.stringify(elements(10_000));
 /** Returns up to 500 characters that depend on `seed`, and that do not compress well. */
-const text = (seed, length) => createHash("shake256", { outputLength: 250 }).update(`${seed}`).digest("hex").slice(0, length);
+const text = (seed, length) =>
+  createHash("shake256", { outputLength: 250 }).update(`${seed}`).digest("hex").slice(0, length);
 /** Returns a function from an `id` to a document of 50 bytes per field, in which one field has that value. */
 function documentOf(fieldCount) {
   const fields = JSON.stringify(Object.fromEntries(elements(fieldCount - 1).map((name) => [name, text(name, 28)])));

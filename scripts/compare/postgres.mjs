@@ -9,8 +9,8 @@ import { dirname, join } from "node:path";
 import { eventually, freeAddresses, start, tempDir } from "../../tests/common/processes.mjs";
 
 const USER = "bench";
-/** PostgreSQL refuses to run as root, so root starts it as `nobody`. */
-const NOBODY = 65534;
+/** PostgreSQL refuses to run as root, so root starts it as this user and group. */
+const UNPRIVILEGED_ID = 65534;
 const PROTOCOL_VERSION = 3 << 16;
 /** The message that ends each response: ReadyForQuery, outside of a transaction. */
 const READY = "Z\0\0\0\x05I";
@@ -56,15 +56,17 @@ async function open(port) {
  */
 export async function startPostgres(program) {
   const root = join(tempDir, "postgres");
-  const options = { cwd: root, stdio: "ignore", ...(process.getuid() === 0 && { uid: NOBODY, gid: NOBODY }) };
+  const options = { cwd: root, stdio: "ignore" };
   mkdirSync(root);
-  if (options.uid) {
+  if (process.getuid() === 0) {
+    options.uid = options.gid = UNPRIVILEGED_ID;
     chmodSync(tempDir, 0o711);
-    chownSync(root, NOBODY, NOBODY);
+    chownSync(root, UNPRIVILEGED_ID, UNPRIVILEGED_ID);
   }
   const run = (tool, ...args) => execFileSync(join(dirname(program), tool), ["--username", USER, ...args], options);
   const ports = (await freeAddresses(3)).map((address) => address.split(":")[1]);
-  const serve = (port, ...args) => start(program, ["-D", port, "-h", "127.0.0.1", "-p", port, "-k", "", ...args], options);
+  const serve = (port, ...args) =>
+    start(program, ["-D", port, "-h", "127.0.0.1", "-p", port, "-k", "", ...args], options);
   const [primary, ...standbys] = ports;
   run("initdb", "--pgdata", primary, "--auth", "trust", "--encoding", "UTF8", "--locale", "C");
   const members = [serve(primary, "-c", "synchronous_standby_names=ANY 1 (*)")];

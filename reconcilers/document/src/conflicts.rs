@@ -8,7 +8,7 @@ use kinfold_reconciler::varint::Fault;
 
 use crate::elements::inherited_family;
 use crate::options;
-use crate::orphans::Reviver;
+use crate::orphans::{Reviver, is_revived};
 use crate::state::{State, is_predecessor};
 use crate::tree::{Container, Content, Entry, Key, Node};
 use crate::view::{Candidate, Resolution, View};
@@ -129,7 +129,10 @@ impl<'a, 'v> Conflicts<'a, 'v> {
             let is_removed = elements.removals.contains_key(&element.child);
             let mut rivals = Rivals { values: Vec::new(), is_removed };
             for copy in elements.copies.get(&element.child).into_iter().flatten() {
-                rivals.values.push(self.view.element_json(&node.children[*copy], index)?.into());
+                let (key, copy) = &node.children[*copy];
+                rivals
+                    .values
+                    .extend(self.view.enter(key, index, |view| view.variants(copy.clone()))?);
             }
             self.visit_child(&node.children[element.child], index, rivals)?;
         }
@@ -168,7 +171,13 @@ impl<'a, 'v> Conflicts<'a, 'v> {
     ) -> Result<(), Fault> {
         let mut values = vec![self.view.json(node)?];
         for loser in &resolution.losers {
-            values.push(Some(self.view.json_of(node, *loser)?));
+            let variants = match *loser {
+                Candidate::Container(kind) => {
+                    self.view.container_variants(node.clone(), kind, &|_| true)?
+                }
+                loser => vec![self.view.json_of(node, loser)?],
+            };
+            add_variants(&mut values, variants);
         }
         values.extend(rivals.values.into_iter().map(Some));
         for kind in [Container::Object, Container::Array] {
@@ -177,7 +186,10 @@ impl<'a, 'v> Conflicts<'a, 'v> {
             {
                 let path = self.view.path.iter().map(|(key, _)| key.clone()).collect();
                 let revived = reviver.revive(node, path, kind)?;
-                values.push(Some(self.view.json_of(&revived, Candidate::Container(kind))?));
+                // The other elements of an array list their own conflicts.
+                let is_shown = resolution.container() == Some(kind);
+                let counts = |child: &Node<'_>| !is_shown || is_revived(child);
+                add_variants(&mut values, self.view.container_variants(revived, kind, &counts)?);
             }
         }
         if rivals.is_removed {
@@ -191,5 +203,14 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let values = Vec::from_iter(values.iter().map(|value| value.as_deref().unwrap_or("null")));
         self.json.extend_from_slice(format!(r#","values":[{}]}},"#, values.join(",")).as_bytes());
         Ok(())
+    }
+}
+
+/// Adds the first variant of a value, and each further one that is new.
+fn add_variants(values: &mut Vec<Option<String>>, variants: Vec<String>) {
+    for (index, variant) in variants.into_iter().map(Some).enumerate() {
+        if index == 0 || !values.contains(&variant) {
+            values.push(variant);
+        }
     }
 }

@@ -17,10 +17,9 @@ use crate::view::RuleFn;
 pub const DIGEST_BYTES: usize = 7;
 /// The size up to which a string's JSON is kept, because its digest would not be smaller.
 const MAX_SHORT_STRING_BYTES: usize = DIGEST_BYTES + 1;
-/// The size up to which a value is kept if merging needs more than its identity: a concurrent value, which a
-/// policy may compare, or one with the policy `whole`, which a patch may change. It fits a timestamp, or a
-/// pair of coordinates.
-const MAX_MERGED_VALUE_BYTES: usize = 40;
+/// The size up to which a value with the policy `whole` is kept, so that a patch can change a part of it. It
+/// fits a pair of coordinates.
+const MAX_SHORT_WHOLE_BYTES: usize = 40;
 /// How a placeholder starts. Canonical JSON does not escape a slash.
 const PLACEHOLDER_PREFIX: &str = r#""\/"#;
 
@@ -79,14 +78,16 @@ impl Retention {
         if tree.entries.iter().any(|it| it.packed().is_some_and(|(_, json)| json.contains('"'))) {
             tree.unpack();
         }
-        let has_rivals = tree.entries.iter().filter(|entry| entry.is_value()).count() > 1;
-        let max_string = if has_rivals { MAX_MERGED_VALUE_BYTES } else { MAX_SHORT_STRING_BYTES };
         for entry in &mut tree.entries {
             entry.content = Content::Digest(Digest::of(match entry.content {
-                Content::Json(json) if json.starts_with('"') && json.len() > max_string => json,
+                Content::Json(json)
+                    if json.starts_with('"') && json.len() > MAX_SHORT_STRING_BYTES =>
+                {
+                    json
+                }
                 // The parts of such a value can identify an element.
                 Content::Whole(_) if is_in_array => continue,
-                Content::Whole(json) if json.len() > MAX_MERGED_VALUE_BYTES => json,
+                Content::Whole(json) if json.len() > MAX_SHORT_WHOLE_BYTES => json,
                 _ => continue,
             }));
         }

@@ -45,8 +45,8 @@ pub struct Editor<'a, 'v> {
     pub stamp: Stamp,
     /// Makes the positions of inserted elements unique. Without it, they follow from the values.
     pub tag: Option<u32>,
-    /// Whether elements may be stored under a key other than `id`.
-    pub has_other_keys: bool,
+    /// Whether all nodes know families, and elements that are stored under a key other than `id`.
+    pub is_upgraded: bool,
     /// Whether the value takes the place of an old element. Its sums then start as plain numbers, which do
     /// not add up if another client writes the same copy.
     pub is_copy: bool,
@@ -206,15 +206,6 @@ impl<'a> Editor<'a, '_> {
             {
                 return self.write_text(node, &old, new);
             }
-            // The client may have read this value as the extreme, or may want it in place of that.
-            (Policy::Max | Policy::Min, _)
-                if is_old_unknown && matches!(intent, Intent::None) && {
-                    let mut seen = node.entries.iter().filter(|it| self.view.is_visible(it));
-                    seen.any(|entry| self.view.candidate(entry) == Some(Candidate::Json(new)))
-                } =>
-            {
-                return Err(WriteError::VersionTooOld.into());
-            }
             (Policy::Order(order), old_json) => {
                 let rank = |json: &str| order.iter().position(|value| value == json);
                 if rank(new).is_none() {
@@ -238,7 +229,7 @@ impl<'a> Editor<'a, '_> {
         let needs_unpacking = || {
             matches!(policy, Policy::Set | Policy::Key(_))
                 || self.view.options.has_policy_below(&self.view.path)
-                || self.has_other_keys && ElementKey::may_occur_in(new)
+                || self.is_upgraded && ElementKey::may_occur_in(new)
         };
         match Container::of(new) {
             Some(_) if *policy == Policy::Whole => self.add(node, Content::Whole(new)),

@@ -43,8 +43,8 @@
 //! | `state`, `codec` | whole states, their join and their encoding |
 //! | `base`, `version` | the version that a client read |
 //! | `options` | the table's policies |
-//! | `view`, `conflicts`, `orphans` | what a read returns |
-//! | `patch`, `scope` | JSON Merge Patch and JSON Patch, and the fields that they name |
+//! | `view`, `conflicts`, `orphans`, `variants` | what a read returns |
+//! | `change`, `patch`, `scope` | the kinds of request, and the fields that they name |
 //! | `edit` | records the difference between two versions |
 //! | `write` | the steps of one write |
 //! | `types` | the module's interface |
@@ -55,6 +55,7 @@
 #![forbid(unsafe_code)]
 
 mod base;
+mod change;
 mod codec;
 mod conflicts;
 mod digests;
@@ -71,6 +72,7 @@ mod sum;
 mod texts;
 mod tree;
 mod types;
+mod variants;
 mod version;
 mod view;
 mod write;

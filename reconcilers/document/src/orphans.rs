@@ -14,6 +14,13 @@ use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
 
 /// The total size of the conflict values. Every write stores them again.
 const MAX_CONFLICT_VALUE_BYTES: usize = 256 << 10;
+/// The time of a parent that is given back. It wins over any copy of itself.
+const REVIVED_TIME: u64 = u64::MAX;
+
+/// Returns whether a [`Reviver`] has given this register its value.
+pub fn is_revived(node: &Node<'_>) -> bool {
+    node.entries.iter().any(|entry| entry.stamp.time == REVIVED_TIME)
+}
 
 fn is_changed((key, child): &(Key<'_>, Node<'_>)) -> bool {
     !is_predecessor(key) && (child.is_removed() || child.has_change())
@@ -29,7 +36,7 @@ fn holds(node: &Node<'_>, kind: Container) -> bool {
 /// Returns the removed parent of the orphans of one kind, without the parts that they remove or replace.
 fn removed_parent<'a>(
     log: &LogReader<'a>,
-    path: &[Key<'_>],
+    path: &[Key<'a>],
     (orphans, kind): (&Node<'a>, Container),
 ) -> Result<Node<'a>, Fault> {
     let removals = log.select_at(path, |removal| removal.sole_write.is_none())?.into_iter();
@@ -37,7 +44,43 @@ fn removed_parent<'a>(
     let newest = parents.max_by_key(|Removal { edit, .. }| (edit.time, edit.counter));
     let mut parent = newest.map(|removal| removal.tree).unwrap_or_default();
     apply_changes(&mut parent, orphans);
+    add_earlier_values(log, &mut parent, &mut path.to_vec())?;
     Ok(parent)
+}
+
+/// Adds the earlier values of each register that has a digest. The client that has removed the parent may have
+/// changed it first, and then only the value that the other client has read is known.
+fn add_earlier_values<'a>(
+    log: &LogReader<'a>,
+    node: &mut Node<'a>,
+    path: &mut Vec<Key<'a>>,
+) -> Result<(), Fault> {
+    if node.entries.iter().any(Entry::is_digest) {
+        let removals = log.select_at(path, |_| true)?.into_iter();
+        let earlier = removals.flat_map(|removal| removal.tree.entries);
+        node.entries.extend(earlier.filter(|entry| match entry.content {
+            Content::Json(json) => Container::of(json).is_none(),
+            _ => entry.is_digest(),
+        }));
+    }
+    for (key, child) in &mut node.children {
+        path.push(key.clone());
+        add_earlier_values(log, child, path)?;
+        path.pop();
+    }
+    Ok(())
+}
+
+/// Leaves only the newest value of each register, so that a replaced one is no [variant](crate::variants).
+fn drop_earlier_values(node: &mut Node<'_>) {
+    let is_plain = |entry: &Entry<'_>| entry.is_value() && !entry.is_cumulative();
+    let newest = node.entries.iter().filter(|it| is_plain(it)).map(|it| it.stamp.time).max();
+    node.entries.retain(|entry| {
+        !is_plain(entry)
+            || matches!(entry.content, Content::Container(_))
+            || Some(entry.stamp.time) == newest
+    });
+    node.children.iter_mut().for_each(|(_, child)| drop_earlier_values(child));
 }
 
 fn apply_changes<'a>(value: &mut Node<'a>, orphans: &Node<'a>) {
@@ -48,7 +91,13 @@ fn apply_changes<'a>(value: &mut Node<'a>, orphans: &Node<'a>) {
             continue;
         }
         if orphan.entries.iter().any(|entry| entry.is_value() && !entry.is_filler()) {
-            part.entries.retain(|entry| !entry.is_digest());
+            part.unpack();
+            // Sums and texts include their earlier values, and equal containers merge.
+            part.entries.retain(|old| {
+                old.is_position()
+                    || old.is_cumulative()
+                    || orphan.entries.iter().any(|it| it.content == old.content)
+            });
         }
         apply_changes(part, orphan);
     }
@@ -76,11 +125,6 @@ impl<'a> Reviver<'a> {
         let mut revived = node.clone();
         revived.children.retain(|(key, _)| !is_predecessor(key));
         self.add_parents(&mut revived, &mut path, kind)?;
-        let mut values = Values::default();
-        values.want(&revived);
-        values.search(self.conflict_values);
-        values.recover(&mut revived);
-        revived.retain(&|entry| !entry.is_digest());
         Ok(revived)
     }
 
@@ -91,9 +135,15 @@ impl<'a> Reviver<'a> {
         kind: Container,
     ) -> Result<(), Fault> {
         if !holds(node, kind) {
-            let parent = removed_parent(&self.log, path, (node, kind))?;
+            let mut parent = removed_parent(&self.log, path, (node, kind))?;
+            let mut values = Values::default();
+            values.want(&parent);
+            values.search(self.conflict_values);
+            values.recover(&mut parent);
+            parent.retain(&|entry| !entry.is_digest());
+            drop_earlier_values(&mut parent);
             node.union(parent);
-            let stamp = Stamp { time: u64::MAX, ..Stamp::default() };
+            let stamp = Stamp { time: REVIVED_TIME, ..Stamp::default() };
             node.entries.push(Entry { stamp, content: Content::Container(kind) });
         }
         for (key, child) in &mut node.children {

@@ -77,7 +77,14 @@ impl<R: Rule> Document<R> {
             (&Options::current()?, &Version::default(), Stored::new(bytes)?);
         let state = &stored.open(0).map_err(invalid_state)?;
         let (rule, actors) = (Self::RULE, &state.actors[..]);
-        let view = || view::View { options, rule, actors, version, path: Vec::new() };
+        let view = || view::View {
+            options,
+            rule,
+            actors,
+            version,
+            is_json_patch: false,
+            path: Vec::new(),
+        };
         read(state, &view).map_err(invalid_state)
     }
 

@@ -56,6 +56,8 @@ pub struct View<'a, 'v> {
     pub rule: Option<RuleFn>,
     pub actors: &'v [Actor<'v>],
     pub version: &'v Version,
+    /// Whether the request is a JSON Patch, which can read values that it does not contain.
+    pub is_json_patch: bool,
     /// The path of the node that is being visited.
     pub path: Vec<Step<'a>>,
 }
@@ -139,11 +141,13 @@ impl<'a, 'v> View<'a, 'v> {
 
     fn choose_by_policy(&self, values: &[(Candidate<'a>, Option<Cow<'a, str>>)]) -> Option<usize> {
         let values = values.iter().map(|(_, json)| json.as_deref()).collect::<Option<Vec<_>>>()?;
-        let indexes = 0..values.len();
-        let unknown = values.iter().position(|json| digests::has_placeholder(json));
+        let is_known = |index: &usize| !digests::has_placeholder(values[*index]);
+        let indexes = (0..values.len()).filter(is_known);
+        let unknown = (0..values.len()).find(|index| !is_known(index));
         match self.policy() {
-            // Any value could be the extreme. A write that depends on a placeholder is rejected.
-            Policy::Max | Policy::Min if unknown.is_some() => unknown,
+            // An unknown value could be the extreme, and a write that depends on it is rejected. Any other
+            // request has the extreme unless its client has changed it, and then the choice does not matter.
+            Policy::Max | Policy::Min if unknown.is_some() && self.is_json_patch => unknown,
             Policy::Max => indexes.max_by_key(|index| Ordered(values[*index])),
             // Without this filter, null would be the minimum of any values.
             Policy::Min => {

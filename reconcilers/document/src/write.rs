@@ -7,20 +7,21 @@ use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::document::{Base, Details, Format, Report, Write, WriteError};
 
 use crate::base::{Item, needs_missing_field, recover_values};
+use crate::change::Change;
 use crate::digests::{Retention, Values};
 use crate::edit::{Editor, Failure};
 use crate::history::{ClientCopy, Edit, RecordWriter};
 use crate::options::{Options, Policy};
 use crate::orphans::keep_conflict_values;
-use crate::patch::{self, Intent, JsonPatch, Patched};
-use crate::scope::{self, Scope};
+use crate::patch::Intent;
+use crate::scope;
 use crate::state::{State, Stored, parse_json};
 use crate::tree::{Container, Entry, Key};
 use crate::version::{SeenRemovals, Version};
 use crate::view::{RuleFn, View};
 
 /// The format version of release 0.8. Earlier nodes rewrite an array whose elements are stored under a key
-/// other than `id`, discard all but the latest incarnation even if edits win, and drop a compact log.
+/// other than `id`, show all members of a family, discard all but the latest incarnation even if edits win, and drop a compact log.
 const FORMAT_OF_0_8: u32 = 10;
 /// The number of incarnations that restored copies of an item choose from, which makes equal ones unlikely.
 const RESTORED_INCARNATIONS: u64 = 1 << 20;
@@ -95,50 +96,6 @@ fn insertion_tag(
     tag.map(|tag| tag as u32)
 }
 
-/// What a request's body says.
-enum Change<'b> {
-    /// The client's new document.
-    Replace,
-    /// The same from a PUT without a context, which removes no field.
-    SetFields,
-    MergePatch,
-    JsonPatch(JsonPatch<'b>),
-}
-
-impl<'b> Change<'b> {
-    fn parse(write: &Write, format: Format, body: &'b str) -> Result<Self, WriteError> {
-        Ok(match format {
-            Format::MergePatch => Change::MergePatch,
-            Format::JsonPatch => Change::JsonPatch(JsonPatch::parse(body)?),
-            _ if write.base == Base::Current && !write.is_strict => Change::SetFields,
-            _ => Change::Replace,
-        })
-    }
-
-    fn scope<'s>(&'s self, body: &'s str) -> Scope<'s> {
-        match self {
-            Change::Replace | Change::SetFields => Scope::All,
-            Change::MergePatch => Scope::of_merge_patch(body),
-            Change::JsonPatch(patch) => Scope::of_paths(patch.paths()),
-        }
-    }
-
-    /// Returns the client's new document, or `None` if that is the body.
-    fn apply(
-        self,
-        (old, body): (&'b str, &'b str),
-        can_increment: patch::IncrementRule<'_>,
-    ) -> Result<Option<Patched<'b>>, WriteError> {
-        Ok(match self {
-            Change::Replace => None,
-            Change::SetFields if patch::has_all_fields(old, body) => None,
-            Change::SetFields => Some(patch::set_fields(old, body)),
-            Change::MergePatch => Some(patch::merge_patch(old, body)),
-            Change::JsonPatch(patch) => Some(patch.apply(old, can_increment)?),
-        })
-    }
-}
-
 /// Applies a write, and returns the new state.
 pub fn apply(
     stored: Option<&[u8]>,
@@ -174,7 +131,15 @@ pub fn apply(
     }
     let counters = Vec::from_iter(state.actors.iter().map(|actor| actor.last).enumerate());
     let stamp = state.begin_edit(event);
-    let view = |version| View { options, rule, actors: &state.actors, version, path: Vec::new() };
+    let is_json_patch = format == Format::JsonPatch;
+    let view = |version| View {
+        options,
+        rule,
+        actors: &state.actors,
+        version,
+        is_json_patch,
+        path: Vec::new(),
+    };
 
     // A patch does not have the values that its client has left alone.
     let mut unsent = Values::default();
@@ -184,19 +149,17 @@ pub fn apply(
 
     // Take out the part of the client's tree that the write concerns.
     let change = Change::parse(write, format, &body)?;
-    let mut part = change.scope(&body).extract(&mut tree, &mut view(&version));
+    let mut part = change.scope().extract(&mut tree, &mut view(&version));
     let has_digests = current.is_some() && recover_values(&mut part, &body, &view(&version))?;
 
     // Find the client's new document.
-    let sets_fields = matches!(change, Change::SetFields);
-    // An increment is the only change that is right whatever the field's value was.
-    let is_relative = matches!(&change, Change::JsonPatch(patch) if patch.has_only_increments());
-    let old = if matches!(change, Change::Replace) { None } else { view(&version).json(&part)? };
+    let (sets_fields, is_relative) = (change.sets_fields(), change.is_relative());
+    let old = if change.needs_old_document() { view(&version).json(&part)? } else { None };
     let can_increment = |path: &[String]| {
         let path = Vec::from_iter(path.iter().map(|token| (Key::Field(token.into()), 0)));
         write.is_strict || *options.policy(&path) == Policy::Sum
     };
-    let patched = match change.apply((old.as_deref().unwrap_or("{}"), &body), &can_increment) {
+    let patched = match change.apply(old.as_deref().unwrap_or("{}"), &can_increment) {
         // The operation might have succeeded with the value of a placeholder.
         Err(WriteError::Conflict(_)) if has_digests => Err(WriteError::VersionTooOld),
         result => result,
@@ -219,6 +182,7 @@ pub fn apply(
         }
     }
 
+    // Record the difference.
     let is_copy_complete = matches!(copy, ClientCopy::Complete(_));
     let is_compact = history.is_compact() || details.format_version >= FORMAT_OF_0_8;
     let everything = Version::default();
@@ -226,7 +190,7 @@ pub fn apply(
         view: view(&version),
         stamp,
         tag: insertion_tag(request, format, event),
-        has_other_keys: details.format_version >= FORMAT_OF_0_8,
+        is_upgraded: details.format_version >= FORMAT_OF_0_8,
         is_copy: false,
         has_digests,
         removals: SeenRemovals::new(&history, &version, &state.actors),
@@ -249,7 +213,8 @@ pub fn apply(
         let state = editor.view.json(&tree)?.unwrap_or_else(|| new.clone()).into_bytes();
         return Ok(Report { state, changes_sum: false, ..report });
     }
-    // Only a write from an older version creates orphans.
+
+    // Join it with the current version. Only a write from an older one creates orphans.
     let may_need_values =
         current.is_some() || !history.is_compact() || !history.conflict_values.is_empty();
     if let Some(current) = current {

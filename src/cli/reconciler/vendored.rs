@@ -99,6 +99,7 @@ pub const CRATES: &[VendoredFile] = files! {
 pub const DOCUMENT_CRATES: &[VendoredFile] = files! {
     "document":
         "src/base.rs"
+        "src/change.rs"
         "src/codec.rs"
         "src/conflicts.rs"
         "src/digests.rs"
@@ -125,6 +126,7 @@ pub const DOCUMENT_CRATES: &[VendoredFile] = files! {
         "src/texts.rs"
         "src/tree.rs"
         "src/types.rs"
+        "src/variants.rs"
         "src/version.rs"
         "src/view.rs"
         "src/write.rs";

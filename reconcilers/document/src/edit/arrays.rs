@@ -47,6 +47,7 @@ enum Step {
 }
 
 /// The ids and families of the elements that a write gives a new position.
+#[derive(Default)]
 struct Names<'a> {
     new_ids: BTreeSet<&'a str>,
     /// The family that an element inherits, by its new index.
@@ -175,7 +176,7 @@ impl<'a> Editor<'a, '_> {
         };
         let intent_of = |index: usize| intent.of_element(index, sources[index]);
         let steps = old.plan(node, &sources);
-        let mut names = Names::new(node, &steps);
+        let mut names = if self.is_upgraded { Names::new(node, &steps) } else { Names::default() };
         let resolved = (0..sources.len()).filter(|index| intent_of(*index).resolves());
         let resolved = resolved.filter_map(|index| Some(old.children[sources[index].index()?]));
         self.remove_old_elements(node, &old, &steps, resolved, intent)?;
@@ -230,7 +231,7 @@ impl<'a> Editor<'a, '_> {
         let id = self.view.policy().key().of(json)?;
         let is_taken =
             node.find(&Key::Id(id)).is_ok_and(|it| self.view.is_present(&node.children[it].1));
-        let is_supported = self.has_other_keys || entry_id(json) == Some(id);
+        let is_supported = self.is_upgraded || entry_id(json) == Some(id);
         (is_supported && !is_taken).then_some(id)
     }
 

@@ -185,3 +185,53 @@ fn whole_element_keeps_its_position() {
     let moved = r#"[{"id":3},{"id":1},{"id":2}]"#;
     check([base, moved, changed], r#"[{"id":3,"x":1},{"id":1},{"id":2}]"#, "[]");
 }
+
+#[test]
+fn replaced_element_lists_each_of_its_concurrent_values() {
+    crate::replica::set_fields(r#"{"/*":"whole"}"#);
+    let mut replica = Replica::with(r#"[{"id":1,"n":0}]"#);
+    let seen = replica.context.clone();
+    for patch in [
+        r#"[{"op":"replace","path":"/0/n","value":1}]"#,
+        r#"[{"op":"replace","path":"/0/n","value":2}]"#,
+        r#"[{"op":"replace","path":"/0","value":{"id":2}}]"#,
+    ] {
+        replica.write(Format::JsonPatch, patch, Some(&seen)).unwrap();
+    }
+    let values = json!([{"id": 2}, {"id": 1, "n": 2}, {"id": 1, "n": 1}]);
+    assert_eq!(replica.conflicts(), json!([{"path": "/0", "values": values}]));
+}
+
+#[test]
+fn each_change_inside_a_removed_value_is_listed() {
+    let mut replica = Replica::with(r#"{"o":{"a":0,"b":0},"rows":[{"name":"A"}]}"#);
+    let start = replica.context.clone();
+    replica.patch(r#"[{"op":"replace","path":"/rows/0","value":{"name":"B"}}]"#);
+    let replaced = replica.context.clone();
+    let edit = |value: u64| {
+        json!(["/o/a", "/rows/0/n"].map(|path| json!({"op": "add", "path": path, "value": value})))
+    };
+    for (patch, seen) in
+        [(edit(1), &replaced), (json!({"o": null, "rows": []}), &replaced), (edit(2), &start)]
+    {
+        replica.write(Format::Patch, &patch.to_string(), Some(seen)).unwrap();
+    }
+    let rows = json!([[], [{"name": "B", "n": 1}], [{"name": "A", "n": 2}]]);
+    let conflicts = json!([
+        {"path": "/o", "removed": 0, "values": [null, {"a": 2, "b": 0}, {"a": 1, "b": 0}]},
+        {"path": "/rows", "values": rows},
+    ]);
+    assert_eq!(replica.conflicts(), conflicts);
+}
+
+#[test]
+fn concurrent_replacements_are_both_shown_while_a_node_would_show_both() {
+    let mut replica = Replica::with("[{}]");
+    let seen = replica.context.clone();
+    let details = Details { format_version: 9, ..details(Some(&seen)) };
+    for value in [1, 2] {
+        let patch = json!([{"op": "replace", "path": "/0", "value": [value]}]).to_string();
+        replica.write_with(Format::JsonPatch, &patch, Some(&seen), &details).unwrap();
+    }
+    assert_eq!((replica.json().as_array().unwrap().len(), replica.conflicts()), (2, json!([])));
+}

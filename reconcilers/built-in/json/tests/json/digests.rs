@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::histories::{change, random_value};
 use crate::replica::{Context, Replica, details, seeds, set_fields};
 
-const SECRET: &str = "a secret that nobody should be able to read again";
+const SECRET: &str = "a secret that no later read of the state reveals";
 
 fn reveals_secret(replica: &Replica) -> bool {
     String::from_utf8_lossy(replica.bytes()).contains(SECRET)
@@ -108,6 +108,43 @@ fn conflict_shows_the_whole_removed_value_until_it_is_resolved() {
         assert_eq!(replica.conflicts(), json!([conflict]));
         replica.patch(removal);
         assert!(replica.conflicts() == json!([]) && !reveals_secret(&replica));
+    }
+}
+
+#[test]
+fn conflict_has_the_value_that_its_client_read_if_the_other_has_changed_it_first() {
+    let address = |city, zip| json!({"address": {"city": city, "zip": zip}});
+    let base = Replica::with(&address("San Francisco", 1).to_string());
+    let (mut removed, mut edited) = (base.fork(2), base.fork(3));
+    removed.patch(&address("Los Angeles", 1).to_string());
+    removed.patch(r#"{"address":null}"#);
+    let edit = address("San Francisco", 2);
+    edited.put(&edit.to_string(), &base.context);
+    edited.receive(&removed);
+    removed.put(&edit.to_string(), &base.context);
+    for replica in [removed, edited] {
+        assert_eq!(replica.conflicts()[0]["values"], json!([null, edit["address"]]));
+    }
+}
+
+#[test]
+fn unchanged_extreme_is_no_change_after_a_concurrent_value_was_replaced() {
+    set_fields(r#"{"/at":"max"}"#);
+    let document =
+        |second, title| json!({"at": format!("2027-01-04T10:00:0{second}Z"), "title": title});
+    for (first, second) in [(1, 2), (2, 1)] {
+        let mut replica = Replica::with(&document(0, "old").to_string());
+        let start = replica.context.clone();
+        replica.put(&document(first, "old").to_string(), &start);
+        let after_first = replica.context.clone();
+        replica.put(&document(second, "old").to_string(), &start);
+        let after_both = replica.context.clone();
+        replica.put(&document(3, "old").to_string(), &after_first);
+        let copy = r#"[{"op":"copy","from":"/at","path":"/copy"}]"#;
+        let copied = replica.write(Format::JsonPatch, copy, Some(&after_both));
+        assert_eq!(copied, Err(WriteError::VersionTooOld));
+        replica.put(&document(2, "new").to_string(), &after_both);
+        assert_eq!((replica.json(), replica.conflicts()), (document(3, "new"), json!([])));
     }
 }
 

@@ -5,6 +5,7 @@ mod digests;
 mod growth;
 mod histories;
 mod intent;
+mod logs;
 mod merges;
 mod patches;
 mod replica;

@@ -1,0 +1,83 @@
+//! Lists the *variants* of a losing value that has concurrent changes inside it.
+//!
+//! Those have no path in the document, so they cannot be conflicts of their own. Each further variant has the
+//! next value of each of them instead, and so every value occurs in one.
+
+use kinfold_reconciler::varint::Fault;
+
+use crate::tree::{Container, Key, Node};
+use crate::view::{Candidate, View};
+
+/// The number of variants of one value. Each is as large as the value, and more clients rarely collide.
+const MAX_VARIANTS: usize = 16;
+
+/// Selects the children whose variants count.
+type ChildFilter<'f> = &'f dyn Fn(&Node<'_>) -> bool;
+
+impl<'a> View<'a, '_> {
+    /// Returns the variants of a register's value.
+    pub fn variants(&mut self, mut node: Node<'a>) -> Result<Vec<String>, Fault> {
+        let mut variants = Vec::from_iter(self.json(&node)?);
+        while variants.len() < MAX_VARIANTS && self.drop_winners(&mut node)? {
+            variants.extend(self.json(&node)?);
+        }
+        Ok(variants)
+    }
+
+    /// Returns the variants of the value that consists of a register's children of one kind.
+    pub fn container_variants(
+        &mut self,
+        mut node: Node<'a>,
+        kind: Container,
+        counts: ChildFilter<'_>,
+    ) -> Result<Vec<String>, Fault> {
+        let mut variants = vec![self.json_of(&node, Candidate::Container(kind))?];
+        while variants.len() < MAX_VARIANTS && self.drop_child_winners(&mut node, kind, counts)? {
+            variants.push(self.json_of(&node, Candidate::Container(kind))?);
+        }
+        Ok(variants)
+    }
+
+    /// Removes the innermost values that hide others. Returns whether there was any.
+    fn drop_winners(&mut self, node: &mut Node<'a>) -> Result<bool, Fault> {
+        let resolution = self.resolve(node)?;
+        if let Some(kind) = resolution.container()
+            && self.drop_child_winners(node, kind, &|_| true)?
+        {
+            return Ok(true);
+        }
+        let has_losers = !resolution.losers.is_empty();
+        node.entries.retain(|entry| !has_losers || self.candidate(entry) != resolution.winner);
+        Ok(has_losers)
+    }
+
+    fn drop_child_winners(
+        &mut self,
+        node: &mut Node<'a>,
+        kind: Container,
+        counts: ChildFilter<'_>,
+    ) -> Result<bool, Fault> {
+        // Each shown child, and whether it hides a copy that counts.
+        let mut shown = Vec::new();
+        if kind == Container::Object {
+            let is_field = |child: &usize| matches!(node.children[*child].0, Key::Field(_));
+            shown.extend((0..node.children.len()).filter(is_field).map(|child| (child, false)));
+        } else {
+            let elements = self.elements(node)?;
+            for element in &elements.shown {
+                let mut copies = elements.copies.get(&element.child).into_iter().flatten();
+                shown.push((element.child, copies.any(|copy| counts(&node.children[*copy].1))));
+            }
+        }
+        let mut has_dropped = false;
+        for (index, (child, hides_copy)) in shown.into_iter().enumerate() {
+            let (key, child) = &mut node.children[child];
+            if counts(child) && self.enter(key, index, |view| view.drop_winners(child))? {
+                has_dropped = true;
+            } else if hides_copy {
+                (*child, has_dropped) = (Node::default(), true);
+            }
+        }
+        Ok(has_dropped)
+    }
+}
