@@ -17,7 +17,7 @@
 // `schema` spread requests over all nodes. The others send each item request to the leader of its (first) item.
 //
 // `merges` spreads requests over all nodes, has its own values, and includes `redis-server` (7.2 or later) and
-// `postgres` if they are on the PATH. It takes about 25 minutes, or six with `--short`. Other arguments select the
+// `postgres` if they are on the PATH. It takes about 20 minutes, or five with `--short`. Other arguments select the
 // workloads whose names contain them.
 // `typescript` builds a module, for which it needs npm.
 //

@@ -2,7 +2,7 @@
 
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { chmodSync, chownSync, mkdirSync } from "node:fs";
+import { chmodSync, chownSync, mkdirSync, realpathSync } from "node:fs";
 import { connect } from "node:net";
 import { dirname, join } from "node:path";
 
@@ -63,7 +63,8 @@ export async function startPostgres(program) {
     chmodSync(tempDir, 0o711);
     chownSync(root, UNPRIVILEGED_ID, UNPRIVILEGED_ID);
   }
-  const run = (tool, ...args) => execFileSync(join(dirname(program), tool), ["--username", USER, ...args], options);
+  const tools = dirname(realpathSync(program));
+  const run = (tool, ...args) => execFileSync(join(tools, tool), ["--username", USER, ...args], options);
   const ports = (await freeAddresses(3)).map((address) => address.split(":")[1]);
   const serve = (port, ...args) =>
     start(program, ["-D", port, "-h", "127.0.0.1", "-p", port, "-k", "", ...args], options);
