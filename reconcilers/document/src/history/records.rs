@@ -142,8 +142,10 @@ impl<'a> Record<'a> {
 
     /// Encodes the record with each actor index `i` replaced by `indexes[i]`.
     fn remap(mut self, indexes: &[usize]) -> Result<Vec<u8>, Fault> {
-        self.edit.remap(indexes);
-        let mut writer = RecordWriter::new(&self.edit, None);
+        // The stored removals are relative to the original stamp.
+        let mut edit = self.edit.clone();
+        edit.remap(indexes);
+        let mut writer = RecordWriter::new(&edit, None);
         while let Some((path, mut removed)) = self.next_removal()? {
             removed.remap(indexes);
             writer.add(path.iter(), removed);

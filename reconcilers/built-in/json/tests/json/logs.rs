@@ -68,3 +68,24 @@ fn damaged_state_causes_no_panic() {
     }
     assert!(errors > 0);
 }
+
+#[test]
+fn join_of_records_keeps_an_entry_that_one_edit_has_added_and_removed() {
+    let (mut replica, old) = (Replica::new(1), Details { format_version: 9, ..details(None) });
+    let start = Some(&Default::default());
+    // The last edit marks the element with the id 1 as removed, and then stores another under that id.
+    for (patch, seen) in [
+        (r#"{"a":[{"id":1},{"id":1}]}"#, None),
+        (r#"{"a":[{"id":2}]}"#, start),
+        (r#"{"a":[{"a":0,"id":1},{"id":2}]}"#, None),
+    ] {
+        replica.write_with(Format::MergePatch, patch, seen, &old).unwrap();
+    }
+    let others = [2, 3].map(|actor| {
+        let mut other = Replica::new(actor);
+        other.write_with(Format::MergePatch, "{}", None, &old).unwrap();
+        other
+    });
+    let [a, b, c] = [replica.bytes(), others[0].bytes(), others[1].bytes()];
+    assert!(Doc::equal(&testing::join::<Doc>(&[a, b, c]), &testing::join::<Doc>(&[b, c, a])));
+}
