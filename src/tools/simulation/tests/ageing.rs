@@ -44,8 +44,9 @@ const STATE_BYTES_PER_ACTOR: usize = 24;
 
 /// The size of the tombstones that one save leaves in a text or list. Merges need them as positions.
 const HISTORY_BYTES_PER_EDIT: u64 = 32;
-/// The most that a document keeps of its recent edits: its log, and a marker per removed element.
-const DOCUMENT_HISTORY_BYTES: usize = 128 << 10;
+/// The most that a document keeps of its last 1,000 edits. Each changes a sum, and removes a field and an
+/// element, whose position takes most of that.
+const DOCUMENT_HISTORY_BYTES: usize = 1_000 * 256;
 
 /// The largest sizes during some period.
 #[derive(Clone, Copy, Debug, Default)]
