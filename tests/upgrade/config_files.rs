@@ -35,17 +35,22 @@ fn unchanged_file_is_no_edit_after_an_upgrade_or_a_downgrade() {
 fn edit_file_across_releases(old_release: Release) {
     let file = "[tables.t]\nmax_siblings = 100\nexpire_after = '1h'\n";
     let cluster = old_release.start_cluster(ClusterConfig::from_toml(file));
-    cluster.wait_for_table("t", &json!({"expire_after": "1h"}));
-    let mut expected = json!({"max_siblings": 7, "expire_after": null});
-    cluster.client(0).patch("/v1/tables/t", expected.to_string()).assert_status(200);
-
     // Each start has one real edit, which shows that the node has applied its file.
-    for (max_actors, release) in
-        (1..).zip([Release::under_test(), old_release, Release::under_test()])
-    {
+    let restart_with_edit = |release: &Release, max_actors: u32| {
         cluster.nodes[1].configure(&cluster.seeds(), &format!("{file}max_actors = {max_actors}"));
-        restart_with_release(&cluster, 1, &release);
-        expected["max_actors"] = json!(max_actors);
-        cluster.wait_for_table("t", &expected);
+        restart_with_release(&cluster, 1, release);
+        cluster.wait_for_table("t", &json!({"max_actors": max_actors}));
+    };
+    // A new node of 0.5 applies and records `expire_after` in the background. If it stops before that,
+    // the setting is an edit even to 0.5. A change through the same node waits for the record.
+    restart_with_edit(&old_release, 1);
+    cluster.wait_for_table("t", &json!({"expire_after": "1h"}));
+    let changed = json!({"max_siblings": 7, "expire_after": null});
+    cluster.client(1).patch("/v1/tables/t", changed.to_string()).assert_status(200);
+
+    let new_release = Release::under_test();
+    for (max_actors, release) in (2..).zip([&new_release, &old_release, &new_release]) {
+        restart_with_edit(release, max_actors);
+        cluster.wait_for_table("t", &changed);
     }
 }
