@@ -314,6 +314,15 @@ impl Context {
         }
     }
 
+    /// Removes a dot from its actor's dot cloud, and the actor's entry if nothing else is left in it.
+    pub(crate) fn remove_from_dot_cloud(&mut self, dot: Dot) {
+        let Some(counters) = self.actors.get_mut(&dot.actor) else { return };
+        counters.dot_cloud.retain(|counter| *counter != dot.counter);
+        if counters.max_counter() == 0 {
+            self.actors.remove(&dot.actor);
+        }
+    }
+
     /// Drops the entries of the actors for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(Actor) -> bool) {
         self.actors.retain(|actor, _| keep(*actor));

@@ -5,6 +5,7 @@
 //! the same commit as the row and retains them for at least [`RETENTION_MS`]. If a mutation
 //! involves an evicted key, the store applies it as if the key were still in the context
 //! ([`keys_to_look_up`], [`apply_with_evicted_keys`]), so the same deduplication rules apply.
+//! The records of [outcomes](crate::outcomes) are kept in the same way, without ever being in the row.
 //!
 //! Guarantees: evicted keys are not part of the row, and an item that has never evicted a key has
 //! no overhead.
@@ -51,12 +52,6 @@ fn may_have_evicted_keys(set: &SiblingSet) -> bool {
         && set.context().idempotency_keys().count() >= MAX_IDEMPOTENCY_KEYS
 }
 
-/// Returns whether this idempotency key may have been evicted from the item's causal context, so
-/// that the store must look it up to detect a retry.
-pub fn needs_lookup(set: &SiblingSet, idempotency: IdempotencyRecord) -> bool {
-    may_have_evicted_keys(set) && !idempotency.is_key_in(set.context())
-}
-
 /// Returns how many keys one set lacks of another that may have evicted some.
 pub fn key_gap(a: &SiblingSet, b: &SiblingSet) -> usize {
     let gap = |ahead: &SiblingSet, behind: &SiblingSet| {
@@ -81,55 +76,94 @@ pub fn keys_of_siblings(
     })
 }
 
-/// Returns the hashes of the `keys` that [need a lookup](needs_lookup).
-pub fn hashes_to_look_up(set: &SiblingSet, keys: &[IdempotencyRecord]) -> Vec<u64> {
-    keys.iter().filter(|key| needs_lookup(set, **key)).map(|key| key.key_hash()).collect()
+/// Returns the hashes of the `keys` that a read must look up, because the row lacks them.
+pub fn hashes_to_look_up(row: Option<&Row>, keys: &[IdempotencyRecord]) -> Vec<u64> {
+    let is_missing =
+        |key: &&IdempotencyRecord| row.is_none_or(|row| !key.is_key_in(row.set.context()));
+    keys.iter().filter(is_missing).map(|key| key.key_hash()).collect()
 }
 
 /// Returns the hashes of the idempotency keys that the store must look up before it applies
 /// `mutation`.
-pub fn keys_to_look_up(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
-    if !may_have_evicted_keys(set) {
-        return Vec::new();
-    }
-    let incoming = match mutation {
-        Mutation::Write { write, .. } => {
-            let idempotency =
-                write.idempotency.filter(|idempotency| !idempotency.is_key_in(set.context()));
-            return idempotency.map(IdempotencyRecord::key_hash).into_iter().collect();
-        }
-        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set,
-        Mutation::Join { planned: new_row, .. } => &new_row.set,
-        // Look up nothing: a compare-and-swap does not depend on evicted idempotency keys.
-        Mutation::Replace { .. } => return Vec::new(),
+pub fn keys_to_look_up(row: Option<&Row>, mutation: &Mutation) -> Vec<u64> {
+    let Some(context) =
+        row.filter(|row| may_have_evicted_keys(&row.set)).map(|row| row.set.context())
+    else {
+        return match mutation {
+            Mutation::Accept { new_key_hashes, .. } => new_key_hashes.clone(),
+            _ => Vec::new(),
+        };
     };
-    let incoming = incoming.context().idempotency_keys().map(|(actor, _)| actor);
-    incoming
-        .filter(|actor| set.context().max_counter(*actor) == 0)
-        .map(|actor| actor.epoch.0)
-        .collect()
+    match mutation {
+        Mutation::Write { write, .. } => hashes_to_look_up(row, write.idempotency.as_slice()),
+        // Look up nothing: a compare-and-swap does not depend on evicted idempotency keys.
+        Mutation::Replace { .. } => Vec::new(),
+        _ => (incoming_context(mutation).idempotency_keys())
+            .filter(|(key, _)| context.max_counter(*key) == 0)
+            .map(|(key, _)| key.epoch.0)
+            .collect(),
+    }
 }
 
-/// Adds evicted idempotency keys back to the row's context, and returns the row and its new state
-/// hash.
+/// Returns the keys of stored writes among `found`. They do not count if the row cannot have evicted
+/// them, because it was purged or handed off since.
+fn keys_of_writes(row: Option<&Row>, found: &[EvictedKey]) -> Vec<EvictedKey> {
+    let has_evicted = row.is_some_and(|row| may_have_evicted_keys(&row.set));
+    found.iter().filter(|key| has_evicted && !key.idempotency.is_outcome()).copied().collect()
+}
+
+/// Adds the keys and outcomes that a read has `found` to the row's context, and returns the row and its
+/// new state hash.
 pub fn with_evicted_keys(
-    mut row: Row,
-    state_hash: StateHash,
-    evicted_keys: &[EvictedKey],
-) -> (Row, StateHash) {
-    if evicted_keys.is_empty() {
-        return (row, state_hash);
+    row: Option<(Row, StateHash)>,
+    found: &[EvictedKey],
+) -> Option<(Row, StateHash)> {
+    let mut keys = keys_of_writes(row.as_ref().map(|(row, _)| row), found);
+    keys.extend(found.iter().filter(|key| key.idempotency.is_outcome()));
+    if keys.is_empty() {
+        return row;
     }
-    for key in evicted_keys {
+    let mut row = row.map(|(row, _)| row).unwrap_or_default();
+    for key in keys {
         row.set.record_idempotency_key(key.idempotency, key.written_at_us);
     }
     let state_hash = row.set.hash();
-    (row, state_hash)
+    Some((row, state_hash))
 }
 
-/// Applies a mutation like [`apply`], taking the `evicted` idempotency keys into account. Also
-/// returns the keys that this mutation evicts.
+/// Applies a mutation like [`apply`], taking the keys and outcomes that were `found` into account. Also
+/// returns the keys that this mutation evicts, and its outcomes.
 pub fn apply_with_evicted_keys(
+    row: Option<Row>,
+    found: &[EvictedKey],
+    mut mutation: Mutation,
+) -> (Option<Row>, MutationOutcome, Vec<EvictedKey>) {
+    let outcomes = match &mut mutation {
+        Mutation::Sync { set, .. }
+        | Mutation::Accept { set, .. }
+        | Mutation::Join { planned: Row { set, .. }, .. } => set.take_outcomes(),
+        _ => Vec::new(),
+    };
+    // A proposal repeats the outcomes that its coordinator has read, which are those of other requests.
+    if let Mutation::Accept { new_key_hashes, .. } = &mutation
+        && found.iter().any(|EvictedKey { idempotency: key, .. }| {
+            key.is_outcome() && new_key_hashes.contains(&key.key_hash()) && !outcomes.contains(key)
+        })
+        && !is_planted(PlantedBug::ProposalIgnoresStoredKeys)
+    {
+        return (None, MutationOutcome::KeyReused, Vec::new());
+    }
+    let evicted = keys_of_writes(row.as_ref(), found);
+    let (new_row, outcome, mut keys) = apply_with_keys_of_writes(row, &evicted, mutation);
+    if outcome.is_stored() {
+        keys.extend(
+            outcomes.into_iter().map(|idempotency| EvictedKey { idempotency, written_at_us: 0 }),
+        );
+    }
+    (new_row, outcome, keys)
+}
+
+fn apply_with_keys_of_writes(
     row: Option<Row>,
     evicted: &[EvictedKey],
     mutation: Mutation,
@@ -138,7 +172,9 @@ pub fn apply_with_evicted_keys(
         let (result, outcome) = apply(row, mutation);
         return (result, outcome, Vec::new());
     }
-    let (Mutation::Sync { set, .. } | Mutation::Repair { set, .. }) = &mutation else {
+    let (Mutation::Sync { set, .. } | Mutation::Accept { set, .. } | Mutation::Repair { set, .. }) =
+        &mutation
+    else {
         return apply_and_collect_evictions(row, evicted, mutation);
     };
     if evicted.is_empty() {
@@ -155,7 +191,7 @@ pub fn apply_with_evicted_keys(
         let is_evicted = |key| evicted.iter().any(|evicted| evicted.idempotency.dot() == key);
         version.idempotency_dot().is_some_and(is_evicted) && !new_context.covers(dot)
     };
-    if incoming_set.siblings().any(is_uncovered_duplicate) {
+    if result.1.is_stored() && incoming_set.siblings().any(is_uncovered_duplicate) {
         apply_and_collect_evictions(row, &[], mutation)
     } else {
         result
@@ -166,7 +202,9 @@ pub fn apply_with_evicted_keys(
 fn incoming_context(mutation: &Mutation) -> &Context {
     match mutation {
         Mutation::Write { write, .. } => &write.client_context,
-        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set.context(),
+        Mutation::Sync { set, .. }
+        | Mutation::Accept { set, .. }
+        | Mutation::Repair { set, .. } => set.context(),
         Mutation::Join { planned: row, .. } | Mutation::Replace { row, .. } => row.set.context(),
     }
 }
@@ -199,11 +237,7 @@ fn apply_and_collect_evictions(
         }
     }
     let (new_row, outcome) = apply(row, mutation);
-    let is_stored = matches!(
-        outcome,
-        MutationOutcome::Written(_) | MutationOutcome::Synced { .. } | MutationOutcome::Replaced
-    );
-    if !is_stored {
+    if !outcome.is_stored() {
         // The mutation was rejected, so report no evicted idempotency keys.
         return (None, outcome, Vec::new());
     }

@@ -12,8 +12,8 @@
 //!
 //! # Operations
 //!
-//! A CRDT operation updates the state in place and records its key in the context. With read and write
-//! quorums above 1, coordinators store only one attempt. Otherwise, or after two faults, one may have
+//! A CRDT operation updates the state in place and records its key in the context. With majority
+//! quorums, coordinators store only one attempt. Otherwise, or after two faults, one may have
 //! stored an attempt without replicating it, and another applies it again. A replica that merges both
 //! results drops the older one, provided that it has seen everything else in it. The newer one is
 //! always kept, because the module may have discarded the contribution that its node made to the
@@ -55,7 +55,7 @@ const MIN_REQUEST_HASH: u64 = 2;
 const MARKER_COUNTER: u64 = MIN_REQUEST_HASH - 1;
 
 /// 64-bit hashes of a write's idempotency key and of its request.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct IdempotencyRecord {
     key_hash: u64,
     request_hash: u64,

@@ -21,6 +21,7 @@ pub mod idempotency;
 pub mod incarnation;
 pub mod limits;
 pub mod merkle;
+pub mod outcomes;
 pub mod pending;
 pub mod planted_bugs;
 pub mod random;

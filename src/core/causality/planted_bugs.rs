@@ -53,6 +53,8 @@ pub enum PlantedBug {
     RemovalCoversUnseen,
     /// Of two attempts of a write, the surviving one keeps its own timestamp, even if it is later.
     LateAttemptKeepsTimestamp,
+    /// A replica accepts a proposal although it has stored another attempt.
+    ProposalIgnoresStoredKeys,
 }
 
 impl Bug for PlantedBug {

@@ -126,6 +126,9 @@ pub enum Mutation {
     Write { write: ClientWrite, mint_params: MintParams, limits: SiblingLimits },
     /// Merges a delta or a full sibling set from a peer.
     Sync { set: SiblingSet, limits: ContextLimits },
+    /// Like `Sync`, for a coordinator's proposal. Fails with [`MutationOutcome::KeyReused`] if the
+    /// replica has one of the proposal's new keys already, from any attempt.
+    Accept { set: SiblingSet, new_key_hashes: Vec<u64>, limits: ContextLimits },
     /// Replaces a corrupt row with a peer's full sibling set, which must not be a delta. The local
     /// write counter is lost with the row, so the next write starts a new actor epoch.
     Repair { set: SiblingSet, limits: ContextLimits },
@@ -137,13 +140,27 @@ pub enum Mutation {
     Join { last_minted: Option<LastMintedDot>, planned: Row, limits: ContextLimits },
 }
 
+impl Mutation {
+    /// Returns the siblings that the mutation stores, unless it is a client's write.
+    pub fn incoming_set(&self) -> Option<&SiblingSet> {
+        match self {
+            Mutation::Write { .. } => None,
+            Mutation::Sync { set, .. }
+            | Mutation::Accept { set, .. }
+            | Mutation::Repair { set, .. }
+            | Mutation::Replace { row: Row { set, .. }, .. }
+            | Mutation::Join { planned: Row { set, .. }, .. } => Some(set),
+        }
+    }
+}
+
 /// The result of applying a [`Mutation`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MutationOutcome {
     /// The write was stored, and the delta must be replicated. For a deduplicated retry, the delta
     /// is the full sibling set.
     Written(AppliedWrite),
-    /// Rejected: the idempotency key was already used for a different request.
+    /// Rejected: the idempotency key was already used for a different request or proposal.
     KeyReused,
     /// Not stored: the caller must merge this row's siblings first, then submit a `Replace`.
     NeedsMerge(Row),
@@ -156,6 +173,13 @@ pub enum MutationOutcome {
     Replaced,
     /// Not stored: the item was modified concurrently. Holds the current row.
     Conflict(Row),
+}
+
+impl MutationOutcome {
+    /// Returns whether the row has the mutation now.
+    pub fn is_stored(&self) -> bool {
+        matches!(self, Self::Written(_) | Self::Synced { .. } | Self::Replaced)
+    }
 }
 
 /// A stored write's dot (write id), and the delta to send to the other replicas.
@@ -400,7 +424,16 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
             }
             (Some(new_row), MutationOutcome::Written(applied_write))
         }
-        Mutation::Sync { set, limits } | Mutation::Repair { set, limits } => {
+        Mutation::Accept { new_key_hashes, .. }
+            if (row.set.context().idempotency_keys())
+                .any(|(key, _)| new_key_hashes.contains(&key.epoch.0))
+                && !is_planted(PlantedBug::ProposalIgnoresStoredKeys) =>
+        {
+            (None, MutationOutcome::KeyReused)
+        }
+        Mutation::Sync { set, limits }
+        | Mutation::Accept { set, limits, .. }
+        | Mutation::Repair { set, limits } => {
             let mut new_row = row.clone();
             new_row.set.sync(&set);
             new_row.set.truncate(limits);

@@ -392,6 +392,11 @@ impl SiblingSet {
         self.context.add(dot, written_at_us);
     }
 
+    /// Removes a dot that identifies no sibling from the causal context.
+    pub(crate) fn remove_from_dot_cloud(&mut self, dot: Dot) {
+        self.context.remove_from_dot_cloud(dot);
+    }
+
     /// Tags the sibling at `dot` as the result of an operation that the merge module deduplicates.
     pub(crate) fn set_marker_dot(&mut self, dot: Dot, idempotency: IdempotencyRecord) {
         if let Some(version) = self.siblings.get_mut(&dot) {

@@ -22,7 +22,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::siblings::StateHash;
 use kinfold_protocol::changes::ChangeLogPosition;
 use kinfold_protocol::effect::{DueTimes, LeafChange, StoreError, StoreReply, StoreRequest};
-use kinfold_protocol::replica::{Mutation, MutationOutcome, Row};
+use kinfold_protocol::replica::{Mutation, Row};
 use kinfold_strict::storage::StoredNode as StoredStrictState;
 
 use self::changes::MemoryChangeLog;
@@ -439,10 +439,10 @@ impl StoreSnapshot {
             read_result => read_result?,
         };
         let hash_before = entry.map(|entry| entry.state_hash);
-        let is_replicated = matches!(mutation, Mutation::Sync { .. });
+        let is_replicated = matches!(mutation, Mutation::Sync { .. } | Mutation::Accept { .. });
         let row = entry.map(|entry| entry.row.clone());
-        let lookup_keys = row.as_ref().map(|row| keys_to_look_up(&row.set, &mutation));
-        let evicted_keys = self.evicted_keys.find(partition, &lookup_keys.unwrap_or_default());
+        let lookup_keys = keys_to_look_up(row.as_ref(), &mutation);
+        let evicted_keys = self.evicted_keys.find(partition, &lookup_keys);
         let (new_row, outcome, newly_evicted_keys) =
             apply_with_evicted_keys(row, &evicted_keys, mutation);
         // Fail the repair of a corrupt row if the peer sent an empty state, because the item would
@@ -470,10 +470,7 @@ impl StoreSnapshot {
             self.rows.insert(row_key.clone(), entry);
         }
         self.evicted_keys.insert(partition, &newly_evicted_keys);
-        if let MutationOutcome::Written(_)
-        | MutationOutcome::Synced { .. }
-        | MutationOutcome::Replaced = outcome
-        {
+        if outcome.is_stored() {
             self.add_hints(partition, &row_key.1, hint_targets);
         }
         let leaf_change = (hash_before != hash_after).then_some(LeafChange {

@@ -82,12 +82,8 @@ impl RowUpdate {
             Mutation::Write { write, .. } => {
                 context_newest_us = Some(write.client_context.newest_us())
             }
-            Mutation::Sync { set, .. }
-            | Mutation::Repair { set, .. }
-            | Mutation::Replace { row: kinfold_protocol::replica::Row { set, .. }, .. }
-            | Mutation::Join { planned: kinfold_protocol::replica::Row { set, .. }, .. } => {
-                incoming_versions.extend(dotted_values(set))
-            }
+            _ => incoming_versions
+                .extend(mutation.incoming_set().into_iter().flat_map(dotted_values)),
         }
         // Do not count an anti-entropy repair that carries only a causal context as a row write.
         // Such repairs are expected from a replica that missed the garbage collection of a
@@ -579,7 +575,9 @@ impl Simulation {
             return self.nodes[node].disk.execute(request);
         };
         let stores_value = match mutation {
-            Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set.has_versions(),
+            Mutation::Sync { set, .. }
+            | Mutation::Accept { set, .. }
+            | Mutation::Repair { set, .. } => set.has_versions(),
             _ => true,
         };
         if stores_value && self.nodes[node].disk.has_only_reserve {

@@ -84,13 +84,12 @@ impl StoreSnapshot {
         keys: &[IdempotencyRecord],
         hash_only: bool,
     ) -> StoreReply {
-        let hashes = row.map(|entry| hashes_to_look_up(&entry.row.set, keys));
-        let evicted_keys = self.evicted_keys.find(partition, &hashes.unwrap_or_default());
+        let hashes = hashes_to_look_up(row.map(|entry| &entry.row), keys);
+        let evicted_keys = self.evicted_keys.find(partition, &hashes);
         if hash_only && evicted_keys.is_empty() {
             return StoreReply::StateHash(row.map(|entry| entry.state_hash));
         }
-        StoreReply::Row(
-            row.map(|entry| with_evicted_keys(entry.row.clone(), entry.state_hash, &evicted_keys)),
-        )
+        let row = row.map(|entry| (entry.row.clone(), entry.state_hash));
+        StoreReply::Row(with_evicted_keys(row, &evicted_keys))
     }
 }

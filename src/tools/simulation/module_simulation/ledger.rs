@@ -328,7 +328,7 @@ impl VersionLedger {
         };
         let row = match mutation {
             Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => row,
-            Mutation::Write { .. } | Mutation::Sync { .. } | Mutation::Repair { .. } => return,
+            _ => return,
         };
         for (dot, version) in row.set.siblings() {
             let matches_result = self.derivations[result_id].sibling.version.value == version.value;

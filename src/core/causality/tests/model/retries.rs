@@ -65,7 +65,7 @@ fn idempotency_record(write_number: usize) -> IdempotencyRecord {
 impl RetryModel {
     fn mutate(&mut self, node: usize, mutation: Mutation) -> MutationOutcome {
         let replica = &mut self.replicas[node];
-        let lookup_keys = keys_to_look_up(&replica.row.set, &mutation);
+        let lookup_keys = keys_to_look_up(Some(&replica.row), &mutation);
         let evicted = replica.evicted_keys.iter().copied();
         let evicted: Vec<EvictedKey> = evicted
             .filter(|evicted| lookup_keys.contains(&evicted.idempotency.key_hash()))

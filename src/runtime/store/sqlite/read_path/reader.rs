@@ -462,21 +462,14 @@ impl SharedStoreState {
             }
         }
         let row = self.read_row(connection, item, row::decode_with_hash)?;
-        let hashes = row.as_ref().map(|(row, _)| evicted_keys::hashes_to_look_up(&row.set, keys));
-        let evicted_records =
-            log.find(connection, &hashes.unwrap_or_default()).map_err(|error| {
-                self.handle_sqlite_error(
-                    file_for_partition(item.0, self.file_count as usize),
-                    &error,
-                )
-            })?;
+        let hashes = evicted_keys::hashes_to_look_up(row.as_ref().map(|(row, _)| row), keys);
+        let evicted_records = log.find(connection, &hashes).map_err(|error| {
+            self.handle_sqlite_error(file_for_partition(item.0, self.file_count as usize), &error)
+        })?;
         if hash_only && evicted_records.is_empty() {
             return Ok(StoreReply::StateHash(row.map(|(_, state_hash)| state_hash)));
         }
-        let row = row.map(|(row, state_hash)| {
-            evicted_keys::with_evicted_keys(row, state_hash, &evicted_records)
-        });
-        Ok(StoreReply::Row(row))
+        Ok(StoreReply::Row(evicted_keys::with_evicted_keys(row, &evicted_records)))
     }
 
     /// Reads a row and decodes it with `decode`. Returns `None` if the row does not exist.

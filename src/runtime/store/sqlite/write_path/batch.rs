@@ -19,7 +19,7 @@ use kinfold_protocol::replica::{Mutation, MutationOutcome, Row, apply};
 use rusqlite::{Connection, ffi};
 
 use super::statements::{PreparedStatements, WriterState};
-use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
+use super::write_op::{CommitEffects, WriteOp, malformed_set_error};
 use super::{change_log, indexing};
 use crate::leaf_index::{OldRow, RowChanges, RowFacts};
 use crate::row::{self, RowDecodeError};
@@ -321,19 +321,17 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         //
         // Then back up the row if it has uncommitted changes, because the mutation consumes the row
         // and those changes cannot be reread from disk.
-        let keys_to_check =
-            cached_row.row.as_ref().map(|row| evicted_keys::keys_to_look_up(&row.0.set, mutation));
-        let (cached_row, evicted_records) =
-            match keys_to_check.filter(|keys_to_check| !keys_to_check.is_empty()) {
-                None => (cached_row, Vec::new()),
-                Some(keys_to_check) => {
-                    let log = shared.evicted_keys_of(partition);
-                    let mut evicted_records = log.find(self.connection(), &keys_to_check)?;
-                    evicted_records.extend(self.evicted_keys.find(&keys_to_check));
-                    let cached_row = self.row_cache.get_mut(&(partition, key.clone()));
-                    (cached_row.expect("the row is cached"), evicted_records)
-                }
-            };
+        let row = cached_row.row.as_ref().map(|(row, _)| row);
+        let keys_to_check = evicted_keys::keys_to_look_up(row, mutation);
+        let (cached_row, evicted_records) = if keys_to_check.is_empty() {
+            (cached_row, Vec::new())
+        } else {
+            let log = shared.evicted_keys_of(partition);
+            let mut evicted_records = log.find(self.connection(), &keys_to_check)?;
+            evicted_records.extend(self.evicted_keys.find(&keys_to_check));
+            let cached_row = self.row_cache.get_mut(&(partition, key.clone()));
+            (cached_row.expect("the row is cached"), evicted_records)
+        };
         let dirty_row = if cached_row.is_dirty { cached_row.row.clone() } else { None };
         let (row, old_hash) = cached_row.row.take().unzip();
         let (new_row, outcome, newly_evicted_keys) =
@@ -354,7 +352,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             return Ok(Err(malformed_set_error(key)));
         }
         self.evicted_keys.extend(newly_evicted_keys);
-        if is_accepted(&outcome) {
+        if outcome.is_stored() {
             self.add_hints(partition, key, hint_targets)?;
         }
         let leaf_change = (old_hash != new_hash).then(|| LeafChange {

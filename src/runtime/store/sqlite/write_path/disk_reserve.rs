@@ -216,8 +216,7 @@ pub fn adds_values(write_op: &WriteOp) -> bool {
     };
     let adds_value = |mutation: &Mutation| match mutation {
         Mutation::Write { write, .. } => write.value.is_some(),
-        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => has_values(set),
-        Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => has_values(&row.set),
+        _ => mutation.incoming_set().is_some_and(has_values),
     };
     match write_op {
         WriteOp::Update { mutation, .. } => adds_value(mutation),

@@ -6,7 +6,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::changes::{ChangeRetention, LogSyncPoint};
 use kinfold_protocol::effect::{HintId, StoreError};
-use kinfold_protocol::replica::{Mutation, MutationOutcome};
+use kinfold_protocol::replica::Mutation;
 
 use crate::leaf_index::RowChanges;
 use crate::sqlite::files::generations::Stamp;
@@ -116,10 +116,7 @@ impl WriteOp {
 fn mutation_bytes(mutation: &Mutation) -> usize {
     match mutation {
         Mutation::Write { write, .. } => write.value.as_ref().map_or(0, Bytes::len),
-        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => sibling_value_bytes(set),
-        Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => {
-            sibling_value_bytes(&row.set)
-        }
+        _ => mutation.incoming_set().map_or(0, sibling_value_bytes),
     }
 }
 
@@ -160,14 +157,6 @@ impl CommitEffects {
         let deleted_keys = self.deleted_keys.iter().map(|(partition, key)| (*partition, key));
         unindexed_rows.evict(indexed_keys.chain(deleted_keys));
     }
-}
-
-/// Returns whether the mutation was accepted, in which case its hints are stored too.
-pub fn is_accepted(outcome: &MutationOutcome) -> bool {
-    matches!(
-        outcome,
-        MutationOutcome::Written(_) | MutationOutcome::Synced { .. } | MutationOutcome::Replaced
-    )
 }
 
 /// Returns the error for a write that would produce an invalid sibling set.
