@@ -141,6 +141,10 @@ pub enum PlantedBug {
     MergeSkipsKeyLookup,
     /// A restarted node serves requests without the current version of a module.
     ReadyWithoutModule,
+    /// A claim is taken over while its write is being stored.
+    StoringClaimTakenOver,
+    /// A coordinator retries its unanswered proposal, although a replica that may have it is silent.
+    DoubtIgnored,
 }
 
 impl Bug for PlantedBug {

@@ -1,13 +1,6 @@
-//! Decides which attempt of a keyed operation may be stored.
-//!
-//! A coordinator's quorum read *claims* the operation's idempotency key on each replica, until the
-//! write arrives. Two read quorums intersect, so a second attempt finds either the first one's key
-//! or its claim. A claim makes the key *contested*: the attempt must then *take it over* on every
-//! primary, or wait. A replica rejects a [proposal](super::group_commit::propose) for a key that
-//! another attempt has claimed.
+//! A replica's record of the [attempt](super::attempt) that may store an idempotency key.
 //!
 //! Guarantees: a claim is not taken over while its write is being stored, or within [`lease_ms`].
-//! Only a faulty coordinator therefore loses one, and then all other replicas can respond.
 //!
 //! Limits: claims are kept in memory. A node that has restarted therefore contests every key for
 //! [`RESTART_DOUBT_MS`].
@@ -41,28 +34,45 @@ pub(crate) fn lease_ms(cluster: &ClusterView, table: TableId, partition: Partiti
 }
 
 /// A coordinator's request for keys.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Claimant {
     pub node: NodeId,
     /// The id of the request. The node's proposals with lower ids belong to earlier attempts.
     pub id: MessageId,
     pub at_ms: u64,
-    pub takes_over: bool,
 }
 
-struct Claim {
-    claimant: Claimant,
-    /// Whether the store is committing a write with the key.
-    is_storing: bool,
-    /// Whether this node has proposed the key, and does not know which replicas have accepted.
-    is_in_doubt: bool,
+/// The state of a key on one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Claim {
+    /// The holder is the only attempt that this replica has seen.
+    First,
+    /// The holder has replaced another attempt. The claim outlasts the holder's write, to reject the
+    /// late proposal of that attempt.
+    TakenOver,
+    /// The store is committing a write with the key.
+    Storing { was_first: bool },
+    /// This node has proposed the key, and does not know which replicas have accepted.
+    InDoubt,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct Entry {
+    claim: Claim,
+    holder: Claimant,
     sequence: u64,
 }
 
-/// The idempotency keys of operations that a coordinator has started, but not stored here.
-#[derive(Default)]
+impl Entry {
+    fn is_leased(&self, now_ms: u64, lease_ms: u64) -> bool {
+        now_ms < self.holder.at_ms + lease_ms
+    }
+}
+
+/// The idempotency keys of writes that a coordinator has started, but not stored here.
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub(crate) struct KeyClaims {
-    by_key_hash: BTreeMap<u64, Claim>,
+    by_key_hash: BTreeMap<u64, Entry>,
     key_hash_by_sequence: BTreeMap<u64, u64>,
     last_sequence: u64,
     /// Until when a key may have had a claim in this node's previous process.
@@ -77,28 +87,44 @@ impl KeyClaims {
         }
     }
 
-    /// Claims keys, and returns the hashes of the contested ones.
+    /// Claims the keys that have no claim. Returns the hashes of those that another attempt may have.
     pub fn claim(&mut self, new: Claimant, keys: &[IdempotencyRecord], lease_ms: u64) -> Vec<u64> {
         let has_restarted = new.at_ms < self.doubts_until_ms;
         let is_contested = |key_hash: &u64| {
-            let claim = self.get_or_insert(*key_hash, new);
-            let old = claim.claimant;
-            let (is_own, is_leased) = (old.node == new.node, new.at_ms < old.at_ms + lease_ms);
-            if !new.takes_over {
-                let is_first_attempt = is_own && is_leased && !old.takes_over && !claim.is_in_doubt;
-                return has_restarted || claim.is_storing || !is_first_attempt;
-            }
-            if claim.is_storing || is_leased && !is_own {
-                return true;
-            }
-            claim.is_in_doubt &= is_own;
-            claim.claimant = new;
-            false
+            let entry = self.get_or_insert(*key_hash, new);
+            let is_only_attempt = entry.claim == Claim::First
+                && entry.holder.node == new.node
+                && entry.is_leased(new.at_ms, lease_ms);
+            has_restarted || !is_only_attempt
         };
         keys.iter().map(|key| key.key_hash()).filter(is_contested).collect()
     }
 
-    fn get_or_insert(&mut self, key_hash: u64, claimant: Claimant) -> &mut Claim {
+    /// Replaces the claims on these keys. Returns the hashes of those that another attempt keeps.
+    pub fn take_over(
+        &mut self,
+        new: Claimant,
+        keys: &[IdempotencyRecord],
+        lease_ms: u64,
+    ) -> Vec<u64> {
+        let is_kept = |key_hash: &u64| {
+            let entry = self.get_or_insert(*key_hash, new);
+            let is_own = entry.holder.node == new.node;
+            entry.claim = match entry.claim {
+                Claim::Storing { .. } if !is_planted(PlantedBug::StoringClaimTakenOver) => {
+                    return true;
+                }
+                _ if !is_own && entry.is_leased(new.at_ms, lease_ms) => return true,
+                Claim::InDoubt if is_own => Claim::InDoubt,
+                _ => Claim::TakenOver,
+            };
+            entry.holder = new;
+            false
+        };
+        keys.iter().map(|key| key.key_hash()).filter(is_kept).collect()
+    }
+
+    fn get_or_insert(&mut self, key_hash: u64, holder: Claimant) -> &mut Entry {
         if self.by_key_hash.len() >= MAX_CLAIMS
             && !self.by_key_hash.contains_key(&key_hash)
             && let Some((_, oldest)) = self.key_hash_by_sequence.pop_first()
@@ -108,37 +134,42 @@ impl KeyClaims {
         self.by_key_hash.entry(key_hash).or_insert_with(|| {
             self.last_sequence += 1;
             self.key_hash_by_sequence.insert(self.last_sequence, key_hash);
-            Claim { claimant, is_storing: false, is_in_doubt: false, sequence: self.last_sequence }
+            Entry { claim: Claim::First, holder, sequence: self.last_sequence }
         })
     }
 
     /// Returns whether `proposer` may store these keys, because no other attempt has claimed one.
     pub fn accept(&mut self, proposer: Claimant, key_hashes: &[u64]) -> bool {
         key_hashes.iter().all(|key_hash| {
-            let holder = self.get_or_insert(*key_hash, proposer).claimant;
+            let holder = self.get_or_insert(*key_hash, proposer).holder;
             holder.node == proposer.node && holder.id <= proposer.id
         })
     }
 
     /// Records that a write with this context is being stored. Returns the hashes of its claimed keys.
     pub fn begin_write(&mut self, context: &Context) -> Vec<u64> {
-        let key_hashes = context.idempotency_keys().map(|(key, _)| key.epoch.0);
-        let mut mark = |key_hash: &u64| {
-            self.by_key_hash.get_mut(key_hash).map(|claim| claim.is_storing = true).is_some()
-        };
-        key_hashes.filter(&mut mark).collect()
+        let mut key_hashes = Vec::new();
+        for key_hash in context.idempotency_keys().map(|(key, _)| key.epoch.0) {
+            let Some(entry) = self.by_key_hash.get_mut(&key_hash) else { continue };
+            let was_first =
+                matches!(entry.claim, Claim::First | Claim::Storing { was_first: true });
+            entry.claim = Claim::Storing { was_first };
+            key_hashes.push(key_hash);
+        }
+        key_hashes
     }
 
-    /// Drops the claims of a stored write, whose keys the store retains from now on. The claim of a
-    /// takeover remains, to reject the proposal of the first attempt.
+    /// Drops the first claims of a stored write, whose keys the store retains from now on.
     pub fn end_write(&mut self, key_hashes: &[u64], is_stored: bool) {
         for key_hash in key_hashes {
-            let Some(claim) = self.by_key_hash.get_mut(key_hash) else { continue };
-            claim.is_storing = false;
-            claim.is_in_doubt &= !is_stored;
-            if is_stored && !claim.claimant.takes_over {
-                self.key_hash_by_sequence.remove(&claim.sequence);
-                self.by_key_hash.remove(key_hash);
+            let Some(entry) = self.by_key_hash.get_mut(key_hash) else { continue };
+            match entry.claim {
+                Claim::First | Claim::Storing { was_first: true } if is_stored => {
+                    self.key_hash_by_sequence.remove(&entry.sequence);
+                    self.by_key_hash.remove(key_hash);
+                }
+                Claim::InDoubt if !is_stored => {}
+                _ => entry.claim = Claim::TakenOver,
             }
         }
     }
@@ -146,16 +177,16 @@ impl KeyClaims {
     /// Records that this node has proposed keys, and has not stored them.
     pub(super) fn mark_in_doubt(&mut self, key_hashes: &[u64]) {
         for key_hash in key_hashes {
-            if let Some(claim) = self.by_key_hash.get_mut(key_hash) {
-                (claim.is_storing, claim.is_in_doubt) = (false, true);
+            if let Some(entry) = self.by_key_hash.get_mut(key_hash) {
+                entry.claim = Claim::InDoubt;
             }
         }
     }
 
-    /// Returns whether one of the keys is [in doubt](Self::mark_in_doubt).
+    /// Returns whether one of the keys is [in doubt](Claim::InDoubt).
     pub(super) fn is_in_doubt(&self, keys: &[IdempotencyRecord]) -> bool {
-        let mut claims = keys.iter().filter_map(|key| self.by_key_hash.get(&key.key_hash()));
-        claims.any(|claim| claim.is_in_doubt)
+        let mut entries = keys.iter().filter_map(|key| self.by_key_hash.get(&key.key_hash()));
+        entries.any(|entry| entry.claim == Claim::InDoubt)
     }
 }
 
@@ -172,8 +203,8 @@ mod tests {
     }
 
     /// Returns a claimant whose message ids equal the time.
-    fn at(node: NodeId, at_ms: u64, takes_over: bool) -> Claimant {
-        Claimant { node, id: MessageId(at_ms), at_ms, takes_over }
+    fn at(node: NodeId, at_ms: u64) -> Claimant {
+        Claimant { node, id: MessageId(at_ms), at_ms }
     }
 
     fn begin_write(claims: &mut KeyClaims, hash: u64) -> Vec<u64> {
@@ -185,34 +216,30 @@ mod tests {
     #[test]
     fn key_is_contested_until_its_write_is_stored() {
         let mut claims = KeyClaims::default();
-        assert!(claims.claim(at(A, 0, false), &[key(1)], LEASE_MS).is_empty());
-        assert!(claims.claim(at(A, 1, false), &[key(1)], LEASE_MS).is_empty());
-        assert_eq!(claims.claim(at(B, 2, true), &[key(1), key(2)], LEASE_MS), [1]);
-        assert_eq!(
-            claims.claim(at(A, 20, false), &[key(1)], LEASE_MS),
-            [1],
-            "A may have restarted"
-        );
+        assert!(claims.claim(at(A, 0), &[key(1)], LEASE_MS).is_empty());
+        assert!(claims.claim(at(A, 1), &[key(1)], LEASE_MS).is_empty());
+        assert_eq!(claims.take_over(at(B, 2), &[key(1), key(2)], LEASE_MS), [1]);
+        assert_eq!(claims.claim(at(A, 20), &[key(1)], LEASE_MS), [1], "A may have restarted");
 
-        assert!(claims.accept(at(A, 21, false), &[1]));
+        assert!(claims.accept(at(A, 21), &[1]));
         let storing = begin_write(&mut claims, 1);
-        assert_eq!(claims.claim(at(B, 50, true), &[key(1)], LEASE_MS), [1]);
+        assert_eq!(claims.take_over(at(B, 50), &[key(1)], LEASE_MS), [1]);
         claims.end_write(&storing, true);
         assert_eq!(claims.key_hash_by_sequence.len(), 1);
-        assert!(claims.claim(at(B, 51, false), &[key(1)], LEASE_MS).is_empty());
+        assert!(claims.claim(at(B, 51), &[key(1)], LEASE_MS).is_empty());
     }
 
     #[test]
     fn takeover_rejects_earlier_proposals_even_after_its_own_write() {
         for successor in [A, B] {
             let mut claims = KeyClaims::default();
-            claims.claim(at(A, 0, false), &[key(1)], LEASE_MS);
-            assert!(claims.claim(at(successor, 20, true), &[key(1)], LEASE_MS).is_empty());
-            assert!(!claims.accept(at(A, 1, false), &[1]));
-            assert!(claims.accept(at(successor, 21, false), &[1]));
+            claims.claim(at(A, 0), &[key(1)], LEASE_MS);
+            assert!(claims.take_over(at(successor, 20), &[key(1)], LEASE_MS).is_empty());
+            assert!(!claims.accept(at(A, 1), &[1]));
+            assert!(claims.accept(at(successor, 21), &[1]));
             let storing = begin_write(&mut claims, 1);
             claims.end_write(&storing, true);
-            assert!(!claims.accept(at(A, 1, false), &[2, 1]));
+            assert!(!claims.accept(at(A, 1), &[2, 1]));
         }
     }
 
@@ -220,9 +247,9 @@ mod tests {
     fn oldest_claim_is_dropped_at_the_limit() {
         let mut claims = KeyClaims::default();
         let oldest = MAX_CLAIMS as u64;
-        claims.claim(at(A, 0, false), &Vec::from_iter((0..=oldest).rev().map(key)), LEASE_MS);
+        claims.claim(at(A, 0), &Vec::from_iter((0..=oldest).rev().map(key)), LEASE_MS);
         let keys = [key(oldest - 1), key(oldest)];
-        assert_eq!(claims.claim(at(B, 0, false), &keys, LEASE_MS), [oldest - 1]);
+        assert_eq!(claims.claim(at(B, 0), &keys, LEASE_MS), [oldest - 1]);
         assert_eq!(claims.by_key_hash.len(), MAX_CLAIMS);
     }
 }

@@ -1,6 +1,6 @@
 //! Ends an item's actor if other replicas may have a dot that the local row does not record.
 //!
-//! A [proposal](super::group_commit::propose) sends a dot before it is stored here. If the local
+//! A [proposal](super::attempt) sends a dot before it is stored here. If the local
 //! commit never follows, the row's write counter would mint that dot again. A row resumes its counter
 //! only in the incarnation that stored it, so the item gets an incarnation of its own. A crash needs
 //! no such record, because each process starts a new incarnation.

@@ -13,17 +13,18 @@
 
 mod apply;
 mod merge;
-pub(super) mod propose;
+mod propose;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 
 use kinfold_causality::dot::Dot;
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use kinfold_causality::siblings::SiblingSet;
 
-use self::propose::{Proposal, Takeover};
+use self::propose::Proposal;
 use super::Event;
+use super::attempt::Attempt;
 use super::claims::KeyClaims;
 use super::envelope::{Envelope, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::Acquisition;
@@ -73,11 +74,10 @@ impl GroupContext<'_, '_> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
     /// Puts and deletes, with the wall clock before the read began.
-    Merge { started_at_us: u64 },
-    /// Operations that are stored locally first.
+    Merge {
+        started_at_us: u64,
+    },
     Operations,
-    /// Operations whose keys the read claims, and that are [proposed](propose).
-    Proposal,
 }
 
 /// The row that a group is building.
@@ -92,13 +92,21 @@ struct Draft {
     applied_keys: Vec<(IdempotencyRecord, u64)>,
 }
 
+impl Draft {
+    /// Returns the hashes of the keys that the row adds.
+    fn key_hashes(&self) -> Vec<u64> {
+        self.applied_keys.iter().map(|(key, _)| key.key_hash()).collect()
+    }
+}
+
 enum Stage {
     /// An optional read ends when it fails, or would otherwise be hedged.
     Reading {
         read: Box<ReplicaRead>,
         is_optional: bool,
     },
-    TakingOver(Box<Takeover>),
+    /// The group has read this state, and its attempt is taking over contested keys.
+    TakingOver(SiblingSet),
     /// The group has read this state. It waits for its lock, or for the item's plain writes.
     Queued(SiblingSet),
     /// The store is reading the row with which this state will be joined.
@@ -112,8 +120,7 @@ enum Stage {
     Applying(Box<Draft>, Box<RunningOperation>),
     /// A check of that operation's result is running.
     Validating(Box<Draft>, Box<PlannedOperation>, Box<WriteChecks>),
-    /// No other replica has accepted the row yet. The mutation stores it locally.
-    Proposing(Box<Draft>, Box<Plan>, Box<Mutation>),
+    Proposing(Box<Proposal>),
     Storing(Box<Draft>, Box<Plan>),
     Replicating(Box<Replication>),
     Ended,
@@ -130,13 +137,10 @@ pub(super) struct Group {
     planned: Vec<PendingRequestId>,
     /// The idempotency keys of all members.
     keys: Vec<IdempotencyRecord>,
-    /// Hashes of those that another attempt has [claimed](super::claims).
-    contested_keys: BTreeSet<u64>,
+    /// Decides whether the group may store its row. Without one, it stores the row locally first.
+    attempt: Option<Attempt>,
     /// The local row as the quorum read has found it.
     local_row: Option<Row>,
-    proposal: Proposal,
-    /// Whether other replicas may have the row before the local store does.
-    has_proposed: bool,
     /// Whether the group started with several members.
     is_contended: bool,
     /// Whether its first member is an operation that has conflicted too often.
@@ -165,9 +169,8 @@ impl Group {
             keys.extend(member.change().idempotency);
         }
         let first = cx.requests.expect_write(members[0]);
-        let work = if first.is_proposed(cx.io) {
-            Work::Proposal
-        } else if first.change().operation.is_operation() {
+        let is_proposed = first.is_proposed(cx.io);
+        let work = if first.change().operation.is_operation() {
             Work::Operations
         } else {
             Work::Merge { started_at_us: cx.io.now.wall_us }
@@ -181,16 +184,14 @@ impl Group {
             waiting: members.into(),
             planned: Vec::new(),
             keys,
-            contested_keys: BTreeSet::new(),
+            attempt: None,
             local_row: None,
-            proposal: Proposal::default(),
-            has_proposed: false,
             has_abandoned_read: false,
             has_responded: false,
             payload_bytes: 0,
         });
-        if work == Work::Proposal {
-            group.contested_keys.extend(group.claim_locally(cx, &group.keys, false));
+        if is_proposed {
+            group.start_attempt(cx);
         }
         group.stage = match work {
             Work::Merge { .. } => group.read_for_merge(cx),
@@ -229,13 +230,11 @@ impl Group {
     pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
         self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
             (stage, Event::ReplicaRead { from, response, contested_keys }) => {
-                if matches!(stage, Stage::Reading { .. } | Stage::TakingOver(_)) {
-                    self.contested_keys.extend(contested_keys);
+                if let Some(attempt) = &mut self.attempt {
+                    attempt.on_contested(contested_keys);
                 }
                 match stage {
-                    Stage::TakingOver(takeover) => {
-                        self.on_takeover_response(cx, takeover, from, response)
-                    }
+                    Stage::TakingOver(set) => self.on_handover(cx, set, (from, response)),
                     stage => self.step_read(cx, stage, ReadInput::Peer(from, response)),
                 }
             }
@@ -296,7 +295,7 @@ impl Group {
         cx.requests.shared.locks.start_read(cx.io, &self.envelope);
         let lookup = Lookup {
             keys: self.keys.clone(),
-            claims_keys: self.work == Work::Proposal,
+            claims_keys: self.attempt.is_some(),
             // The replicas of a contended item differ, so a hash would only add a round trip.
             needs_full_states: self.is_contended,
             ..Lookup::default()
@@ -332,7 +331,7 @@ impl Group {
     ) -> Stage {
         match result {
             None => Stage::Reading { read, is_optional },
-            Some(Ok((set, _))) => self.take_over(cx, set),
+            Some(Ok((set, _))) => self.on_quorum_state(cx, set),
             Some(Err(_)) if is_optional && !self.envelope.is_past_deadline(cx.io) => {
                 self.abandon_read(cx)
             }
@@ -452,11 +451,7 @@ impl Group {
                 cx.requests.writes.get_mut(id).map_or(0, |member| member.on_submitted());
         }
         let mutation = self.mutation(cx.io, &mut draft);
-        if self.work == Work::Proposal {
-            self.propose(cx, draft, Box::new(plan), mutation)
-        } else {
-            self.store(cx, draft, Box::new(plan), mutation)
-        }
+        self.propose(cx, draft, Box::new(plan), mutation)
     }
 
     fn store(
@@ -480,7 +475,7 @@ impl Group {
         if !self.is_contended
             && !self.is_starving
             && !self.has_abandoned_read
-            && self.work != Work::Proposal
+            && self.attempt.is_none()
         {
             return Mutation::Replace { expected: base_row.set.hash(), row: draft.row.clone() };
         }
@@ -498,11 +493,16 @@ impl Group {
     fn replicate(&mut self, cx: &mut GroupContext<'_, '_>, draft: Draft, plan: Plan) -> Stage {
         let key = &self.envelope.target.key;
         cx.retries.has_store_failed = false;
-        cx.retries.key_claims.end_write(&self.proposal.key_hashes, true);
+        if let Some(attempt) = &mut self.attempt {
+            attempt.on_stored(&mut cx.retries.key_claims);
+        }
         cx.requests.shared.locks.release_if_held(cx.io, key, self.envelope.id);
         let (replication, result) =
             plan.replicate(cx.io, &mut self.envelope, draft.row.set, |quorum| {
-                self.proposal.start_replication(quorum)
+                match &mut self.attempt {
+                    Some(attempt) => attempt.start_replication(quorum),
+                    None => quorum.on_stored(),
+                }
             });
         self.on_write_result(cx, Box::new(replication), result)
     }
@@ -547,7 +547,10 @@ impl Group {
                 cx.io.counters.hedged += 1;
                 match stage {
                     Stage::Reading { is_optional: true, .. } => self.abandon_read(cx),
-                    Stage::TakingOver(takeover) => self.finish_takeover(cx, *takeover),
+                    Stage::TakingOver(set) => {
+                        let step = self.expect_attempt().on_timeout(&cx.retries.key_claims);
+                        self.step_takeover(cx, set, step)
+                    }
                     Stage::Replicating(replication) => {
                         self.step_replication(cx, replication, QuorumWrite::on_hedge)
                     }

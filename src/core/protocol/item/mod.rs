@@ -13,6 +13,7 @@
 //! hint. Anti-entropy spreads a proposal that only other replicas have stored. No item data is
 //! cached between requests.
 
+mod attempt;
 mod change;
 pub(crate) mod claims;
 mod contention;
@@ -43,6 +44,7 @@ use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::Table;
 
+pub(crate) use self::attempt::Verdict;
 use self::change::Change;
 use self::claims::KeyClaims;
 use self::deferred::DeferredRequest;
@@ -50,7 +52,6 @@ pub(crate) use self::delayed_reads::DelayedRead;
 use self::delayed_reads::DelayedReads;
 pub(crate) use self::envelope::PendingRequestId;
 use self::envelope::{Envelope, Kind, Origin};
-pub(crate) use self::group_commit::propose::Verdict;
 use self::group_commit::{Group, GroupContext, RetryState};
 use self::read::Read;
 pub(crate) use self::replication::WriteOutcome;

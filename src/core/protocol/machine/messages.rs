@@ -29,15 +29,22 @@ impl Machine {
         match message {
             Message::Read { id, partition, key, hash_only, idempotency } => {
                 let (item, keys) = ((partition, key), idempotency.as_slice());
-                self.on_read((from, id), None, item, keys, (hash_only, None));
+                self.on_read((from, id), Vec::new(), item, keys, (hash_only, None));
             }
             Message::GroupRead { id, partition, key, hash_only, keys, claims_keys, known } => {
-                let claimant = claims_keys.then(|| self.claimant(from, id, false));
-                self.on_read((from, id), claimant, (partition, key), &keys, (hash_only, known));
+                let mut contested = Vec::new();
+                if claims_keys {
+                    let lease_ms = lease_ms(&self.cluster, key.table(), partition);
+                    let claimant = self.claimant(from, id);
+                    contested = self.coordinator.key_claims().claim(claimant, &keys, lease_ms);
+                }
+                self.on_read((from, id), contested, (partition, key), &keys, (hash_only, known));
             }
             Message::TakeOver { id, partition, key, keys } => {
-                let claimant = Some(self.claimant(from, id, true));
-                self.on_read((from, id), claimant, (partition, key), &keys, (false, None));
+                let lease_ms = lease_ms(&self.cluster, key.table(), partition);
+                let claimant = self.claimant(from, id);
+                let contested = self.coordinator.key_claims().take_over(claimant, &keys, lease_ms);
+                self.on_read((from, id), contested, (partition, key), &keys, (false, None));
             }
             Message::ReadAfterOperations { id, partition, key, hash_only } => {
                 let (contested_keys, known) = (Vec::new(), None);
@@ -63,7 +70,7 @@ impl Machine {
             }
             Message::Propose { id, partition, key, set, key_hashes } => {
                 self.node_state.budget.on_request();
-                let proposer = self.claimant(from, id, false);
+                let proposer = self.claimant(from, id);
                 let claims = self.coordinator.key_claims();
                 if claims.accept(proposer, &key_hashes)
                     || is_planted(PlantedBug::ProposalIgnoresClaims)
@@ -179,15 +186,15 @@ impl Machine {
         }
     }
 
-    fn claimant(&self, node: NodeId, id: MessageId, takes_over: bool) -> Claimant {
-        Claimant { node, id, at_ms: self.node_state.now.monotonic_ms, takes_over }
+    fn claimant(&self, node: NodeId, id: MessageId) -> Claimant {
+        Claimant { node, id, at_ms: self.node_state.now.monotonic_ms }
     }
 
-    /// Reads a row with the state of these idempotency keys, after `claimant` has claimed them.
+    /// Reads a row with the state of these idempotency keys.
     fn on_read(
         &mut self,
         (from, id): (NodeId, MessageId),
-        claimant: Option<Claimant>,
+        contested_keys: Vec<u64>,
         (partition, key): (Partition, ItemKey),
         keys: &[IdempotencyRecord],
         (hash_only, known): (bool, Option<Box<Context>>),
@@ -195,10 +202,6 @@ impl Machine {
         // Count a replica read as client load. Unlike a replica write, a read never comes from a
         // backup restore.
         self.node_state.budget.on_client_request();
-        let contested_keys = claimant.map_or_else(Vec::new, |claimant| {
-            let lease_ms = lease_ms(&self.cluster, key.table(), partition);
-            self.coordinator.key_claims().claim(claimant, keys, lease_ms)
-        });
         let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys, known };
         io!(self).store(job, StoreRequest::read(partition, key, keys, hash_only));
     }

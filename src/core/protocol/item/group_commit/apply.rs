@@ -46,7 +46,9 @@ impl Group {
         }
         self.waiting.retain(|id| {
             let key = cx.requests.writes.get(id).and_then(|member| member.change().idempotency);
-            let is_contested = key.is_some_and(|key| self.contested_keys.contains(&key.key_hash()));
+            let is_contested = key
+                .zip(self.attempt.as_ref())
+                .is_some_and(|(key, attempt)| attempt.is_contested(key));
             if is_contested {
                 cx.dismiss(*id, |write, io, _| write.back_off(io));
             }

@@ -1,83 +1,23 @@
-//! Stores keyed operations on another replica first, so that each takes effect exactly once.
-//!
-//! If the coordinator stored them first and then failed, a retry could not find them, and both
-//! attempts would count after its return. It therefore *proposes* the row to the other primaries,
-//! which store it unless another attempt has [claimed](crate::item::claims) one of its keys. The
-//! first to accept decides, and the group then commits and replicates as usual.
-//!
-//! Guarantees: through one fault, a retry either finds an earlier attempt or prevents it, whatever
-//! the module. A node that has accepted a proposal is not sent the row again.
-
-use std::mem;
+//! Executes the steps of a group's [`Attempt`], which decides whether the group may store its row.
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
 use crate::io::{Io, PendingRpc};
-use crate::item::claims::{Claimant, lease_ms};
-use crate::item::envelope::{Target, WRITE_HEDGE_MS};
+use crate::item::attempt::{Attempt, LocalReplica, Step, Verdict};
+use crate::item::claims::{Claimant, KeyClaims, lease_ms};
+use crate::item::envelope::{Envelope, Target, WRITE_HEDGE_MS};
 use crate::item::replication::Plan;
-use crate::message::{Message, MessageId, ReadResponse, Rejection};
-use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::put::{PutAction, QuorumWrite};
+use crate::message::{Message, MessageId, ReadResponse};
 use crate::replica::Mutation;
 
-/// A replica's response to a proposal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
-    Stored,
-    /// The replica has accepted the keys, but its store has failed.
-    AcceptedOnly,
-    /// The replica has rejected the keys, or has not responded and may have stored them.
-    Unknown,
-}
-
-impl From<Result<(), Rejection>> for Verdict {
-    fn from(response: Result<(), Rejection>) -> Self {
-        match response {
-            Ok(()) => Verdict::Stored,
-            Err(Rejection::Storage(_) | Rejection::Overloaded) => Verdict::AcceptedOnly,
-            Err(_) => Verdict::Unknown,
-        }
-    }
-}
-
-/// The replicas to which a group has proposed its row.
-#[derive(Default)]
+/// A row that no other replica has accepted yet.
 pub(super) struct Proposal {
-    /// The hashes of the row's keys that are claimed on this node.
-    pub key_hashes: Vec<u64>,
-    pending: Vec<NodeId>,
-    stored: Vec<NodeId>,
-}
-
-impl Proposal {
-    /// Starts the quorum write, in which each response to the proposal replaces that to a write.
-    pub fn start_replication(&mut self, quorum: &mut QuorumWrite) -> Vec<PutAction> {
-        let (mut actions, pending) = (Vec::new(), mem::take(&mut self.pending));
-        for action in quorum.on_stored() {
-            match action {
-                PutAction::Store { node, hint_for: None } if self.stored.contains(&node) => {
-                    actions.extend(quorum.on_ack(node));
-                }
-                PutAction::Store { node, hint_for: None } if pending.contains(&node) => {
-                    self.pending.push(node);
-                }
-                action => actions.push(action),
-            }
-        }
-        actions
-    }
-}
-
-/// The primaries that have yet to hand over a group's keys, and what the group has read.
-pub(super) struct Takeover {
-    pending: Vec<NodeId>,
-    has_failure: bool,
-    keys: Vec<IdempotencyRecord>,
-    set: SiblingSet,
+    draft: Box<Draft>,
+    plan: Box<Plan>,
+    /// Stores the row locally.
+    mutation: Mutation,
 }
 
 /// Returns the item's other primaries and its fallbacks.
@@ -102,84 +42,81 @@ fn acceptors(io: &Io<'_>, target: &Target) -> Vec<NodeId> {
     primaries
 }
 
+/// Returns the nodes that may have accepted another attempt.
+fn holders(io: &Io<'_>, target: &Target) -> Vec<NodeId> {
+    let [mut nodes, _] = peers(io, target);
+    nodes.extend(acceptors(io, target));
+    nodes.sort_unstable();
+    nodes.dedup();
+    nodes
+}
+
+fn local_replica<'a>(io: &Io<'_>, group: &Envelope, claims: &'a mut KeyClaims) -> LocalReplica<'a> {
+    let claimant =
+        Claimant { node: io.me, id: MessageId(group.id.number), at_ms: io.now.monotonic_ms };
+    let lease_ms = lease_ms(io.cluster, group.target.table.id, group.target.partition);
+    LocalReplica { claims, claimant, lease_ms }
+}
+
 impl Group {
-    fn claimant(&self, io: &Io<'_>, takes_over: bool) -> Claimant {
-        let id = MessageId(self.envelope.id.number);
-        Claimant { node: io.me, id, at_ms: io.now.monotonic_ms, takes_over }
+    pub(super) fn start_attempt(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let local = local_replica(cx.io, &self.envelope, &mut cx.retries.key_claims);
+        self.attempt = Some(Attempt::start(local, &self.keys));
     }
 
-    /// Claims keys on this node, and returns the hashes of the contested ones.
-    pub(super) fn claim_locally(
-        &self,
-        cx: &mut GroupContext<'_, '_>,
-        keys: &[IdempotencyRecord],
-        takes_over: bool,
-    ) -> Vec<u64> {
-        let Target { ref table, partition, .. } = self.envelope.target;
-        let claimant = self.claimant(cx.io, takes_over);
-        cx.retries.key_claims.claim(claimant, keys, lease_ms(cx.io.cluster, table.id, partition))
-    }
-
-    /// Takes over the contested keys that the quorum read has not found in `set`. Asks every primary,
-    /// because any of them may have accepted another attempt.
-    pub(super) fn take_over(&mut self, cx: &mut GroupContext<'_, '_>, set: SiblingSet) -> Stage {
-        let contested =
-            self.keys.iter().filter(|key| self.contested_keys.contains(&key.key_hash()));
-        let keys = Vec::from_iter(contested.filter(|key| !key.is_key_in(set.context())).copied());
-        if keys.is_empty() || is_planted(PlantedBug::ContestedKeyApplied) {
-            self.contested_keys.clear();
-            return self.lock_and_load_row(cx, set);
-        }
-        self.envelope.cancel_rpcs(cx.io);
-        self.contested_keys = self.claim_locally(cx, &keys, true).into_iter().collect();
-        let target = self.envelope.target.clone();
-        let [mut pending, _] = peers(cx.io, &target);
-        pending.extend(acceptors(cx.io, &target));
-        pending.sort_unstable();
-        pending.dedup();
-        for &node in &pending {
-            let (partition, key, keys) = (target.partition, target.key.clone(), keys.clone());
-            let message = |id| Message::TakeOver { id, partition, key, keys };
-            self.envelope.send_rpc(cx.io, node, PendingRpc::Read, message);
-        }
-        self.envelope.set_timer(cx.io.now.monotonic_ms + WRITE_HEDGE_MS);
-        Stage::TakingOver(Box::new(Takeover { pending, has_failure: false, keys, set }))
-    }
-
-    pub(super) fn on_takeover_response(
+    /// Continues with `set`, the result of the quorum read.
+    pub(super) fn on_quorum_state(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
-        mut takeover: Box<Takeover>,
-        from: NodeId,
-        response: Option<ReadResponse>,
+        set: SiblingSet,
     ) -> Stage {
-        takeover.pending.retain(|node| *node != from);
-        match response {
-            Some(ReadResponse::State(set)) => _ = takeover.set.sync(&set),
-            _ => takeover.has_failure = true,
-        }
-        if takeover.pending.is_empty() {
-            self.finish_takeover(cx, *takeover)
-        } else {
-            Stage::TakingOver(takeover)
-        }
+        let local = local_replica(cx.io, &self.envelope, &mut cx.retries.key_claims);
+        let new_keys = self.keys.iter().copied().filter(|key| !key.is_key_in(set.context()));
+        let step = self.attempt.as_mut().map_or(Step::Plan, |attempt| {
+            attempt.on_read(local, new_keys, || holders(cx.io, &self.envelope.target))
+        });
+        self.step_takeover(cx, set, step)
     }
 
-    /// Continues without the primaries that have not responded, one of which is normally the failed
-    /// coordinator. If that was this node, each of them may have its proposal.
-    pub(super) fn finish_takeover(
+    pub(super) fn on_handover(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
-        takeover: Takeover,
+        mut set: SiblingSet,
+        (from, response): (NodeId, Option<ReadResponse>),
     ) -> Stage {
-        let is_complete = takeover.pending.is_empty() && !takeover.has_failure;
-        if !is_complete && cx.retries.key_claims.is_in_doubt(&takeover.keys) {
-            self.contested_keys.extend(takeover.keys.iter().map(|key| key.key_hash()));
+        let has_state = matches!(response, Some(ReadResponse::State(_)));
+        if let Some(ReadResponse::State(state)) = response {
+            set.sync(&state);
         }
-        self.lock_and_load_row(cx, takeover.set)
+        let step = self.expect_attempt().on_handover(&cx.retries.key_claims, from, has_state);
+        self.step_takeover(cx, set, step)
     }
 
-    /// Sends the draft's row to the other replicas. `mutation` stores it here.
+    pub(super) fn step_takeover(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        set: SiblingSet,
+        step: Step,
+    ) -> Stage {
+        match step {
+            Step::Wait => {}
+            Step::TakeOver(nodes, keys) => {
+                self.envelope.cancel_rpcs(cx.io);
+                for node in nodes {
+                    let Target { partition, ref key, .. } = self.envelope.target;
+                    let (key, keys) = (key.clone(), keys.clone());
+                    let message = |id| Message::TakeOver { id, partition, key, keys };
+                    self.envelope.send_rpc(cx.io, node, PendingRpc::Read, message);
+                }
+                self.envelope.set_timer(cx.io.now.monotonic_ms + WRITE_HEDGE_MS);
+            }
+            Step::Plan => return self.lock_and_load_row(cx, set),
+            step => unreachable!("{step:?} needs a row"),
+        }
+        Stage::TakingOver(set)
+    }
+
+    /// Stores the draft's row with `mutation`, once the group's attempt allows it.
     pub(super) fn propose(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
@@ -187,28 +124,47 @@ impl Group {
         plan: Box<Plan>,
         mutation: Mutation,
     ) -> Stage {
-        let key_hashes = Vec::from_iter(draft.applied_keys.iter().map(|(key, _)| key.key_hash()));
-        let claims = &mut cx.retries.key_claims;
-        if !claims.accept(self.claimant(cx.io, false), &key_hashes) {
-            return self.dismiss_all(cx, |write, io, _| write.back_off(io));
-        }
-        self.proposal.key_hashes = claims.begin_write(draft.row.set.context());
+        let Some(attempt) = &mut self.attempt else { return self.store(cx, draft, plan, mutation) };
         // While the local store fails, each proposal would add an actor to its item.
-        if !cx.retries.has_store_failed {
-            self.proposal.pending = acceptors(cx.io, &self.envelope.target);
+        let acceptors = if cx.retries.has_store_failed {
+            Vec::new()
+        } else {
+            acceptors(cx.io, &self.envelope.target)
+        };
+        let local = local_replica(cx.io, &self.envelope, &mut cx.retries.key_claims);
+        let step =
+            attempt.propose(local, (draft.row.set.context(), &draft.key_hashes()), acceptors);
+        self.step_proposal(cx, Box::new(Proposal { draft, plan, mutation }), step)
+    }
+
+    pub(super) fn step_proposal(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        proposal: Box<Proposal>,
+        step: Step,
+    ) -> Stage {
+        match step {
+            Step::Wait => {}
+            Step::Propose(nodes) => {
+                for node in nodes {
+                    let Target { partition, ref key, .. } = self.envelope.target;
+                    let (key, key_hashes) = (key.clone(), proposal.draft.key_hashes());
+                    let set = Box::new(proposal.draft.row.set.clone());
+                    let message = |id| Message::Propose { id, partition, key, set, key_hashes };
+                    self.envelope.send_rpc(cx.io, node, PendingRpc::Proposal, message);
+                }
+            }
+            Step::Store => {
+                let Proposal { draft, plan, mutation } = *proposal;
+                return self.store(cx, draft, plan, mutation);
+            }
+            Step::BackOff => {
+                self.abandon_commit(cx);
+                return self.dismiss_all(cx, |write, io, _| write.back_off(io));
+            }
+            step => unreachable!("{step:?} precedes the row"),
         }
-        if self.proposal.pending.is_empty() {
-            return self.store(cx, draft, plan, mutation);
-        }
-        for &node in &self.proposal.pending {
-            let (partition, key) =
-                (self.envelope.target.partition, self.envelope.target.key.clone());
-            let (set, key_hashes) = (Box::new(draft.row.set.clone()), key_hashes.clone());
-            let message = |id| Message::Propose { id, partition, key, set, key_hashes };
-            self.envelope.send_rpc(cx.io, node, PendingRpc::Proposal, message);
-        }
-        self.has_proposed = true;
-        Stage::Proposing(draft, plan, Box::new(mutation))
+        Stage::Proposing(proposal)
     }
 
     pub(super) fn on_verdict(
@@ -218,33 +174,29 @@ impl Group {
         from: NodeId,
         verdict: Verdict,
     ) -> Stage {
-        let was_pending = self.proposal.pending.contains(&from);
-        self.proposal.pending.retain(|node| *node != from);
-        self.proposal.stored.extend((verdict == Verdict::Stored).then_some(from));
-        match stage {
-            Stage::Proposing(draft, plan, mutation) if verdict != Verdict::Unknown => {
-                self.store(cx, draft, plan, *mutation)
-            }
-            Stage::Proposing(..) if self.proposal.pending.is_empty() => {
-                self.abandon_commit(cx);
-                self.dismiss_all(cx, |write, io, _| write.back_off(io))
-            }
-            Stage::Replicating(replication) if was_pending => {
-                self.step_replication(cx, replication, |quorum| match verdict {
-                    Verdict::Stored => quorum.on_ack(from),
-                    _ => vec![PutAction::Store { node: from, hint_for: None }],
-                })
-            }
-            stage => stage,
+        let attempt = self.attempt.as_mut().expect("only an attempt proposes");
+        if let Stage::Replicating(mut replication) = stage {
+            let result = replication.step(cx.io, &mut self.envelope, |quorum| {
+                attempt.on_late_verdict(quorum, from, verdict)
+            });
+            return self.on_write_result(cx, replication, result);
         }
+        match (attempt.on_verdict(from, verdict), stage) {
+            (step, Stage::Proposing(proposal)) => self.step_proposal(cx, proposal, step),
+            (_, stage) => stage,
+        }
+    }
+
+    pub(super) fn expect_attempt(&mut self) -> &mut Attempt {
+        self.attempt.as_mut().expect("only an attempt takes over or proposes")
     }
 
     /// Records that the local store lacks the group's row, which other replicas may have.
     pub(super) fn abandon_commit(&mut self, cx: &mut GroupContext<'_, '_>) {
-        if !self.has_proposed {
-            return cx.retries.key_claims.end_write(&self.proposal.key_hashes, false);
+        let claims = &mut cx.retries.key_claims;
+        if !self.attempt.as_mut().is_some_and(|attempt| attempt.abandon(claims)) {
+            return;
         }
-        cx.retries.key_claims.mark_in_doubt(&self.proposal.key_hashes);
         cx.requests.shared.ended_actors.end(&self.envelope.target.key);
         for member in &self.planned {
             if let Some(member) = cx.requests.writes.get_mut(member) {

@@ -45,7 +45,7 @@ impl Write {
         self.operation().is_some_and(|operation| operation.is_deduplicated_by_module(io))
     }
 
-    /// Returns whether this is an operation that is [proposed](crate::item::group_commit::propose)
+    /// Returns whether this is an operation that is [proposed](crate::item::attempt)
     /// before it is stored. That needs a key, and quorums that include another replica.
     pub fn is_proposed(&self, io: &Io<'_>) -> bool {
         let target = &self.envelope.target;

@@ -1,0 +1,255 @@
+//! The state machine of one attempt to store keyed writes. Of a write's attempts, at most one is stored.
+//!
+//! If a coordinator stored a write first and then failed, a retry could not find it, and both attempts
+//! would count after its return. An attempt therefore has these phases:
+//!
+//! 1. Its quorum read [claims](super::claims) the idempotency keys on each replica. Two majorities
+//!    intersect, so a second attempt finds either the first one's key or its claim.
+//! 2. A claim makes the key *contested*. The attempt must then *take it over* on every primary, or wait.
+//! 3. It *proposes* the new row to the other primaries, which store it unless another attempt has
+//!    claimed one of its keys. The first to accept decides, and the coordinator then stores it too.
+//!
+//! The machine does no I/O. Each transition returns the [`Step`] that its owner must take.
+//!
+//! Guarantees: if `r` is a majority of `n` and `w` is above 1, then through any one fault, a retry
+//! either finds an earlier attempt or prevents it. `attempt/tests.rs` checks every schedule.
+
+use std::collections::BTreeSet;
+use std::mem;
+
+use kinfold_causality::context::Context;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyRecord;
+
+use super::claims::{Claimant, KeyClaims};
+use crate::message::Rejection;
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::put::{PutAction, QuorumWrite};
+
+/// A replica's response to a proposal.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+pub(crate) enum Verdict {
+    Stored,
+    /// The replica has accepted the keys, but its store has failed.
+    AcceptedOnly,
+    /// The replica has rejected the keys, or has not responded and may have stored them.
+    Unknown,
+}
+
+impl From<Result<(), Rejection>> for Verdict {
+    fn from(response: Result<(), Rejection>) -> Self {
+        match response {
+            Ok(()) => Verdict::Stored,
+            Err(Rejection::Storage(_) | Rejection::Overloaded) => Verdict::AcceptedOnly,
+            Err(_) => Verdict::Unknown,
+        }
+    }
+}
+
+/// What the owner of an attempt must do next.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Step {
+    Wait,
+    /// Ask these nodes to hand over these keys, and for their state.
+    TakeOver(Vec<NodeId>, Vec<IdempotencyRecord>),
+    /// Build the row, without the writes that are [contested](Attempt::is_contested).
+    Plan,
+    /// Send the row to these nodes.
+    Propose(Vec<NodeId>),
+    /// Store the row locally.
+    Store,
+    /// [Abandon](Attempt::abandon) the attempt, and start another after the lease.
+    BackOff,
+}
+
+/// The coordinator's own replica.
+pub(super) struct LocalReplica<'a> {
+    pub claims: &'a mut KeyClaims,
+    pub claimant: Claimant,
+    pub lease_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum Phase {
+    Reading,
+    TakingOver {
+        keys: Vec<IdempotencyRecord>,
+        has_failure: bool,
+    },
+    Planning,
+    Proposing,
+    /// A replica has accepted the row, or there was none to ask.
+    Decided,
+}
+
+/// One coordinator's attempt to store the writes with some idempotency keys.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Attempt {
+    phase: Phase,
+    /// The hashes of the keys that another attempt may have claimed.
+    contested: BTreeSet<u64>,
+    /// The hashes of the row's keys that are claimed on this node.
+    storing: Vec<u64>,
+    /// The nodes that have yet to respond to the takeover or the proposal.
+    pending: Vec<NodeId>,
+    /// The nodes that have stored the proposal.
+    stored: Vec<NodeId>,
+    has_proposed: bool,
+}
+
+impl Attempt {
+    /// Claims the keys on this node. The owner's quorum read must claim them on the others.
+    pub fn start(local: LocalReplica<'_>, keys: &[IdempotencyRecord]) -> Self {
+        Attempt {
+            phase: Phase::Reading,
+            contested: local
+                .claims
+                .claim(local.claimant, keys, local.lease_ms)
+                .into_iter()
+                .collect(),
+            storing: Vec::new(),
+            pending: Vec::new(),
+            stored: Vec::new(),
+            has_proposed: false,
+        }
+    }
+
+    /// Records the contested keys of a replica's response to the read or the takeover.
+    pub fn on_contested(&mut self, key_hashes: Vec<u64>) {
+        if matches!(self.phase, Phase::Reading | Phase::TakingOver { .. }) {
+            self.contested.extend(key_hashes);
+        }
+    }
+
+    /// Returns whether the write with this key must wait for another attempt.
+    pub fn is_contested(&self, key: IdempotencyRecord) -> bool {
+        self.contested.contains(&key.key_hash())
+    }
+
+    /// Handles the end of the read, which has found no outcome for `new_keys`. `holders` returns every
+    /// node that may have accepted another attempt.
+    pub fn on_read(
+        &mut self,
+        local: LocalReplica<'_>,
+        new_keys: impl Iterator<Item = IdempotencyRecord>,
+        holders: impl FnOnce() -> Vec<NodeId>,
+    ) -> Step {
+        assert_eq!(self.phase, Phase::Reading);
+        let keys = Vec::from_iter(new_keys.filter(|key| self.is_contested(*key)));
+        self.contested.clear();
+        if keys.is_empty() || is_planted(PlantedBug::ContestedKeyApplied) {
+            self.phase = Phase::Planning;
+            return Step::Plan;
+        }
+        self.contested.extend(local.claims.take_over(local.claimant, &keys, local.lease_ms));
+        self.pending = holders();
+        self.phase = Phase::TakingOver { keys: keys.clone(), has_failure: false };
+        Step::TakeOver(self.pending.clone(), keys)
+    }
+
+    /// Handles a node's response to the takeover, or its failure.
+    pub fn on_handover(&mut self, claims: &KeyClaims, from: NodeId, has_responded: bool) -> Step {
+        let Phase::TakingOver { has_failure, .. } = &mut self.phase else { return Step::Wait };
+        *has_failure |= !has_responded;
+        self.pending.retain(|node| *node != from);
+        if self.pending.is_empty() { self.on_timeout(claims) } else { Step::Wait }
+    }
+
+    /// Stops waiting for the slow nodes.
+    pub fn on_timeout(&mut self, claims: &KeyClaims) -> Step {
+        let Phase::TakingOver { keys, has_failure } = &self.phase else { return Step::Wait };
+        // The node that has not responded is normally the failed coordinator. If that was this node,
+        // it may be the one that has its proposal.
+        let is_complete = mem::take(&mut self.pending).is_empty() && !has_failure;
+        if !is_complete && claims.is_in_doubt(keys) && !is_planted(PlantedBug::DoubtIgnored) {
+            self.contested.extend(keys.iter().map(|key| key.key_hash()));
+        }
+        self.phase = Phase::Planning;
+        Step::Plan
+    }
+
+    /// Asks whether a row may be stored. It has the causal context `context`, in which `key_hashes` are new.
+    pub fn propose(
+        &mut self,
+        local: LocalReplica<'_>,
+        (context, key_hashes): (&Context, &[u64]),
+        acceptors: Vec<NodeId>,
+    ) -> Step {
+        assert_eq!(self.phase, Phase::Planning);
+        if !local.claims.accept(local.claimant, key_hashes) {
+            return Step::BackOff;
+        }
+        self.storing = local.claims.begin_write(context);
+        if acceptors.is_empty() {
+            self.phase = Phase::Decided;
+            return Step::Store;
+        }
+        (self.phase, self.has_proposed) = (Phase::Proposing, true);
+        self.pending.clone_from(&acceptors);
+        Step::Propose(acceptors)
+    }
+
+    /// Handles a node's response to the proposal, or its failure.
+    pub fn on_verdict(&mut self, from: NodeId, verdict: Verdict) -> Step {
+        self.pending.retain(|node| *node != from);
+        self.stored.extend((verdict == Verdict::Stored).then_some(from));
+        match self.phase {
+            Phase::Proposing if verdict != Verdict::Unknown => {
+                self.phase = Phase::Decided;
+                Step::Store
+            }
+            Phase::Proposing if self.pending.is_empty() => Step::BackOff,
+            _ => Step::Wait,
+        }
+    }
+
+    /// Records that the local store has the row.
+    pub fn on_stored(&mut self, claims: &mut KeyClaims) {
+        assert_eq!(self.phase, Phase::Decided);
+        claims.end_write(&mem::take(&mut self.storing), true);
+    }
+
+    /// Records that the local store will not get the row. Returns whether another replica may have it.
+    pub fn abandon(&mut self, claims: &mut KeyClaims) -> bool {
+        let key_hashes = mem::take(&mut self.storing);
+        if self.has_proposed {
+            claims.mark_in_doubt(&key_hashes);
+        } else {
+            claims.end_write(&key_hashes, false);
+        }
+        self.has_proposed
+    }
+
+    /// Starts the quorum write, in which each response to the proposal replaces that to a write.
+    pub fn start_replication(&mut self, quorum: &mut QuorumWrite) -> Vec<PutAction> {
+        let (mut actions, pending) = (Vec::new(), mem::take(&mut self.pending));
+        for action in quorum.on_stored() {
+            match action {
+                PutAction::Store { node, hint_for: None } if self.stored.contains(&node) => {
+                    actions.extend(quorum.on_ack(node));
+                }
+                PutAction::Store { node, hint_for: None } if pending.contains(&node) => {
+                    self.pending.push(node);
+                }
+                action => actions.push(action),
+            }
+        }
+        actions
+    }
+
+    /// Passes a response to the proposal on to the quorum write.
+    pub fn on_late_verdict(
+        &mut self,
+        quorum: &mut QuorumWrite,
+        from: NodeId,
+        verdict: Verdict,
+    ) -> Vec<PutAction> {
+        let was_pending = self.pending.contains(&from);
+        self.pending.retain(|node| *node != from);
+        match verdict {
+            _ if !was_pending => Vec::new(),
+            Verdict::Stored => quorum.on_ack(from),
+            _ => vec![PutAction::Store { node: from, hint_for: None }],
+        }
+    }
+}
