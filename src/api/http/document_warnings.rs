@@ -1,6 +1,7 @@
-//! Warns if a write to a document has not done all that it says, or is not safe to resend.
+//! Describes the warnings of a write's coordinator: a write to a document has not done all that it says
+//! or is not safe to resend, or any write has proceeded without its read quorum.
 //!
-//! Clients recognize the warnings by the prefixes `not_changed` and `not_idempotent`.
+//! Clients recognize the warnings by the prefixes `not_changed`, `not_idempotent` and `not_current`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -17,6 +18,9 @@ use crate::index_warnings::{self, Warning};
 const MAX_FIELD_CHARS: usize = 100;
 const SUM_WITHOUT_KEY: &str = "not_idempotent: this PUT has changed a sum, and would change it again \
     if it were resent, as many HTTP libraries do; send an Idempotency-Key";
+const PARTIAL_READ: &str = "not_current: too few of the item's primaries responded, so this write \
+    has seen only what the reachable nodes had; a removal covers only that, so read the item again \
+    once the others are back";
 
 /// Returns the text of a warning.
 pub(crate) fn describe(warning: &WriteWarning) -> Warning {
@@ -27,6 +31,7 @@ pub(crate) fn describe(warning: &WriteWarning) -> Warning {
             format!("not_changed: \"{}\" keeps its value, {reason}", field.escape_default()).into()
         }
         WriteWarning::SumWithoutKey => Cow::Borrowed(SUM_WITHOUT_KEY),
+        WriteWarning::PartialRead => Cow::Borrowed(PARTIAL_READ),
     }
 }
 

@@ -7,7 +7,7 @@
 
 pub(super) mod clear;
 pub(super) mod documents;
-pub(super) mod edits;
+pub mod edits;
 mod endpoint;
 pub(super) mod keep_expiry;
 pub(super) mod removal_warning;
@@ -32,6 +32,7 @@ use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{KeyAccess, Node};
+use kinfold_protocol::editing::documents::WriteWarning;
 use kinfold_protocol::message::{
     ItemOperation, ItemRequest, Rejection, Response as NodeResponse, ValueResponse,
 };
@@ -42,6 +43,7 @@ use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::etag::EntityTag;
 use crate::expires::{self, EXPIRES_PARAM};
 use crate::headers::{self, HeaderFlags, JSON};
+use crate::index_warnings::Warning;
 use crate::limiter::RequestPermit;
 use crate::lookup_errors::no_such_table_named;
 use crate::problem::{ErrorCode, Problem};
@@ -388,11 +390,9 @@ async fn put(
     if target.table.is_editable() {
         let (result, warnings) = result.split_warnings();
         let preference = return_representation.then_some("return=representation");
-        let response = edits::edit_response(target, request, result, true, preference)?;
-        return Ok(index_warnings::attach(
-            response,
-            warnings.iter().map(document_warnings::describe),
-        ));
+        let response =
+            edits::edit_response(target, (header_flags, &parts.headers), result, true, preference)?;
+        return Ok(index_warnings::attach(response, all_warnings(None, &warnings)));
     }
     if let NodeResponse::Absent { context } = result {
         // The module merged the siblings into a deletion. Return 204, because a 404 would suggest
@@ -442,11 +442,21 @@ async fn delete(
     }
     let item_op = ItemOperation::Delete { client_context };
     let result = target.submit_write(node, quorum, item_op, idempotency, None).await;
+    let (result, warnings) = result.split_warnings();
     let item = (&*target.table, &target.key);
     let warning = removal_warning::start_check(node, item, quorum, Removal::Delete, &result).await;
     let response =
         to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
-    Ok(index_warnings::attach(response, warning))
+    Ok(index_warnings::attach(response, all_warnings(warning, &warnings)))
+}
+
+/// Returns the texts of a write's warnings. That of a removal comes first, where the libraries expect it.
+fn all_warnings(removal: Option<&'static str>, others: &[WriteWarning]) -> Vec<Warning> {
+    removal
+        .map(Cow::from)
+        .into_iter()
+        .chain(others.iter().map(document_warnings::describe))
+        .collect()
 }
 
 async fn apply_operation(
@@ -508,8 +518,7 @@ async fn apply_operation(
         }
         None => None,
     };
-    let warning =
-        warning.map(Cow::from).or_else(|| warnings.first().map(document_warnings::describe));
+    let warning = all_warnings(warning, &warnings);
     if !omit_view {
         let response =
             to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
@@ -524,7 +533,8 @@ async fn apply_operation(
     };
     let preference = is_minimal.then_some("return=minimal");
     let has_copy = has_context && target.table.is_editable();
-    let response = edits::edit_response(target, request, result, has_copy, preference)?;
+    let response =
+        edits::edit_response(target, (header_flags, &parts.headers), result, has_copy, preference)?;
     Ok(index_warnings::attach(response, warning))
 }
 

@@ -159,7 +159,8 @@ impl Document {
             idempotency: None,
             expires_at_us: None,
         });
-        match response.await {
+        // The editor has no place for a warning, and its update is complete without a read.
+        match response.await.split_warnings().0 {
             Response::Rejected(rejection) => Err(rejection.into()),
             response => Ok(response),
         }

@@ -189,6 +189,16 @@ pub struct AppliedWrite {
     pub delta: SiblingSet,
 }
 
+impl AppliedWrite {
+    /// Describes the write with this key, which `set` has seen already.
+    pub fn of_retry(set: SiblingSet, key: IdempotencyRecord) -> Self {
+        AppliedWrite {
+            dot: set.find_by_idempotency_dot(key.dot()).unwrap_or(key.dot()),
+            delta: set,
+        }
+    }
+}
+
 /// Mints the dot and timestamp for an item's next write.
 ///
 /// Starts a new epoch if this node has never written the row, if the store's incarnation has
@@ -395,11 +405,8 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
                     return (None, MutationOutcome::KeyReused);
                 }
                 Some((idempotency, IdempotencyStatus::AlreadyApplied)) => {
-                    let idempotency_dot = idempotency.dot();
-                    let dot =
-                        row.set.find_by_idempotency_dot(idempotency_dot).unwrap_or(idempotency_dot);
-                    let delta = row.set;
-                    return (None, MutationOutcome::Written(AppliedWrite { dot, delta }));
+                    let retry = AppliedWrite::of_retry(row.set, idempotency);
+                    return (None, MutationOutcome::Written(retry));
                 }
             }
             let old_row = row.clone();

@@ -5,7 +5,8 @@
 //! replicas. It then waits for the remaining responses, and read-repairs every primary that
 //! differs.
 //!
-//! Guarantees: the result is the join of at least R replicas. A failed read never counts as an
+//! Guarantees: the result is the join of at least R replicas, unless the owner
+//! [ends the read early](QuorumRead::respond_now). A failed read never counts as an
 //! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
 use kinfold_causality::context::Context;
@@ -47,6 +48,15 @@ struct Replica {
     status: ReplicaReadStatus,
 }
 
+impl Replica {
+    fn is_in_flight(&self) -> bool {
+        matches!(
+            self.status,
+            ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
+        )
+    }
+}
+
 /// An action that the coordinator of a quorum read must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GetAction {
@@ -65,6 +75,8 @@ pub struct QuorumRead {
     replicas: Vec<Replica>,
     r: usize,
     n: usize,
+    /// Whether a fallback that has the item counts towards R.
+    counts_fallbacks: bool,
     joined_state: SiblingSet,
     /// Cached hash of `joined_state`, since hashing costs more than joining equal states. Undefined
     /// while `joined_state` is empty.
@@ -108,6 +120,7 @@ impl QuorumRead {
             replicas,
             r,
             n,
+            counts_fallbacks: true,
             joined_state: SiblingSet::new(),
             joined_hash: StateHash([0; 16]),
             key_gap: None,
@@ -139,6 +152,59 @@ impl QuorumRead {
             _ => ReplicaReadStatus::Requested { hash_only },
         };
         actions.push(GetAction::ReadReplica { node: replica.node, hash_only });
+    }
+
+    /// Makes only primaries count towards R, so that two majorities intersect.
+    pub fn count_only_primaries(&mut self) {
+        self.counts_fallbacks = false;
+    }
+
+    /// Returns the nodes whose state the result includes, in the order of preference, and whether each
+    /// is a primary.
+    pub fn responders(&self) -> impl Iterator<Item = (NodeId, bool)> {
+        let has_responded = |replica: &&Replica| {
+            self.is_joined(replica) || replica.status == ReplicaReadStatus::EmptyFallback
+        };
+        self.replicas.iter().filter(has_responded).map(|replica| (replica.node, replica.is_primary))
+    }
+
+    /// Returns the primaries whose state the result lacks, and the fallbacks that have yet to respond.
+    pub fn missing_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let is_missing = |replica: &&Replica| {
+            !self.is_joined(replica) && (replica.is_primary || replica.is_in_flight())
+        };
+        self.replicas.iter().filter(is_missing).map(|replica| replica.node)
+    }
+
+    /// Returns whether the read would have its quorum if the fallbacks with the item counted.
+    pub fn has_quorum_with_fallbacks(&self) -> bool {
+        self.replicas.iter().filter(|replica| self.is_joined(replica)).count() >= self.r
+    }
+
+    /// Returns whether a node has returned a trace of the item.
+    pub fn has_found_item(&self) -> bool {
+        !self.joined_state.is_empty()
+    }
+
+    /// Returns whether the read has its result, or has failed.
+    pub fn has_responded(&self) -> bool {
+        self.has_responded
+    }
+
+    /// Queries every primary that has not been asked, because it seems down.
+    pub fn query_all_primaries(&mut self) -> Vec<GetAction> {
+        let mut actions = Vec::new();
+        while let Some(index) = self.next_unqueried_index(false) {
+            self.read_replica(index, false, &mut actions);
+        }
+        actions
+    }
+
+    /// Responds with the state of the nodes that have responded, however few.
+    pub fn respond_now(&mut self) -> GetAction {
+        self.has_responded = true;
+        let hash = if self.joined_state.is_empty() { StateHash::EMPTY } else { self.joined_hash };
+        GetAction::Respond { set: self.joined_state.clone(), hash }
     }
 
     /// Returns whether the read, including read repair, is finished.
@@ -236,10 +302,7 @@ impl QuorumRead {
     pub fn on_failure(&mut self, node: NodeId) -> Vec<GetAction> {
         let mut actions = Vec::new();
         if let Some(replica) = self.replicas.iter_mut().find(|replica| replica.node == node)
-            && matches!(
-                replica.status,
-                ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
-            )
+            && replica.is_in_flight()
         {
             replica.status = ReplicaReadStatus::Failed;
             self.advance(&mut actions);
@@ -265,7 +328,7 @@ impl QuorumRead {
         {
             self.read_replica(index, false, &mut actions);
         }
-        if let Some(index) = self.next_unqueried_index() {
+        if let Some(index) = self.next_unqueried_index(true) {
             self.read_replica(index, false, &mut actions);
         }
         actions
@@ -276,10 +339,7 @@ impl QuorumRead {
     pub fn on_timeout(&mut self) -> Vec<GetAction> {
         let mut actions = Vec::new();
         for replica in &mut self.replicas {
-            if matches!(
-                replica.status,
-                ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
-            ) {
+            if replica.is_in_flight() {
                 replica.status = ReplicaReadStatus::Failed;
             }
         }
@@ -291,8 +351,11 @@ impl QuorumRead {
         actions
     }
 
-    fn next_unqueried_index(&self) -> Option<usize> {
-        self.replicas.iter().position(|replica| replica.status == ReplicaReadStatus::NotRequested)
+    fn next_unqueried_index(&self, includes_fallbacks: bool) -> Option<usize> {
+        self.replicas.iter().position(|replica| {
+            replica.status == ReplicaReadStatus::NotRequested
+                && (replica.is_primary || includes_fallbacks)
+        })
     }
 
     /// Returns whether a full replica state with this hash has been merged into the read result.
@@ -300,27 +363,25 @@ impl QuorumRead {
         self.replicas.iter().any(|replica| replica.status == ReplicaReadStatus::StateMerged(hash))
     }
 
-    /// Returns the number of replicas that count towards R, because the read result includes their
-    /// state.
-    fn quorum_count(&self) -> usize {
-        let counts_for_quorum = |replica: &&Replica| match replica.status {
+    /// Returns whether the read result includes the state of a primary, or of a fallback with the item.
+    fn is_joined(&self, replica: &Replica) -> bool {
+        match replica.status {
             ReplicaReadStatus::StateMerged(_) => true,
             ReplicaReadStatus::HashReceived(hash) => {
                 self.has_merged_state(hash) || is_planted(PlantedBug::MismatchedDigestCounts)
             }
             _ => false,
-        };
-        self.replicas.iter().filter(counts_for_quorum).count()
+        }
+    }
+
+    /// Returns the number of replicas that count towards R.
+    fn quorum_count(&self) -> usize {
+        let may_count = |replica: &&Replica| replica.is_primary || self.counts_fallbacks;
+        self.replicas.iter().filter(may_count).filter(|replica| self.is_joined(replica)).count()
     }
 
     fn in_flight_count(&self) -> usize {
-        let is_in_flight = |replica: &&Replica| {
-            matches!(
-                replica.status,
-                ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
-            )
-        };
-        self.replicas.iter().filter(is_in_flight).count()
+        self.replicas.iter().filter(|replica| replica.is_in_flight()).count()
     }
 
     /// Returns the number of replicas whose hash matches no full state received so far. Once a full
@@ -367,11 +428,7 @@ impl QuorumRead {
         }
         if !self.has_responded {
             if self.quorum_count() >= self.r {
-                self.has_responded = true;
-                let hash =
-                    if self.joined_state.is_empty() { StateHash::EMPTY } else { self.joined_hash };
-                let set = self.joined_state.clone();
-                actions.push(GetAction::Respond { set, hash });
+                actions.push(self.respond_now());
             } else {
                 self.query_more_replicas(actions);
             }
@@ -389,7 +446,9 @@ impl QuorumRead {
             {
                 return;
             }
-            let Some(index) = self.next_unqueried_index() else { break };
+            // A write goes to the first N reachable nodes, so later fallbacks would add nothing.
+            let needs_fallbacks = self.responders().count() < self.n;
+            let Some(index) = self.next_unqueried_index(needs_fallbacks) else { break };
             self.read_replica(index, false, actions);
         }
         if self.in_flight_count() == 0 {

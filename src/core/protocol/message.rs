@@ -214,7 +214,7 @@ pub enum Response {
     Rejected(Rejection),
     /// The response to an explain request.
     Explained(Box<Explanation>),
-    /// The response to a successful write to a document, with warnings for its client. Sent only between
+    /// The response to a successful write, with warnings for its client. Sent only between
     /// nodes with format version 10 or later.
     Warned(
         #[serde(deserialize_with = "kinfold_strict::well_formed::nested")] Box<Response>,

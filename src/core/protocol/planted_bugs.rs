@@ -145,6 +145,28 @@ pub enum PlantedBug {
     StoringClaimTakenOver,
     /// A coordinator retries its unanswered proposal, although a replica that may have it is silent.
     DoubtIgnored,
+    /// A sloppy quorum fails if fewer than R primaries can be reached.
+    SloppyReadNeedsPrimaries,
+    /// A sloppy read ends without a primary that is slow but not down.
+    SlowPrimaryCountsAsDown,
+    /// A delete that finds no item, or a rejected operation, does not record that outcome.
+    OutcomeNotRecorded,
+    /// A coordinator stores a keyed merge before another replica has it.
+    MergeStoredLocallyFirst,
+    /// A proposal waits for its only other replica, although a fallback could accept it.
+    ProposalNotHedged,
+    /// A takeover does not ask the fallback that may accept a hedged proposal.
+    TakeoverSkipsSpare,
+    /// An attempt proposes although a later one on the same node has claimed its keys.
+    OverlappingAttemptProposes,
+    /// A coordinator hands over a key without saying that its own proposal may be stored.
+    DoubtHandedOverSilently,
+    /// An attempt proposes to a replica that has not responded to its takeover.
+    UnconfirmedTakeoverProposes,
+    /// A delayed takeover replaces the claim of a later attempt from the same node.
+    LateTakeoverAccepted,
+    /// The API reports a stored save of a document as a failure, if no context describes its copy.
+    StoredSaveRejected,
 }
 
 impl Bug for PlantedBug {

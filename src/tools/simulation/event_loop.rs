@@ -198,7 +198,9 @@ impl Simulation {
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, address: &Address, message: Message) {
-        if let Message::Propose { key, set, .. } = &message {
+        if let Message::Propose { key, set, .. } = &message
+            && set.has_versions()
+        {
             self.audit.open_proposals.insert((key.clone(), set.hash()));
         }
         let target = self.node_by_address.get(address).copied();

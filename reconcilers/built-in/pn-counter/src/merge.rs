@@ -30,6 +30,9 @@
 //! counter of the last removed operation and the negated sum up to it. Offsets join like sums, so
 //! concurrent clears subtract an addition once. Older modules treat them as idle actors.
 //!
+//! An actor whose sum restarts after a delete gets an offset of zero, which replaces that of any clear
+//! of its old sum. Of two offsets with the same counter, one of zero therefore wins.
+//!
 //! A clear of an earlier version finds that sum from the records of the later operations. It is
 //! rejected if one of them has no record.
 //!
@@ -138,12 +141,15 @@ fn add(
     if operation_id.is_some_and(|operation_id| state.dedup_log.contains(operation_id)) {
         return Ok(state.encode());
     }
-    let offsets = scope.map_or(Ok(Vec::new()), |scope| state.offsets(&scope))?;
+    let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
+    let mut offsets = scope.map_or(Ok(Vec::new()), |scope| state.offsets(&scope))?;
+    if counter > 1 && state.sums.get(actor).is_none() {
+        offsets.push(([OFFSET_PREFIX, actor].concat(), ActorSum { counter: counter - 1, sum: 0 }));
+    }
     for (id, offset) in &offsets {
         let entry = state.sums.get_or_default(id);
-        *entry = *offset.max(entry);
+        *entry = newer_offset(*entry, *offset);
     }
-    let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
     let duplicates = state.dedup_log.duplicates();
     let reverted = state.dedup_log.yielded(actor, &duplicates, None);
     let reverted: i128 = reverted.iter().map(|record| i128::from(record.amount)).sum();
@@ -166,6 +172,11 @@ fn add(
         state.dedup_log.moved(actor, tag(previous.counter), 0);
     }
     Ok(state.encode())
+}
+
+/// Joins two offsets of one actor.
+fn newer_offset(one: ActorSum, other: ActorSum) -> ActorSum {
+    std::cmp::max_by_key(one, other, |offset| (offset.counter, offset.sum == 0, offset.sum))
 }
 
 /// Returns what a record keeps of its operation's counter: one byte that is never 0.
@@ -276,7 +287,10 @@ impl<'a> State<'a> {
         };
         self.dedup_log
             .join(other.dedup_log, |actor| (newest(&self.sums, actor), newest(&other.sums, actor)));
-        self.sums = self.sums.join(other.sums, |_, ours, theirs| ours.max(theirs));
+        self.sums = self.sums.join(other.sums, |id, ours, theirs| match ours.zip(theirs) {
+            Some((one, other)) if id.starts_with(OFFSET_PREFIX) => Some(newer_offset(one, other)),
+            _ => ours.max(theirs),
+        });
         self
     }
 
@@ -362,6 +376,24 @@ mod tests {
         let right = add(Some(&base), 3, 2, 2).unwrap();
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&left, &right])), "9");
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&right, &left, &base, &right])), "9");
+    }
+
+    #[test]
+    fn clear_does_not_apply_to_a_sum_that_has_restarted_after_a_delete() {
+        // The delete takes counter 2 if the same actor coordinates it.
+        for (amount, next_counter) in [(100, 2), (100, 3), (-100, 2), (-100, 3)] {
+            let base = add(None, amount, 1, 1).unwrap();
+            let cleared =
+                PnCounter::apply(&item(), Some(&base), br#"{"clear":true}"#, &event(2, 1));
+            let (cleared, restarted) = (cleared.unwrap(), add(None, 1, 1, next_counter).unwrap());
+            for siblings in [[&cleared, &restarted], [&restarted, &cleared]] {
+                let joined = join::<PnCounter>(&siblings.map(|state| &state[..]));
+                assert_eq!(view::<PnCounter>(&joined), "1");
+                let later =
+                    PnCounter::apply(&item(), Some(&joined), br#"{"clear":true}"#, &event(2, 2));
+                assert_eq!(view::<PnCounter>(&later.unwrap()), "0");
+            }
+        }
     }
 
     #[test]
@@ -592,8 +624,8 @@ mod tests {
             let mut replica = Replica::<PnCounter>::new(restart);
             replica.at(u64::from(restart) * 100_000_000).receive(&previous);
             let first_id = u64::from(restart) * 100;
-            // The first ids are retries of the last actor's operations.
-            for operation_id in first_id - 10..first_id + 100 {
+            // After its first operation, each actor gets retries of the last actor's.
+            for operation_id in [first_id].into_iter().chain(first_id - 10..first_id + 100) {
                 replica.does_once(r#"{"add":1}"#, operation_id);
             }
             sizes.push(replica.state().unwrap().len());

@@ -98,6 +98,8 @@ async fn read_eventual(
     keys: &[&ItemKey],
     quorum: QuorumOptions,
 ) -> Result<Vec<Option<SiblingSet>>, Problem> {
+    // A copy must not be compared with what a sloppy quorum returns in an outage.
+    let quorum = QuorumOptions { strict: true, ..quorum };
     let to_request =
         |key: &&ItemKey| item_request(node, table, key, ItemOperation::Get { raw: true }, quorum);
     let requests = keys.iter().map(to_request).collect::<Result<_, _>>()?;

@@ -143,7 +143,7 @@ impl<'a> EntryResponse<'a> {
             Response::Written { context }
                 if entry.table.is_editable() && entry.kind == EntryKind::Put =>
             {
-                match crate::items::edits::context_token_after_edit(key, context) {
+                match crate::items::edits::context_token_after_edit(&entry.table, key, context) {
                     Ok(token) => item.context = Some(token),
                     Err(problem) => return Self::problem(entry, problem),
                 }

@@ -7,19 +7,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::incarnation::is_absent_context;
+use kinfold_causality::planted_bugs::is_planted;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::editing::DocumentEdit;
+use kinfold_protocol::editing::documents::lost_context;
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
+use kinfold_protocol::planted_bugs::PlantedBug;
 
 use super::{AccessKind, ItemTarget, documents, set_context_header, to_http_response};
+use crate::headers::HeaderFlags;
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::no_content;
-use crate::{ApiRequest, ApiResult, context_token, headers};
+use crate::{ApiResult, context_token, headers};
 
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
 /// put.
@@ -77,8 +82,16 @@ pub fn build_operation(
 
 /// Encodes the complete causal context of the client's edited document. The shorter token used for
 /// plain writes may omit dots, and the next edit would then reinsert the characters written under
-/// those dots. Fails if the context is empty, which means that the client must read again.
-pub fn context_token_after_edit(key: &ItemKey, context: &Context) -> Result<String, Problem> {
+/// those dots. An empty context means that none describes the client's copy. The client of a document
+/// learns that if it uses the token. That of a text or list gets an error, before its user types more.
+pub fn context_token_after_edit(
+    table: &Table,
+    key: &ItemKey,
+    context: &Context,
+) -> Result<String, Problem> {
+    if context.is_empty() && table.has_documents() && !is_planted(PlantedBug::StoredSaveRejected) {
+        return Ok(context_token::encode_for_read(key, &lost_context()));
+    }
     if context.is_empty() {
         let detail = "the edit is stored, but other writes have changed the item, and no context can \
              describe your copy; do not retry: read the item and continue from its current state";
@@ -90,9 +103,9 @@ pub fn context_token_after_edit(key: &ItemKey, context: &Context) -> Result<Stri
 /// Converts the result of an edit or a minimal operation to an HTTP response. `has_copy` is whether
 /// the client has edited a copy of its own, whose context it needs. `preference` is echoed in
 /// `Preference-Applied`.
-pub(super) fn edit_response(
+pub fn edit_response(
     target: &ItemTarget<'_>,
-    request: &ApiRequest<'_>,
+    (header_flags, request_headers): (HeaderFlags, &HeaderMap),
     result: NodeResponse,
     has_copy: bool,
     preference: Option<&'static str>,
@@ -101,20 +114,20 @@ pub(super) fn edit_response(
         NodeResponse::Written { context } => {
             let mut response = no_content();
             let token = if has_copy {
-                context_token::to_header(&context_token_after_edit(&target.key, &context)?)
+                context_token::to_header(&context_token_after_edit(
+                    &target.table,
+                    &target.key,
+                    &context,
+                )?)
             } else {
                 context_token::header_for_read(&target.key, &context)
             };
             set_context_header(&mut response, Some(token));
             response
         }
-        result => to_http_response(
-            target,
-            request.header_flags,
-            &request.parts.headers,
-            result,
-            AccessKind::Write,
-        )?,
+        result => {
+            to_http_response(target, header_flags, request_headers, result, AccessKind::Write)?
+        }
     };
     if let Some(preference) = preference {
         let preference_value = HeaderValue::from_static(preference);

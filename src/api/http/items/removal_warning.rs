@@ -57,6 +57,7 @@ pub fn start_check<'a>(
         Removal::Delete => table.is_data_type(),
         Removal::Clear(_) => clear::sums_additions(table),
     };
+    let result = if let Response::Warned(result, _) = result { result } else { result };
     let check = match result {
         Response::Value(ValueResponse { context, .. }) | Response::Written { context }
             if may_keep_contents =>

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use kinfold_causality::context::{Context, MAX_CLOUD_DOTS};
-use kinfold_causality::dot::Actor;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::NodeId;
 use kinfold_causality::incarnation::ItemIncarnation;
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +87,26 @@ pub enum WriteWarning {
     FieldKept(String),
     /// A PUT without an idempotency key has changed a sum, so a resent one would change it again.
     SumWithoutKey,
+    /// The write has proceeded without its read quorum. This can happen in any table.
+    PartialRead,
+}
+
+/// A write that no item has.
+const LOST_WRITE: Dot =
+    Dot { actor: Actor { node: NodeId(u64::MAX), epoch: Epoch(1) }, counter: 1 };
+
+/// Returns the context of a client whose write is stored, but whose copy no context describes.
+///
+/// A write with it is rejected. Release 0.7 takes it for a version that was purged long ago.
+pub fn lost_context() -> Context {
+    let mut context = Context::new();
+    context.add(LOST_WRITE, 1);
+    context
+}
+
+/// Returns whether `context` is the [`lost_context`].
+pub(crate) fn is_lost_context(context: &Context) -> bool {
+    context.covers(LOST_WRITE)
 }
 
 /// Returns the writes that a context lists.

@@ -6,13 +6,21 @@
 //! 1. Its quorum read [claims](super::claims) the idempotency keys on each replica. Two majorities
 //!    intersect, so a second attempt finds either the first one's key or its claim.
 //! 2. A claim makes the key *contested*. The attempt must then *take it over* on every primary, or wait.
+//!    It continues without a silent one, which then gets no proposal.
 //! 3. It *proposes* the new row to the other primaries, which store it unless another attempt has
-//!    claimed one of its keys. The first to accept decides, and the coordinator then stores it too.
+//!    claimed or stored one of its keys. The first to accept decides, and the coordinator then stores
+//!    it too. If there is only one and it is slow, the first fallback is asked as a *spare*. Every
+//!    takeover therefore includes that node.
+//!
+//! A request that changes nothing proposes its [outcome](kinfold_causality::outcomes) in the same way.
 //!
 //! The machine does no I/O. Each transition returns the [`Step`] that its owner must take.
 //!
 //! Guarantees: if `r` is a majority of `n` and `w` is above 1, then through any one fault, a retry
 //! either finds an earlier attempt or prevents it. `attempt/tests.rs` checks every schedule.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -32,7 +40,8 @@ pub(crate) enum Verdict {
     Stored,
     /// The replica has accepted the keys, but its store has failed.
     AcceptedOnly,
-    /// The replica has rejected the keys, or has not responded and may have stored them.
+    Rejected,
+    /// The replica has not responded, and may have stored the row.
     Unknown,
 }
 
@@ -41,7 +50,7 @@ impl From<Result<(), Rejection>> for Verdict {
         match response {
             Ok(()) => Verdict::Stored,
             Err(Rejection::Storage(_) | Rejection::Overloaded) => Verdict::AcceptedOnly,
-            Err(_) => Verdict::Unknown,
+            Err(_) => Verdict::Rejected,
         }
     }
 }
@@ -69,15 +78,29 @@ pub(super) struct LocalReplica<'a> {
     pub lease_ms: u64,
 }
 
+/// The nodes that an attempt may ask, besides its coordinator.
+#[derive(Default)]
+pub(super) struct Peers {
+    pub primaries: Vec<NodeId>,
+    /// Those that get the proposal at once.
+    pub acceptors: Vec<NodeId>,
+    /// The item's first fallback.
+    pub spare: Option<NodeId>,
+}
+
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Phase {
     Reading,
     TakingOver {
         keys: Vec<IdempotencyRecord>,
-        has_failure: bool,
+        holder_count: usize,
+        is_outage: bool,
     },
     Planning,
-    Proposing,
+    /// The spare is `None` once it has been asked.
+    Proposing {
+        spare: Option<NodeId>,
+    },
     /// A replica has accepted the row, or there was none to ask.
     Decided,
 }
@@ -92,6 +115,8 @@ pub(super) struct Attempt {
     storing: Vec<u64>,
     /// The nodes that have yet to respond to the takeover or the proposal.
     pending: Vec<NodeId>,
+    /// The nodes that have responded to the takeover, if there was one.
+    confirmed: Option<BTreeSet<NodeId>>,
     /// The nodes that have stored the proposal.
     stored: Vec<NodeId>,
     has_proposed: bool,
@@ -109,6 +134,7 @@ impl Attempt {
                 .collect(),
             storing: Vec::new(),
             pending: Vec::new(),
+            confirmed: None,
             stored: Vec::new(),
             has_proposed: false,
         }
@@ -126,13 +152,14 @@ impl Attempt {
         self.contested.contains(&key.key_hash())
     }
 
-    /// Handles the end of the read, which has found no outcome for `new_keys`. `holders` returns every
-    /// node that may have accepted another attempt.
+    /// Handles the end of the read, which has found no outcome for `new_keys`. If it `is_outage`, the read
+    /// has missed its quorum and several primaries, and the attempt does not wait for them to return.
     pub fn on_read(
         &mut self,
         local: LocalReplica<'_>,
         new_keys: impl Iterator<Item = IdempotencyRecord>,
-        holders: impl FnOnce() -> Vec<NodeId>,
+        is_outage: bool,
+        peers: impl FnOnce() -> Peers,
     ) -> Step {
         assert_eq!(self.phase, Phase::Reading);
         let keys = Vec::from_iter(new_keys.filter(|key| self.is_contested(*key)));
@@ -142,26 +169,40 @@ impl Attempt {
             return Step::Plan;
         }
         self.contested.extend(local.claims.take_over(local.claimant, &keys, local.lease_ms));
-        self.pending = holders();
-        self.phase = Phase::TakingOver { keys: keys.clone(), has_failure: false };
+        // Any of them may have accepted another attempt.
+        let Peers { primaries, acceptors, spare } = peers();
+        let spare = spare.filter(|_| !is_planted(PlantedBug::TakeoverSkipsSpare));
+        let holders = BTreeSet::from_iter(primaries.into_iter().chain(acceptors).chain(spare));
+        (self.pending, self.confirmed) = (holders.into_iter().collect(), Some(BTreeSet::new()));
+        self.phase =
+            Phase::TakingOver { keys: keys.clone(), holder_count: self.pending.len(), is_outage };
         Step::TakeOver(self.pending.clone(), keys)
     }
 
     /// Handles a node's response to the takeover, or its failure.
     pub fn on_handover(&mut self, claims: &KeyClaims, from: NodeId, has_responded: bool) -> Step {
-        let Phase::TakingOver { has_failure, .. } = &mut self.phase else { return Step::Wait };
-        *has_failure |= !has_responded;
+        let (Phase::TakingOver { .. }, Some(confirmed)) = (&self.phase, &mut self.confirmed) else {
+            return Step::Wait;
+        };
+        confirmed.extend(has_responded.then_some(from));
         self.pending.retain(|node| *node != from);
         if self.pending.is_empty() { self.on_timeout(claims) } else { Step::Wait }
     }
 
     /// Stops waiting for the slow nodes.
     pub fn on_timeout(&mut self, claims: &KeyClaims) -> Step {
-        let Phase::TakingOver { keys, has_failure } = &self.phase else { return Step::Wait };
+        let Phase::TakingOver { keys, holder_count, is_outage } = &self.phase else {
+            return self.ask_spare().unwrap_or(Step::Wait);
+        };
         // The node that has not responded is normally the failed coordinator. If that was this node,
         // it may be the one that has its proposal.
-        let is_complete = mem::take(&mut self.pending).is_empty() && !has_failure;
-        if !is_complete && claims.is_in_doubt(keys) && !is_planted(PlantedBug::DoubtIgnored) {
+        self.pending.clear();
+        let is_complete = self.confirmed.as_ref().is_some_and(|nodes| nodes.len() == *holder_count);
+        if !is_complete
+            && !is_outage
+            && claims.is_in_doubt(keys)
+            && !is_planted(PlantedBug::DoubtIgnored)
+        {
             self.contested.extend(keys.iter().map(|key| key.key_hash()));
         }
         self.phase = Phase::Planning;
@@ -173,34 +214,67 @@ impl Attempt {
         &mut self,
         local: LocalReplica<'_>,
         (context, key_hashes): (&Context, &[u64]),
-        acceptors: Vec<NodeId>,
+        peers: Peers,
     ) -> Step {
         assert_eq!(self.phase, Phase::Planning);
-        if !local.claims.accept(local.claimant, key_hashes) {
+        let is_local = peers.acceptors.is_empty();
+        let (acceptors, spare) = self.choose_acceptors(peers);
+        if acceptors.is_empty() && !is_local || !local.claims.accept_own(local.claimant, key_hashes)
+        {
             return Step::BackOff;
         }
         self.storing = local.claims.begin_write(context);
-        if acceptors.is_empty() {
+        if is_local {
             self.phase = Phase::Decided;
             return Step::Store;
         }
-        (self.phase, self.has_proposed) = (Phase::Proposing, true);
+        (self.phase, self.has_proposed) = (Phase::Proposing { spare }, true);
         self.pending.clone_from(&acceptors);
         Step::Propose(acceptors)
+    }
+
+    /// Returns the nodes to ask at once, and the spare.
+    fn choose_acceptors(&self, peers: Peers) -> (Vec<NodeId>, Option<NodeId>) {
+        let Peers { mut acceptors, spare, .. } = peers;
+        // With two acceptors, only a faulty coordinator would need the spare, which knows nothing of a
+        // retry that was stored as a plain PUT.
+        let mut spare = spare.filter(|spare| matches!(acceptors[..], [only] if only != *spare));
+        // A takeover that is still in flight can displace an attempt that this one knows nothing of.
+        if let Some(confirmed) = &self.confirmed
+            && !is_planted(PlantedBug::UnconfirmedTakeoverProposes)
+        {
+            acceptors.retain(|node| confirmed.contains(node));
+            spare.take_if(|node| !confirmed.contains(node));
+        }
+        if acceptors.is_empty() {
+            acceptors.extend(spare.take());
+        }
+        (acceptors, spare)
     }
 
     /// Handles a node's response to the proposal, or its failure.
     pub fn on_verdict(&mut self, from: NodeId, verdict: Verdict) -> Step {
         self.pending.retain(|node| *node != from);
         self.stored.extend((verdict == Verdict::Stored).then_some(from));
-        match self.phase {
-            Phase::Proposing if verdict != Verdict::Unknown => {
+        if !matches!(self.phase, Phase::Proposing { .. }) {
+            return Step::Wait;
+        }
+        match verdict {
+            Verdict::Stored | Verdict::AcceptedOnly => {
                 self.phase = Phase::Decided;
                 Step::Store
             }
-            Phase::Proposing if self.pending.is_empty() => Step::BackOff,
-            _ => Step::Wait,
+            _ if !self.pending.is_empty() => Step::Wait,
+            Verdict::Unknown => self.ask_spare().unwrap_or(Step::BackOff),
+            Verdict::Rejected => Step::BackOff,
         }
+    }
+
+    fn ask_spare(&mut self) -> Option<Step> {
+        let Phase::Proposing { spare } = &mut self.phase else { return None };
+        let spare = spare.take().filter(|_| !is_planted(PlantedBug::ProposalNotHedged))?;
+        self.pending.push(spare);
+        Some(Step::Propose(vec![spare]))
     }
 
     /// Records that the local store has the row.

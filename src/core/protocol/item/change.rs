@@ -20,6 +20,12 @@ pub(super) struct Change {
 }
 
 impl Change {
+    /// Returns whether the change depends on the item's state: an operation, or a delete without a context.
+    pub fn reads_item(&self) -> bool {
+        self.operation.is_operation()
+            || matches!(self.operation, ItemOperation::Delete { client_context: None })
+    }
+
     /// Returns whether the request has `expires=keep`.
     pub fn keeps_expiry(&self) -> bool {
         self.expires_at_us == Some(KEEP_EXPIRY_US)
@@ -39,25 +45,25 @@ impl Change {
         })
     }
 
-    /// Returns the context of a put, or of a delete that has one.
-    fn client_context(&self) -> &Context {
+    /// Returns the context of a put or a delete, which is empty if it has none.
+    pub fn client_context(&self) -> Context {
         match &self.operation {
-            ItemOperation::Put { client_context, .. }
-            | ItemOperation::Delete { client_context: Some(client_context) } => client_context,
+            ItemOperation::Put { client_context, .. } => client_context.clone(),
+            ItemOperation::Delete { client_context } => client_context.clone().unwrap_or_default(),
             operation => unreachable!("{operation:?} is not stored as a sibling"),
         }
     }
 
-    /// Builds the write to store for a put, or a delete with a context.
-    pub fn client_write(&self, io: &Io<'_>, table: &Table) -> ClientWrite {
+    /// Builds the write to store for a put or a delete that supersedes `client_context`.
+    pub fn client_write(&self, io: &Io<'_>, table: &Table, client_context: Context) -> ClientWrite {
         let (value, content_type) = match &self.operation {
             ItemOperation::Put { value, content_type, .. } => {
                 (Some(value.clone()), content_type.clone())
             }
-            _ => (None, tombstone_media_type(io, table, self.client_context())),
+            _ => (None, tombstone_media_type(io, table, &client_context)),
         };
         ClientWrite {
-            client_context: self.client_context().clone(),
+            client_context,
             content_type,
             idempotency: self.idempotency,
             expires_at_us: value.as_ref().and_then(|_| self.expiry_us(io, table)),
@@ -71,7 +77,7 @@ impl Change {
     /// Returns the causal context for a write's response: the client's context plus this write. The
     /// result must never cover a concurrent sibling.
     pub fn response_context(&self, AppliedWrite { dot, delta }: &AppliedWrite) -> Context {
-        let mut context = self.client_context().clone();
+        let mut context = self.client_context();
         for covered_dot in [*dot].into_iter().chain(self.idempotency.map(IdempotencyRecord::dot)) {
             context.add(covered_dot, delta.context().last_write_us(covered_dot.actor));
         }

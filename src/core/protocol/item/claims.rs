@@ -24,6 +24,9 @@ pub(super) const PROPOSAL_MIN_VERSION: u32 = 9;
 /// operations accumulate, and the oldest is dropped first.
 const MAX_CLAIMS: usize = 65_536;
 
+/// A process counts its ids from a random value, so ids that are further apart are those of two processes.
+const MAX_ID_DISTANCE: u64 = 1 << 32;
+
 /// How long clients retry. Repair delivers an earlier attempt to the other replicas soon afterwards.
 const RESTART_DOUBT_MS: u64 = 30_000;
 
@@ -40,6 +43,13 @@ pub(crate) struct Claimant {
     /// The id of the request. The node's proposals with lower ids belong to earlier attempts.
     pub id: MessageId,
     pub at_ms: u64,
+}
+
+impl Claimant {
+    /// Returns whether this request is `other`, or a later one of the same process.
+    fn follows(self, other: Claimant) -> bool {
+        self.node == other.node && self.id.0.wrapping_sub(other.id.0) < MAX_ID_DISTANCE
+    }
 }
 
 /// The state of a key on one replica.
@@ -93,35 +103,49 @@ impl KeyClaims {
         let is_contested = |key_hash: &u64| {
             let entry = self.get_or_insert(*key_hash, new);
             let is_only_attempt = entry.claim == Claim::First
-                && entry.holder.node == new.node
+                && new.follows(entry.holder)
                 && entry.is_leased(new.at_ms, lease_ms);
+            if is_only_attempt && !is_planted(PlantedBug::OverlappingAttemptProposes) {
+                entry.holder.id = new.id;
+            }
             has_restarted || !is_only_attempt
         };
         keys.iter().map(|key| key.key_hash()).filter(is_contested).collect()
     }
 
-    /// Replaces the claims on these keys. Returns the hashes of those that another attempt keeps.
+    /// Replaces the claims on these keys. Returns the hashes of those that remain contested.
     pub fn take_over(
         &mut self,
         new: Claimant,
         keys: &[IdempotencyRecord],
         lease_ms: u64,
     ) -> Vec<u64> {
-        let is_kept = |key_hash: &u64| {
+        let is_contested = |key_hash: &u64| {
             let entry = self.get_or_insert(*key_hash, new);
             let is_own = entry.holder.node == new.node;
+            // The other replicas may have responded to this takeover before they accepted this node's
+            // proposal, so it must ask them again.
+            let must_repeat = entry.claim == Claim::InDoubt
+                && !is_own
+                && !is_planted(PlantedBug::DoubtHandedOverSilently);
             entry.claim = match entry.claim {
                 Claim::Storing { .. } if !is_planted(PlantedBug::StoringClaimTakenOver) => {
                     return true;
                 }
                 _ if !is_own && entry.is_leased(new.at_ms, lease_ms) => return true,
+                _ if !new.follows(entry.holder)
+                    && entry.holder.follows(new)
+                    && !is_planted(PlantedBug::LateTakeoverAccepted) =>
+                {
+                    return true;
+                }
                 Claim::InDoubt if is_own => Claim::InDoubt,
                 _ => Claim::TakenOver,
             };
             entry.holder = new;
-            false
+            must_repeat
         };
-        keys.iter().map(|key| key.key_hash()).filter(is_kept).collect()
+        keys.iter().map(|key| key.key_hash()).filter(is_contested).collect()
     }
 
     fn get_or_insert(&mut self, key_hash: u64, holder: Claimant) -> &mut Entry {
@@ -140,10 +164,19 @@ impl KeyClaims {
 
     /// Returns whether `proposer` may store these keys, because no other attempt has claimed one.
     pub fn accept(&mut self, proposer: Claimant, key_hashes: &[u64]) -> bool {
-        key_hashes.iter().all(|key_hash| {
-            let holder = self.get_or_insert(*key_hash, proposer).holder;
-            holder.node == proposer.node && holder.id <= proposer.id
-        })
+        key_hashes
+            .iter()
+            .all(|key_hash| proposer.follows(self.get_or_insert(*key_hash, proposer).holder))
+    }
+
+    /// Like [`Self::accept`], on the proposer's own node. There, an attempt has only one id, so another
+    /// that overlaps with it is rejected too.
+    pub(super) fn accept_own(&mut self, proposer: Claimant, key_hashes: &[u64]) -> bool {
+        let is_holder = |key_hash: &u64| {
+            self.by_key_hash.get(key_hash).is_none_or(|entry| entry.holder.id == proposer.id)
+        };
+        (key_hashes.iter().all(is_holder) || is_planted(PlantedBug::OverlappingAttemptProposes))
+            && self.accept(proposer, key_hashes)
     }
 
     /// Records that a write with this context is being stored. Returns the hashes of its claimed keys.

@@ -74,8 +74,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns whether the read of an operation or a delete may end when it fails or is slow, so that
-    /// the write proceeds wherever `w` nodes can be reached. That read decides what the write removes,
+    /// Returns whether the read of an operation or a delete may end even though a primary is only slow.
+    /// That read decides what the write removes,
     /// so it is optional only where the quorums promise no read-your-writes.
     pub fn is_read_optional(&self) -> bool {
         let definition = &self.table.definition;
@@ -118,6 +118,7 @@ pub(super) struct Envelope {
     pub deadline_ms: u64,
     /// When the machine gets its next [`Event::Timer`](super::Event::Timer).
     pub timer_ms: u64,
+    first_timer_ms: u64,
     /// The requests that were sent to peers, oldest first; about one per replica.
     rpcs: Vec<MessageId>,
     /// When the latest of them was sent, or else when the machine started.
@@ -130,7 +131,17 @@ impl Envelope {
         let (rpcs, last_rpc_at_ms) = (Vec::new(), io.now.monotonic_ms);
         let hedge_delay_ms = if kind == Kind::Read { READ_HEDGE_MS } else { WRITE_HEDGE_MS };
         let timer_ms = deadline_ms.min(last_rpc_at_ms + hedge_delay_ms);
-        Envelope { id, target, started_ms, deadline_ms, timer_ms, rpcs, last_rpc_at_ms }
+        let first_timer_ms = timer_ms;
+        Envelope {
+            id,
+            target,
+            started_ms,
+            deadline_ms,
+            timer_ms,
+            first_timer_ms,
+            rpcs,
+            last_rpc_at_ms,
+        }
     }
 
     pub fn for_request(io: &mut Io<'_>, kind: Kind, table: Arc<Table>, item: &ItemRequest) -> Self {
@@ -199,6 +210,13 @@ impl Envelope {
     /// Schedules the next timer, at the deadline at the latest.
     pub fn set_timer(&mut self, at_ms: u64) {
         self.timer_ms = at_ms.min(self.deadline_ms);
+    }
+
+    /// Schedules the hedge of a write's next phase, if an earlier phase has used or moved the timer.
+    pub fn rearm_hedge(&mut self, io: &Io<'_>) {
+        if self.timer_ms != self.first_timer_ms {
+            self.set_timer(io.now.monotonic_ms + WRITE_HEDGE_MS);
+        }
     }
 
     /// Keeps the machine alive for a store or module call that has outlasted the deadline, because a

@@ -1,9 +1,9 @@
 //! Group commit: the writes that wait for an item's lock share one quorum read, one local commit and
 //! one quorum write.
 //!
-//! A group consists of either operations, which it [applies](apply), or writes that need a [`merge`];
+//! A group consists of either operations and deletes without a context, which it [applies](apply), or writes that need a [`merge`];
 //! an uncontended write is a group of one. The group holds the lock, and has the latest deadline of
-//! its *members*. Keyed operations are [proposed](propose) before the local commit. A group never
+//! its *members*. Keyed writes are [proposed](propose) before the local commit. A group never
 //! retries: after a conflict, its members return to the front of the queue and form a new one.
 //! Each transition consumes the current [`Stage`] and returns the next.
 //!
@@ -29,6 +29,8 @@ use super::claims::KeyClaims;
 use super::envelope::{Envelope, PendingRequestId, Timeout, WRITE_HEDGE_MS, quorum_unmet};
 use super::locks::Acquisition;
 use super::operations::{PlannedOperation, RunningOperation};
+use super::outcomes::repeated_response;
+use super::partial_read::{PartialRead, ReadPolicy};
 use super::replica_read::{Lookup, ReadInput, ReadResult, ReplicaRead, read_local_row};
 use super::replication::{Plan, Replication, WriteResult, on_replica, unknown_ring};
 use super::requests::Requests;
@@ -90,21 +92,22 @@ struct Draft {
     row: Row,
     /// The keys and timestamps of the writes in `row`, whose context may be too small for all.
     applied_keys: Vec<(IdempotencyRecord, u64)>,
+    /// The records of the keyed members that change nothing.
+    outcomes: Vec<IdempotencyRecord>,
+    /// Whether a member changes the item.
+    has_writes: bool,
 }
 
 impl Draft {
     /// Returns the hashes of the keys that the row adds.
     fn key_hashes(&self) -> Vec<u64> {
-        self.applied_keys.iter().map(|(key, _)| key.key_hash()).collect()
+        let keys = self.applied_keys.iter().map(|(key, _)| key).chain(&self.outcomes);
+        keys.map(|key| key.key_hash()).collect()
     }
 }
 
 enum Stage {
-    /// An optional read ends when it fails, or would otherwise be hedged.
-    Reading {
-        read: Box<ReplicaRead>,
-        is_optional: bool,
-    },
+    Reading(Box<ReplicaRead>),
     /// The group has read this state, and its attempt is taking over contested keys.
     TakingOver(SiblingSet),
     /// The group has read this state. It waits for its lock, or for the item's plain writes.
@@ -145,9 +148,10 @@ pub(super) struct Group {
     is_contended: bool,
     /// Whether its first member is an operation that has conflicted too often.
     is_starving: bool,
-    /// Whether the group continues without its quorum read, so that a member may be an unnoticed
-    /// retry.
-    has_abandoned_read: bool,
+    /// Set if the group continues without its read quorum, so that a member may be an unnoticed retry.
+    partial: Option<PartialRead>,
+    /// The records of outcomes that the replicas have for `keys`.
+    known_outcomes: Vec<IdempotencyRecord>,
     /// Whether the members have been completed or rejected.
     has_responded: bool,
     /// What the submitted members added to the in-flight bytes.
@@ -169,8 +173,7 @@ impl Group {
             keys.extend(member.change().idempotency);
         }
         let first = cx.requests.expect_write(members[0]);
-        let is_proposed = first.is_proposed(cx.io);
-        let work = if first.change().operation.is_operation() {
+        let work = if first.change().reads_item() {
             Work::Operations
         } else {
             Work::Merge { started_at_us: cx.io.now.wall_us }
@@ -186,13 +189,11 @@ impl Group {
             keys,
             attempt: None,
             local_row: None,
-            has_abandoned_read: false,
+            partial: None,
+            known_outcomes: Vec::new(),
             has_responded: false,
             payload_bytes: 0,
         });
-        if is_proposed {
-            group.start_attempt(cx);
-        }
         group.stage = match work {
             Work::Merge { .. } => group.read_for_merge(cx),
             _ => group.read_for_operations(cx),
@@ -261,7 +262,9 @@ impl Group {
             (Stage::Validating(draft, operation, checks), Event::Module(reply, _)) => {
                 self.validate(cx, draft, operation, checks.on_response(reply))
             }
-            (Stage::Storing(draft, plan), Event::LocalWrite(Ok(MutationOutcome::Replaced))) => {
+            (Stage::Storing(draft, plan), Event::LocalWrite(Ok(outcome)))
+                if outcome.is_stored() =>
+            {
                 self.replicate(cx, *draft, *plan)
             }
             (Stage::Storing(..), Event::LocalWrite(Ok(MutationOutcome::Conflict(_)))) => {
@@ -291,18 +294,22 @@ impl Group {
         cx.requests.shared.ended_actors.mint_params(cx.io, &self.envelope.target.key)
     }
 
-    fn start_read(&mut self, cx: &mut GroupContext<'_, '_>, is_optional: bool) -> Stage {
+    fn start_read(&mut self, cx: &mut GroupContext<'_, '_>, policy: ReadPolicy) -> Stage {
         cx.requests.shared.locks.start_read(cx.io, &self.envelope);
+        if self.waiting.iter().any(|id| cx.requests.expect_write(*id).is_proposed(cx.io)) {
+            self.start_attempt(cx);
+        }
         let lookup = Lookup {
             keys: self.keys.clone(),
             claims_keys: self.attempt.is_some(),
             // The replicas of a contended item differ, so a hash would only add a round trip.
             needs_full_states: self.is_contended,
+            policy,
             ..Lookup::default()
         };
         // The group's own write repairs the replicas.
         let (read, (result, _)) = ReplicaRead::start(cx.io, &mut self.envelope, lookup, None);
-        self.on_read_result(cx, Box::new(read), is_optional, result)
+        self.on_read_result(cx, Box::new(read), result)
     }
 
     fn step_read(
@@ -312,28 +319,31 @@ impl Group {
         input: ReadInput,
     ) -> Stage {
         // Slow replicas respond after the read has its quorum, or was abandoned.
-        let Stage::Reading { mut read, is_optional } = stage else { return stage };
+        let Stage::Reading(mut read) = stage else { return stage };
         if let ReadInput::Local(Ok(row)) = &input {
             self.local_row = Some(row.as_ref().map(|(row, _)| row.clone()).unwrap_or_default());
         }
         let (result, _) = read.step(cx.io, &mut self.envelope, input);
         // A row with other keys restored does not have the stored row's hash.
         self.local_row.take_if(|_| read.is_repeated());
-        self.on_read_result(cx, read, is_optional, result)
+        self.on_read_result(cx, read, result)
     }
 
     fn on_read_result(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
-        read: Box<ReplicaRead>,
-        is_optional: bool,
+        mut read: Box<ReplicaRead>,
         result: Option<ReadResult>,
     ) -> Stage {
         match result {
-            None => Stage::Reading { read, is_optional },
-            Some(Ok((set, _))) => self.on_quorum_state(cx, set),
-            Some(Err(_)) if is_optional && !self.envelope.is_past_deadline(cx.io) => {
-                self.abandon_read(cx)
+            None => Stage::Reading(read),
+            Some(Ok((set, _))) => {
+                self.known_outcomes.append(&mut read.outcomes);
+                self.partial = read.partial.take();
+                // Only a merge proceeds alone, and then keeps its writes apart.
+                let is_alone = self.partial.as_ref().is_some_and(|it| it.acceptors.is_empty());
+                self.attempt.take_if(|_| is_alone);
+                self.on_quorum_state(cx, set)
             }
             Some(Err(responses)) => {
                 let rejection = quorum_unmet(cx.io, self.envelope.target.r, responses, false);
@@ -341,12 +351,6 @@ impl Group {
                 Stage::Ended
             }
         }
-    }
-
-    /// Continues with the local row alone.
-    fn abandon_read(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
-        self.has_abandoned_read = true;
-        self.lock_and_load_row(cx, SiblingSet::new())
     }
 
     fn lock_and_load_row(
@@ -362,7 +366,7 @@ impl Group {
     }
 
     fn load_row(&mut self, cx: &mut GroupContext<'_, '_>, quorum_state: SiblingSet) -> Stage {
-        if !matches!(self.work, Work::Merge { .. })
+        if (self.work == Work::Operations || self.attempt.is_some())
             && !is_planted(PlantedBug::OperationOvertakesPlainWrite)
             && !cx.requests.shared.locks.start_operations(&self.envelope)
         {
@@ -393,43 +397,60 @@ impl Group {
     fn on_row_loaded(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
-        base_row: Row,
+        mut base_row: Row,
         quorum_state: &SiblingSet,
     ) -> Stage {
         if self.has_responded || self.envelope.is_past_deadline(cx.io) {
             self.time_out(cx, false);
             return Stage::Ended;
         }
+        self.known_outcomes.extend(base_row.set.take_outcomes());
         let mut row = base_row.clone();
         row.set.sync(quorum_state);
         if self.is_contended && row.set.siblings().any(|(dot, _)| dot.actor.node != cx.io.me) {
             cx.requests.shared.contention.record(cx.io, &self.envelope.target.key);
         }
         let loaded_at_ms = cx.io.now.monotonic_ms;
-        let draft = Box::new(Draft { base_row, loaded_at_ms, row, applied_keys: Vec::new() });
+        self.dismiss_retries(cx, &row.set);
+        let draft = Box::new(Draft {
+            base_row,
+            loaded_at_ms,
+            row,
+            applied_keys: Vec::new(),
+            outcomes: Vec::new(),
+            has_writes: false,
+        });
         match self.work {
             Work::Merge { started_at_us } => self.merge_writes(cx, draft, started_at_us),
-            _ => self.apply_operations(cx, draft),
+            Work::Operations => self.apply_next(cx, draft),
         }
     }
 
-    /// Removes the waiting members whose key the item has seen, and returns each with the key's status.
-    fn take_repeated_keys(
-        &mut self,
-        requests: &Requests,
-        set: &SiblingSet,
-    ) -> Vec<(PendingRequestId, IdempotencyStatus)> {
-        let mut repeated = Vec::new();
-        self.waiting.retain(|id| {
-            let key = requests.writes.get(id).and_then(|member| member.change().idempotency);
-            let status = key
-                .map(|key| key.status_in(set.context()))
-                .filter(|status| *status != IdempotencyStatus::New);
-            let is_new = status.is_none();
-            repeated.extend(status.map(|status| (*id, status)));
-            is_new
+    /// Gives each retry the outcome of its first attempt, or makes it wait for that. `set` is the item.
+    fn dismiss_retries(&mut self, cx: &mut GroupContext<'_, '_>, set: &SiblingSet) {
+        self.waiting.retain(|&id| {
+            let Some(member) = cx.requests.writes.get_mut(&id) else { return true };
+            if self.work == Work::Operations {
+                member.has_partial_read = self.partial.is_some();
+            }
+            let Some(key) = member.change().idempotency else { return true };
+            let client_context = member.change().operation.client_context();
+            let outcome = key.outcome_in(client_context, &self.known_outcomes);
+            let is_contested = self.attempt.as_ref().is_some_and(|it| it.is_contested(key));
+            let status = key.status_in(set.context());
+            if status == IdempotencyStatus::New && outcome.is_none() && !is_contested {
+                return true;
+            }
+            cx.dismiss(id, |write, io, shared| match (status, outcome) {
+                (IdempotencyStatus::AlreadyApplied, _) => {
+                    write.store_duplicate(io, shared, set.clone())
+                }
+                (_, Some(outcome)) => write.finish(io, repeated_response(outcome, set)),
+                (IdempotencyStatus::KeyReused, None) => write.reject(io, Rejection::KeyReused),
+                (IdempotencyStatus::New, None) => write.back_off(io),
+            });
+            false
         });
-        repeated
     }
 
     /// Submits the row to the store. The members that it does not include return to the queue.
@@ -472,20 +493,25 @@ impl Group {
     /// proposed row, which can no longer be withdrawn.
     fn mutation(&self, io: &Io<'_>, draft: &mut Draft) -> Mutation {
         let base_row = mem::take(&mut draft.base_row);
-        if !self.is_contended
-            && !self.is_starving
-            && !self.has_abandoned_read
-            && self.attempt.is_none()
-        {
+        let limits = io.cluster.context_limits(&self.envelope.target.key);
+        // A replica rejects the proposal if it has an outcome for one of the keys that this omits.
+        let outcomes = [&draft.outcomes[..], &self.known_outcomes].concat();
+        if !draft.has_writes {
+            draft.row.set = SiblingSet::new();
+            draft.row.set.add_outcomes(&outcomes);
+            return Mutation::Sync { set: draft.row.set.clone(), limits };
+        }
+        let may_swap = !self.is_contended && !self.is_starving && self.partial.is_none();
+        if may_swap && self.attempt.is_none() && outcomes.is_empty() {
             return Mutation::Replace { expected: base_row.set.hash(), row: draft.row.clone() };
         }
+        draft.row.set.add_outcomes(&outcomes);
         // Exceed the context's limit, so that each replica's store evicts the oldest keys and retains them.
         if !is_planted(PlantedBug::GroupKeysDropped) {
             for &(key, written_at_us) in &draft.applied_keys {
                 draft.row.set.record_idempotency_key(key, written_at_us);
             }
         }
-        let limits = io.cluster.context_limits(&self.envelope.target.key);
         Mutation::Join { last_minted: base_row.last_minted, planned: draft.row.clone(), limits }
     }
 
@@ -497,6 +523,7 @@ impl Group {
             attempt.on_stored(&mut cx.retries.key_claims);
         }
         cx.requests.shared.locks.release_if_held(cx.io, key, self.envelope.id);
+        self.envelope.rearm_hedge(cx.io);
         let (replication, result) =
             plan.replicate(cx.io, &mut self.envelope, draft.row.set, |quorum| {
                 match &mut self.attempt {
@@ -544,9 +571,13 @@ impl Group {
         match self.envelope.on_timer(cx.io, WRITE_HEDGE_MS, 1) {
             Timeout::NotYet => stage,
             Timeout::Hedge => {
-                cx.io.counters.hedged += 1;
+                let is_polling = matches!(&stage, Stage::Reading(read) if read.is_polling());
+                cx.io.counters.hedged += u64::from(!is_polling);
                 match stage {
-                    Stage::Reading { is_optional: true, .. } => self.abandon_read(cx),
+                    Stage::Proposing(proposal) => {
+                        let step = self.expect_attempt().on_timeout(&cx.retries.key_claims);
+                        self.step_proposal(cx, proposal, step)
+                    }
                     Stage::TakingOver(set) => {
                         let step = self.expect_attempt().on_timeout(&cx.retries.key_claims);
                         self.step_takeover(cx, set, step)
@@ -567,7 +598,7 @@ impl Group {
                     self.time_out(cx, true);
                     Stage::Ended
                 }
-                Stage::Reading { .. } | Stage::TakingOver(_) | Stage::Queued(_) => {
+                Stage::Reading(_) | Stage::TakingOver(_) | Stage::Queued(_) => {
                     let stage = self.step_read(cx, stage, ReadInput::Deadline);
                     self.time_out(cx, false);
                     self.abort(cx, &stage)

@@ -26,6 +26,8 @@ mod group_commit;
 pub(crate) mod kept_expiry;
 mod locks;
 mod operations;
+mod outcomes;
+mod partial_read;
 mod read;
 pub(super) mod rendering;
 mod replica_read;
@@ -59,6 +61,7 @@ use self::requests::Requests;
 use self::write::forward::ReceivedForwards;
 use self::write::{Next, Write};
 use crate::editing::DocumentEdit;
+use crate::editing::documents::is_lost_context;
 use crate::effect::{ModuleCost, ModuleResponse, StoreResult};
 use crate::io::Io;
 use crate::message::{ItemOperation, ItemRequest, MessageId, ReadResponse, Rejection, Response};
@@ -294,6 +297,12 @@ impl ItemCoordinator {
             ItemOperation::Delete { client_context: Some(read) } if is_absent_context(read) => {
                 return origin.respond(io, Response::Written { context: read.clone() });
             }
+            ItemOperation::Delete { client_context: Some(read) }
+            | ItemOperation::Edit(DocumentEdit { client_context: read, .. })
+                if is_lost_context(read) =>
+            {
+                return origin.respond(io, Response::Rejected(Rejection::VersionTooOld));
+            }
             // Except for documents, the context of a 404 means the same as the empty one. Replace it,
             // so that rows do not store its placeholder dot.
             ItemOperation::Put { client_context: read, .. }
@@ -307,7 +316,6 @@ impl ItemCoordinator {
         let kind = if item.operation.is_read() { Kind::Read } else { Kind::Write };
         let envelope = Envelope::for_request(io, kind, table, &item);
         let id = envelope.id;
-        self.requests.timers.insert((envelope.timer_ms, id));
         if kind == Kind::Read {
             let read = Read::start(io, envelope, origin, &item);
             return self.requests.add_read(io, read);

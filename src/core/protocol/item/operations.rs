@@ -1,4 +1,5 @@
-//! Plans one CRDT operation: its module call, and the row and the response that result.
+//! Plans one CRDT operation, with its module call, or one delete without a context: the row and the
+//! response that result.
 //!
 //! See [`idempotency`](kinfold_causality::idempotency) for how retries are detected.
 
@@ -26,7 +27,7 @@ use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{
-    MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation,
+    MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation, plan_write,
 };
 use crate::write_validation::{CheckStep, has_rules};
 
@@ -389,6 +390,28 @@ impl<'a> Operation<'a> {
         let created_at_us = if creates_item { now_us } else { set.created_at_us() };
         Some(Expiry::new(at_us, created_at_us))
     }
+}
+
+/// Plans a delete of everything in `row`. Returns it with the first step of its validation, if the table
+/// has rules, or else the response for an absent item.
+pub(super) fn plan_delete(
+    io: &Io<'_>,
+    (change, target): (&Change, &Target),
+    row: &Row,
+    mint_params: MintParams,
+) -> Result<(PlannedOperation, Option<CheckStep>), Response> {
+    let (table, set) = (&target.table, &row.set);
+    if set.is_absent() || table.has_expired(set, io.cluster_time_us()) {
+        return Err(Response::Absent { context: (!set.is_empty()).then(|| set.context().clone()) });
+    }
+    let delete = change.client_write(io, table, set.context().clone());
+    let (mut row, _) = plan_write(row.clone(), &delete, &mint_params);
+    let applied_key = change.idempotency.map(|key| (key, row.set.newest_us()));
+    row.set.truncate(io.cluster.context_limits(&target.key));
+    let response = Response::Written { context: row.set.context().clone() };
+    let first_check =
+        has_rules(table).then(|| validation::first_step(io, target, None, None, None));
+    Ok((PlannedOperation { row, applied_key, response }, first_check))
 }
 
 /// Returns the row to apply an operation to, with the operation's dot and timestamp. The row of an

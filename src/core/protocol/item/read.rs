@@ -7,6 +7,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 use super::Event;
 use super::claims::PROPOSAL_MIN_VERSION;
 use super::envelope::{Envelope, Origin, READ_HEDGE_MS, Target, Timeout, quorum_unmet};
+use super::partial_read::ReadPolicy;
 use super::rendering::{RenderStep, merged_response, render_item};
 use super::replica_read::{Lookup, ReadInput, ReadStep, ReplicaRead};
 use crate::effect::ModuleResponse;
@@ -46,7 +47,10 @@ impl Read {
             _ => Form::Value,
         };
         let trace = matches!(item.operation, ItemOperation::Explain).then(Box::default);
+        let is_internal =
+            form == Form::StoredState || item.operation == ItemOperation::GetAfterOperations;
         let lookup = Lookup {
+            policy: if is_internal { ReadPolicy::Quorum } else { ReadPolicy::Client },
             needs_full_states: trace.is_some(),
             prefers_local: form == Form::StoredState,
             awaits_operations: item.operation == ItemOperation::GetAfterOperations
@@ -87,7 +91,7 @@ impl Read {
             Event::Timer => match self.envelope.on_timer(io, READ_HEDGE_MS, 1) {
                 Timeout::NotYet => {}
                 Timeout::Hedge => {
-                    io.counters.hedged += 1;
+                    io.counters.hedged += u64::from(!self.replicas.is_polling());
                     self.step_read(io, ReadInput::Hedge);
                 }
                 Timeout::Deadline => self.on_deadline(io),

@@ -1,6 +1,7 @@
 //! Executes a [`QuorumRead`]: queries the local store and the peers, and performs read repair.
 //!
-//! A replica that cannot respond counts as failed, never as empty.
+//! A replica that cannot respond counts as failed, never as empty. In an outage, a read may end
+//! [without its quorum](super::partial_read).
 
 use std::mem;
 
@@ -13,6 +14,7 @@ use super::claims::GROUP_READ_MIN_VERSION;
 use super::delayed_reads::DelayedRead;
 use super::envelope::{Envelope, PendingRequestId, Target};
 use super::explain::ReadTrace;
+use super::partial_read::{Decision, PartialRead, PartialReadTimer, ReadPolicy};
 use crate::effect::{StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
@@ -38,6 +40,7 @@ pub(super) struct Lookup {
     pub awaits_operations: bool,
     /// Whether `keys` has those of the siblings that an earlier round has found.
     pub is_repeated: bool,
+    pub policy: ReadPolicy,
 }
 
 impl Lookup {
@@ -109,6 +112,11 @@ pub(super) struct ReplicaRead {
     deferred_peers: Vec<NodeId>,
     /// The record of an explain request, until its response.
     pub trace: Option<Box<ReadTrace>>,
+    timer: PartialReadTimer,
+    /// Set if the result lacks the quorum.
+    pub partial: Option<PartialRead>,
+    /// The records of the [outcomes](kinfold_causality::outcomes) that the replicas have for the keys.
+    pub outcomes: Vec<IdempotencyRecord>,
 }
 
 impl ReplicaRead {
@@ -118,12 +126,17 @@ impl ReplicaRead {
         lookup: Lookup,
         trace: Option<Box<ReadTrace>>,
     ) -> (Self, ReadStep) {
-        let Some(ring) = io.cluster.read_ring() else {
-            return (
-                ReplicaRead { quorum: None, lookup, deferred_peers: Vec::new(), trace },
-                ReadStep::default(),
-            );
+        let mut read = ReplicaRead {
+            quorum: None,
+            lookup,
+            deferred_peers: Vec::new(),
+            trace,
+            timer: PartialReadTimer::default(),
+            partial: None,
+            outcomes: Vec::new(),
         };
+        let Some(ring) = io.cluster.read_ring() else { return (read, ReadStep::default()) };
+        let lookup = &read.lookup;
         let target = &envelope.target;
         let preference_list = ring.preference_list(target.partition);
         let (n, mut r) = io.cluster.read_quorum(&target.table, preference_list, target.r);
@@ -138,7 +151,7 @@ impl ReplicaRead {
         let local_node = [io.me];
         let (preference_list, n) =
             if is_local_only { (&local_node[..], 1) } else { (preference_list, n) };
-        let (quorum, mut actions) = QuorumRead::new(
+        let (mut quorum, mut actions) = QuorumRead::new(
             &io.cluster.local_zone_first(preference_list, n),
             n,
             r,
@@ -146,18 +159,21 @@ impl ReplicaRead {
             io.me,
             |node| io.cluster.is_up(node),
         );
-        let mut deferred_peers = Vec::new();
+        if lookup.policy.counts_only_primaries() {
+            quorum.count_only_primaries();
+        }
         let local_read = GetAction::ReadReplica { node: io.me, hash_only: false };
-        if lookup.needs_full_states && trace.is_none() && actions.contains(&local_read) {
+        if lookup.needs_full_states && read.trace.is_none() && actions.contains(&local_read) {
             actions.retain(|action| match action {
                 GetAction::ReadReplica { node, .. } if *node != io.me => {
-                    deferred_peers.push(*node);
+                    read.deferred_peers.push(*node);
                     false
                 }
                 _ => true,
             });
         }
-        let mut read = ReplicaRead { quorum: Some(quorum), lookup, deferred_peers, trace };
+        read.quorum = Some(quorum);
+        read.end_if_partial(io, envelope, false, &mut actions);
         let step = read.execute(io, envelope, actions);
         (read, step)
     }
@@ -165,6 +181,11 @@ impl ReplicaRead {
     /// Returns whether the read has looked up more keys than it was given.
     pub fn is_repeated(&self) -> bool {
         self.lookup.is_repeated
+    }
+
+    /// Returns whether the owner's timer only checks if the read may end without its quorum.
+    pub fn is_polling(&self) -> bool {
+        self.timer.is_running()
     }
 
     /// Returns whether no replica has yet to respond.
@@ -182,10 +203,17 @@ impl ReplicaRead {
         let deferred_reads = Vec::from_iter(
             deferred_peers.map(|node| GetAction::ReadReplica { node, hash_only: false }),
         );
+        let (is_timer, is_deadline) =
+            (matches!(input, ReadInput::Hedge), matches!(input, ReadInput::Deadline));
         let mut actions = match input {
             ReadInput::Local(Ok(row)) => {
-                let (set, hash) = row
+                let (mut set, mut hash) = row
                     .map_or((SiblingSet::new(), StateHash::EMPTY), |(row, hash)| (row.set, hash));
+                let outcomes = set.take_outcomes();
+                if !outcomes.is_empty() {
+                    hash = set.hash();
+                    self.outcomes.extend(outcomes);
+                }
                 let response = ReadResponse::State(set);
                 record(io.me, Some(&response));
                 quorum.on_response_with_hash(io.me, response, hash)
@@ -198,21 +226,53 @@ impl ReplicaRead {
                 quorum.on_failure(io.me)
             }
             ReadInput::Peer(node, response) => {
-                let response = response.filter(|response| match response {
+                let mut response = response.filter(|response| match response {
                     ReadResponse::State(set) => set.is_well_formed(),
                     ReadResponse::Hash { .. } => true,
                 });
+                if let Some(ReadResponse::State(set)) = &mut response {
+                    self.outcomes.extend(set.take_outcomes());
+                }
                 record(node, response.as_ref());
                 match response {
                     Some(response) => quorum.on_response(node, response),
                     None => quorum.on_failure(node),
                 }
             }
+            ReadInput::Hedge if self.timer.is_running() => Vec::new(),
             ReadInput::Hedge => quorum.on_hedge(),
             ReadInput::Deadline => quorum.on_timeout(),
         };
         actions.splice(..0, deferred_reads);
+        if !is_deadline {
+            self.end_if_partial(io, envelope, is_timer, &mut actions);
+        }
         self.execute(io, envelope, actions)
+    }
+
+    /// Replaces a failure or a further wait with a partial result, if the read's policy allows that now.
+    fn end_if_partial(
+        &mut self,
+        io: &Io<'_>,
+        envelope: &mut Envelope,
+        is_timer: bool,
+        actions: &mut Vec<GetAction>,
+    ) {
+        let Some(quorum) = &mut self.quorum else { return };
+        let is_failure = |action: &GetAction| matches!(action, GetAction::QuorumUnmet { .. });
+        let (policy, has_failed) = (self.lookup.policy, actions.iter().any(is_failure));
+        if quorum.has_responded() && !has_failed {
+            return;
+        }
+        match self.timer.decide(io, envelope, (policy, quorum), has_failed, is_timer) {
+            Decision::Wait => {}
+            Decision::AskAllPrimaries => actions.extend(quorum.query_all_primaries()),
+            Decision::End => {
+                actions.retain(|action| matches!(action, GetAction::Repair { .. }));
+                actions.insert(0, quorum.respond_now());
+                self.partial = Some(PartialRead::of(quorum, io.me));
+            }
+        }
     }
 
     /// Returns the writes whose values a peer may omit. An explain request shows every value.
@@ -224,13 +284,8 @@ impl ReplicaRead {
 
     /// Returns whether the read must be repeated, to look up its [suspect keys](QuorumRead::suspect_keys).
     fn add_suspect_keys(&mut self, io: &Io<'_>) -> bool {
-        let Lookup {
-            keys,
-            is_repeated: is_repeated @ false,
-            claims_keys: false,
-            awaits_operations: false,
-            ..
-        } = &mut self.lookup
+        let Lookup { keys, is_repeated: is_repeated @ false, awaits_operations: false, .. } =
+            &mut self.lookup
         else {
             return false;
         };

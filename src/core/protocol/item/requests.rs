@@ -31,19 +31,30 @@ pub(super) struct Requests {
     pub payload_bytes: usize,
 }
 
+/// Replaces a machine's timer at `old_ms`, if the machine has set another.
+fn move_timer(timers: &mut BTreeSet<(u64, PendingRequestId)>, old_ms: u64, envelope: &Envelope) {
+    if old_ms != envelope.timer_ms {
+        timers.remove(&(old_ms, envelope.id));
+        timers.insert((envelope.timer_ms, envelope.id));
+    }
+}
+
 impl Requests {
     /// Keeps a read that has started, unless it has ended already.
     pub fn add_read(&mut self, io: &mut Io<'_>, read: Box<Read>) {
         if read.has_ended() {
             self.close(io, read.envelope(), 0);
         } else {
+            self.timers.insert((read.envelope().timer_ms, read.envelope().id));
             self.reads.insert(read.envelope().id, read);
         }
     }
 
     pub fn on_read_event(&mut self, io: &mut Io<'_>, id: PendingRequestId, event: Event) {
         let Some(read) = self.reads.get_mut(&id) else { return event.assert_may_be_late() };
+        let timer_ms = read.envelope().timer_ms;
         read.on_event(io, event);
+        move_timer(&mut self.timers, timer_ms, read.envelope());
         if read.has_ended() {
             let read = self.reads.remove(&id).expect("it was just found");
             self.close(io, read.envelope(), 0);
@@ -54,6 +65,7 @@ impl Requests {
     pub fn add_write(&mut self, io: &mut Io<'_>, write: Box<Write>) -> Next {
         let id = write.envelope().id;
         self.payload_bytes += write.payload_bytes();
+        self.timers.insert((write.envelope().timer_ms, id));
         self.writes.insert(id, write);
         self.step_write(io, id, Write::start)
     }
@@ -88,10 +100,7 @@ impl Requests {
             (true, false) => self.shared.locks.end_plain_write(io, &envelope.target.key),
             _ => {}
         }
-        if timer_ms != envelope.timer_ms {
-            self.timers.remove(&(timer_ms, id));
-            self.timers.insert((envelope.timer_ms, id));
-        }
+        move_timer(&mut self.timers, timer_ms, envelope);
         if next == Next::End {
             let write = self.writes.remove(&id).expect("a write ends once");
             assert!(write.has_responded(), "a write has ended without a response");
@@ -105,10 +114,7 @@ impl Requests {
 
     /// Replaces a group's timer at `old_ms`, if the group has set another.
     pub fn move_timer(&mut self, old_ms: u64, group: &Envelope) {
-        if old_ms != group.timer_ms {
-            self.timers.remove(&(old_ms, group.id));
-            self.timers.insert((group.timer_ms, group.id));
-        }
+        move_timer(&mut self.timers, old_ms, group);
     }
 
     /// Returns whether a write's client is still waiting. If not, the write ends.
@@ -171,7 +177,7 @@ impl Requests {
     ) -> Vec<PendingRequestId> {
         let first = self.writes.get(&first).expect("the first member has not ended");
         let (target, change) = (&first.envelope().target, first.change());
-        let max_size = if change.operation.is_operation() {
+        let max_size = if change.reads_item() {
             MAX_GROUP_SIZE
         } else {
             // Each write is one more sibling in the module's input.

@@ -2,7 +2,7 @@
 //!
 //! One of the first N reachable nodes in the preference list coordinates the write, so that only
 //! replicas mint dots; other nodes [`forward`] it. The coordinator stores it locally, and then
-//! replicates it. A write that needs the module becomes a [`member`] of a group instead.
+//! replicates it. A write that needs the module or the item's state becomes a [`member`] of a group instead.
 //!
 //! A write gets its timestamp when it is submitted to the store. If that happened after the client
 //! had seen a failure, it could overwrite writes made since. Requests therefore carry their
@@ -36,6 +36,7 @@ use super::read::finish_merge;
 use super::replica_read::{ReadInput, ReplicaRead};
 use super::replication::{Plan, Replication, WriteResult, on_replica};
 use super::validation::{self, Validation};
+use crate::editing::documents::{self, WriteWarning};
 use crate::effect::{ModuleResponse, StoreError};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response};
@@ -81,10 +82,8 @@ pub(super) enum Ack {
 }
 
 enum Stage {
-    /// Nothing is stored or running, except for a delete's read of the item.
+    /// Nothing is stored or running, except for the read before a delete of an editable item.
     Idle,
-    /// A delete reads `r` replicas, and continues with `w` if that is slow or fails.
-    ReadingIfAvailable,
     /// Another node coordinates the write.
     Forwarded,
     Validating(Box<WriteChecks>),
@@ -127,6 +126,8 @@ pub(super) struct Write {
     routing: Routing,
     /// Number of this write's groups that conflicted with another coordinator.
     conflict_count: u32,
+    /// Whether the write has proceeded without its read quorum.
+    pub has_partial_read: bool,
     /// What this write adds to the in-flight bytes. Its group takes them over with the commit.
     payload_bytes: usize,
 }
@@ -142,6 +143,7 @@ impl Write {
             read: None,
             routing: Routing::default(),
             conflict_count: 0,
+            has_partial_read: false,
         })
     }
 
@@ -189,11 +191,7 @@ impl Write {
     /// Returns whether a local or remote store may already have the write.
     fn may_be_stored(&self) -> bool {
         match self.stage {
-            Stage::Idle
-            | Stage::ReadingIfAvailable
-            | Stage::Validating(_)
-            | Stage::BackingOff
-            | Stage::Queued => false,
+            Stage::Idle | Stage::Validating(_) | Stage::BackingOff | Stage::Queued => false,
             Stage::Forwarded | Stage::Storing(_) | Stage::Syncing { .. } | Stage::Stored { .. } => {
                 true
             }
@@ -220,7 +218,7 @@ impl Write {
         }
         let target = &self.envelope.target;
         match &self.change.operation {
-            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => Next::JoinGroup,
+            _ if self.change.reads_item() => Next::JoinGroup,
             ItemOperation::Restore { set } => {
                 if let Some(plan) = Plan::new(io, target) {
                     let ack = Ack::Ready(Response::Written { context: set.context().clone() });
@@ -330,7 +328,7 @@ impl Write {
         let target = &self.envelope.target;
         let Some(plan) = Plan::new(io, target) else { return Next::Wait };
         let mint_params = shared.ended_actors.mint_params(io, &target.key);
-        let write = self.change.client_write(io, &target.table);
+        let write = self.change.client_write(io, &target.table, self.change.client_context());
         let mut limits = SiblingLimits {
             context: io.cluster.context_limits(&target.key),
             ..target.table.limits()
@@ -459,11 +457,10 @@ impl Write {
         match timeout {
             Timeout::NotYet => Next::Wait,
             Timeout::Hedge => {
-                io.counters.hedged += u64::from(self.group().is_none());
-                match self.stage {
-                    Stage::Forwarded => self.hedge_forward(io),
-                    Stage::ReadingIfAvailable => return self.read_from_write_quorum(io, shared),
-                    _ => {}
+                let is_polling = self.read.as_ref().is_some_and(|read| read.is_polling());
+                io.counters.hedged += u64::from(self.group().is_none() && !is_polling);
+                if self.is_forwarded() {
+                    self.hedge_forward(io);
                 }
                 let next = self.step_read(io, shared, ReadInput::Hedge);
                 self.step_replication(io, QuorumWrite::on_hedge);
@@ -502,12 +499,31 @@ impl Write {
                 }
                 response => self.mark_if_indeterminate(response),
             };
-            origin.respond(io, response);
+            origin.respond(io, self.warn_if_partial(io, response));
         }
     }
 
-    pub fn reject(&mut self, io: &mut Io<'_>, rejection: Rejection) -> Next {
-        self.respond_once(io, Response::Rejected(rejection));
+    /// Adds the warning to the success of a write without its read quorum.
+    fn warn_if_partial(&self, io: &Io<'_>, response: Response) -> Response {
+        if !self.has_partial_read
+            || !io.cluster.membership.all_support_format(documents::MIN_VERSION)
+        {
+            return response;
+        }
+        let (response, mut warnings) = response.split_warnings();
+        if matches!(response, Response::Value(_) | Response::Written { .. }) {
+            warnings.push(WriteWarning::PartialRead);
+        }
+        response.with_warnings(warnings)
+    }
+
+    /// Sends a response that needs no store.
+    pub fn finish(&mut self, io: &mut Io<'_>, response: Response) -> Next {
+        self.respond_once(io, response);
         self.or_end(Next::Wait)
+    }
+
+    pub fn reject(&mut self, io: &mut Io<'_>, rejection: Rejection) -> Next {
+        self.finish(io, Response::Rejected(rejection))
     }
 }

@@ -12,7 +12,7 @@ use crate::effect::{
 use crate::io::Job;
 use crate::item::Event;
 use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::replica::peers;
+use crate::replica::{MutationOutcome, peers};
 
 impl Machine {
     pub(super) fn on_store_result(&mut self, job: JobId, reply: StoreResult) {
@@ -71,7 +71,9 @@ impl Machine {
                 )
             }
             Job::PeerWrite { from, id, partition, hint_for, claimed_keys } => {
-                self.coordinator.key_claims().end_write(&claimed_keys, reply.is_ok());
+                let reply = reply.map(StoreReply::into_payload);
+                let is_stored = reply.as_ref().is_ok_and(MutationOutcome::is_stored);
+                self.coordinator.key_claims().end_write(&claimed_keys, is_stored);
                 peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
             }
             // Ignore a failure: anti-entropy repairs the row later.

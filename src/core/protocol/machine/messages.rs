@@ -11,10 +11,10 @@ use crate::io::{Job, PendingRpc};
 use crate::item::claims::{Claimant, lease_ms};
 use crate::item::{DelayedRead, WriteOutcome};
 use crate::item::{Event, Verdict};
-use crate::message::{Message, MessageId, Rejection};
+use crate::message::{Message, MessageId};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::misplaced;
-use crate::replica::peers;
+use crate::replica::peers::{self, PeerWrite};
 
 impl Machine {
     pub(super) fn on_message(&mut self, from: NodeId, message: Message) {
@@ -66,7 +66,8 @@ impl Machine {
             Message::Write { id, partition, key, set, hint_for } => {
                 self.node_state.budget.on_request();
                 let claims = self.coordinator.key_claims();
-                peers::on_write(io!(self), claims, (from, id), partition, key, set, hint_for);
+                let write = PeerWrite::Replication { hint_for };
+                peers::on_write(io!(self), claims, (from, id), partition, key, set, write);
             }
             Message::Propose { id, partition, key, set, key_hashes } => {
                 self.node_state.budget.on_request();
@@ -75,10 +76,10 @@ impl Machine {
                 if claims.accept(proposer, &key_hashes)
                     || is_planted(PlantedBug::ProposalIgnoresClaims)
                 {
-                    peers::on_write(io!(self), claims, (from, id), partition, key, *set, None);
+                    let write = PeerWrite::Proposal { key_hashes };
+                    peers::on_write(io!(self), claims, (from, id), partition, key, *set, write);
                 } else {
-                    let reason = "another attempt has claimed the idempotency key".to_owned();
-                    let response = Err(Rejection::NotReady(reason));
+                    let response = Err(peers::proposal_rejection());
                     io!(self).send(from, Message::WriteResponse { id, response });
                 }
             }

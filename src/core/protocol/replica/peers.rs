@@ -12,6 +12,7 @@ use crate::io::{InternalEvent, Io, Job};
 use crate::item::claims::KeyClaims;
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::replica::{Mutation, MutationOutcome};
 
 /// Returns the rejection to send if this node cannot serve `message`, or `None` if it can. A node
 /// that is not an active cluster member rejects all data requests. A rebuilding node accepts writes
@@ -84,8 +85,20 @@ pub(crate) fn on_row_read(
     io.send(from, message);
 }
 
-/// Stores a write from a coordinator. If `hint_for` is set, this node is a fallback for that
-/// primary and also stores a hint.
+/// What a coordinator's write is for.
+pub(crate) enum PeerWrite {
+    /// If `hint_for` is set, this node is a fallback for that primary and also stores a hint.
+    Replication { hint_for: Option<NodeId> },
+    /// The write is an attempt to store these keys.
+    Proposal { key_hashes: Vec<u64> },
+}
+
+/// Returns the response to a proposal that this node does not accept.
+pub(crate) fn proposal_rejection() -> Rejection {
+    Rejection::NotReady("another attempt has the idempotency key".to_owned())
+}
+
+/// Stores a write from a coordinator.
 pub(crate) fn on_write(
     io: &mut Io<'_>,
     claims: &mut KeyClaims,
@@ -93,7 +106,7 @@ pub(crate) fn on_write(
     partition: Partition,
     key: ItemKey,
     sibling_set: SiblingSet,
-    hint_for: Option<NodeId>,
+    write: PeerWrite,
 ) {
     if !sibling_set.is_well_formed() {
         let malformed_state_error = StoreError::Corrupt("a peer sent a malformed state".to_owned());
@@ -101,18 +114,24 @@ pub(crate) fn on_write(
         io.send(from, Message::WriteResponse { id, response });
         return;
     }
-    // Drop a hint addressed to this node: the write has already reached its target.
-    let hint_for = hint_for.filter(|primary| *primary != io.me);
     if is_planted(PlantedBug::AckBeforeCommit) {
         let response = Ok(());
         io.send(from, Message::WriteResponse { id, response });
     }
     let claimed_keys = claims.begin_write(sibling_set.context());
+    let (set, limits) = (sibling_set, io.cluster.context_limits(&key));
+    let (mutation, hint_for) = match write {
+        // Drop a hint addressed to this node: the write has already reached its target.
+        PeerWrite::Replication { hint_for } => {
+            (Mutation::Sync { set, limits }, hint_for.filter(|primary| *primary != io.me))
+        }
+        PeerWrite::Proposal { key_hashes } => {
+            (Mutation::Accept { set, new_key_hashes: key_hashes, limits }, None)
+        }
+    };
     let job = Job::PeerWrite { from, id, partition, hint_for, claimed_keys };
-    let limits = io.cluster.context_limits(&key);
     let hints = hint_for.into_iter().collect();
-    let request = StoreRequest::sync(partition, key, sibling_set, limits, hints);
-    io.store(job, request);
+    io.store(job, StoreRequest::Update { partition, key, mutation, hints });
 }
 
 /// Responds to a coordinator's write with the store's result.
@@ -121,9 +140,10 @@ pub(crate) fn on_write_finished(
     (from, id): (NodeId, MessageId),
     partition: Partition,
     hint_for: Option<NodeId>,
-    reply: StoreResult,
+    reply: StoreResult<MutationOutcome>,
 ) {
     let response = match reply {
+        Ok(outcome) if !outcome.is_stored() => Err(proposal_rejection()),
         Ok(_) => {
             if let Some(primary) = hint_for {
                 io.queue_event(InternalEvent::HintsStored(vec![primary]));

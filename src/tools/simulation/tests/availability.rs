@@ -1,15 +1,20 @@
 //! An item stays writable wherever `w` nodes can be reached, however long an outage lasts.
 
+use kinfold_causality::planted_bugs::assert_detects;
+use kinfold_protocol::editing::documents::WriteWarning;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
+use kinfold_protocol::planted_bugs::PlantedBug;
 use serde_json::json;
 
 use super::item_cluster::{
-    self, KEY, add_one, execute, final_value, isolate, put, send, text, wait_for,
+    self, KEY, add_one, execute, final_value, isolate, operation, put, send, text, wait_for,
 };
 use crate::Simulation;
 
 /// More writes than an item can have siblings.
 const WRITES: u64 = 250;
+const GET: ItemOperation = ItemOperation::Get { raw: false };
+const DELETE: ItemOperation = ItemOperation::Delete { client_context: None };
 
 fn start_cluster(seed: u64) -> Simulation {
     let tables = [
@@ -101,24 +106,140 @@ fn concurrent_puts_during_an_outage_are_all_merged() {
     }
 }
 
+/// Returns the response of a write that has proceeded without its read quorum.
+#[track_caller]
+fn expect_warning(response: Response) -> Response {
+    let (response, warnings) = response.split_warnings();
+    assert_eq!(warnings, [WriteWarning::PartialRead], "{response:?}");
+    response
+}
+
+fn strict(request: ItemRequest) -> ItemRequest {
+    ItemRequest { strict_quorum: true, ..request }
+}
+
+#[track_caller]
+fn assert_unavailable(response: Response) {
+    let is_unstored =
+        matches!(response, Response::Rejected(Rejection::QuorumUnmet { may_be_stored: false, .. }));
+    assert!(is_unstored, "{response:?}");
+}
+
 #[test]
-fn operation_or_delete_needs_its_read_quorum_only_if_that_overlaps_the_write_quorum() {
+fn last_node_accepts_operations_and_deletes_with_w_1() {
     for seed in 0..2 {
         let mut sim = start_cluster(seed);
         stop_peers(&mut sim, seed);
         for total in 1..=3 {
             let response = execute(&mut sim, (0, "likes"), (total, add_one()), with_w_1);
-            assert_eq!(text(response), total.to_string());
+            assert_eq!(text(expect_warning(response)), total.to_string());
         }
-        // The table's other writes have `w = 2`, so an operation with `r = 2` must observe them.
-        let response = execute(&mut sim, (0, "counter"), (0, add_one()), with_w_1);
-        assert!(matches!(response, Response::Rejected(_)), "{response:?}");
-        let delete = ItemOperation::Delete { client_context: None };
-        let response = execute(&mut sim, (0, "likes"), (4, delete), with_w_1);
-        assert!(matches!(response, Response::Written { .. }), "{response:?}");
+        let response = execute(&mut sim, (0, "likes"), (4, DELETE), with_w_1);
+        assert!(matches!(expect_warning(response), Response::Written { .. }));
         execute(&mut sim, (0, "likes"), (5, add_one()), with_w_1);
+
+        // The table's other writes have `w = 2`, so a strict operation with `r = 2` must observe them.
+        wait_until_down(&mut sim, &[1, 2]);
+        let strict_w_1 = |request| strict(with_w_1(request));
+        assert_unavailable(execute(&mut sim, (0, "counter"), (0, add_one()), strict_w_1));
+        assert_unavailable(execute(&mut sim, (0, "counter"), (0, add_one()), |request| request));
+        let response = execute(&mut sim, (0, "counter"), (0, add_one()), with_w_1);
+        assert_eq!(text(expect_warning(response)), "1");
+        assert_unavailable(execute(&mut sim, (0, "counter"), (0, GET), |request| request));
         assert_eq!(final_value(&mut sim, "likes"), "1");
     }
+}
+
+fn wait_until_down(sim: &mut Simulation, down: &[usize]) {
+    assert!(sim.run_until(30_000, |sim| {
+        let mut machines = (0..sim.len()).filter_map(|node| sim.machine(node));
+        machines.all(|it| down.iter().all(|node| !it.membership().is_up(sim.node_id(*node))))
+    }));
+}
+
+/// Starts five nodes with one table, and returns them in the order of the item's preference list.
+fn start_five_nodes(seed: u64, reconciler: &str) -> (Simulation, Vec<usize>) {
+    let tables = [("items", json!({"reconciler": reconciler}))];
+    let sim = item_cluster::start(seed, item_cluster::settings(seed, 5), &tables);
+    let index = |id| (0..5).find(|node| sim.node_id(*node) == id).unwrap();
+    let nodes = sim.preference_list("items", KEY).into_iter().map(index).collect();
+    (sim, nodes)
+}
+
+/// Uses an item while `down_count` of its primaries are down. It exists before that if `is_old`.
+fn use_item_in_outage(seed: u64, reconciler: &str, down_count: usize, is_old: bool) {
+    let (mut sim, nodes) = start_five_nodes(seed, reconciler);
+    let add = |name: &str| match reconciler {
+        "json" => operation(&json!({name: 1}).to_string()),
+        _ => operation(&json!({"add": name}).to_string()),
+    };
+    if is_old {
+        text(execute(&mut sim, (0, "items"), (0, add("a")), |it| ItemRequest { w: 3, ..it }));
+    }
+    let (down, up) = nodes.split_at(down_count);
+    down.iter().for_each(|node| sim.terminate(*node, seed % 2 == 1));
+    wait_until_down(&mut sim, down);
+    let send = |sim: &mut Simulation, number: u64, operation| {
+        execute(sim, (up[number as usize % up.len()], "items"), (number, operation), |it| it)
+    };
+
+    if is_old && down_count < 3 {
+        assert_eq!(text(send(&mut sim, 1, GET)), r#"{"a":1}"#);
+    } else {
+        assert_unavailable(send(&mut sim, 1, GET));
+        assert_unavailable(send(&mut sim, 1, DELETE));
+    }
+    for operation in [GET, DELETE, add("x")] {
+        let response = execute(&mut sim, (up[0], "items"), (2, operation), strict);
+        assert!(
+            matches!(response, Response::Rejected(Rejection::QuorumUnmet { .. })),
+            "{response:?}"
+        );
+    }
+    for (number, name) in [(3, "b"), (4, "c"), (3, "b")] {
+        text(expect_warning(send(&mut sim, number, add(name))));
+    }
+    for number in 0..3 {
+        assert!(text(send(&mut sim, number, GET)).ends_with(r#""b":1,"c":1}"#));
+    }
+    let expected = if is_old { r#"{"a":1,"b":1,"c":1}"# } else { r#"{"b":1,"c":1}"# };
+    assert_eq!(final_value(&mut sim, "items"), expected);
+}
+
+#[test]
+fn item_is_readable_and_writable_while_two_or_three_primaries_are_down() {
+    for (seed, reconciler) in (0..4).zip(["or-cart", "or-cart", "json", "json"]) {
+        for (down_count, is_old) in [(2, true), (2, false), (3, true)] {
+            use_item_in_outage(seed, reconciler, down_count, is_old);
+        }
+    }
+    assert_detects(PlantedBug::SloppyReadNeedsPrimaries, "expected a value", || {
+        use_item_in_outage(0, "or-cart", 2, true);
+    });
+}
+
+/// The first primary has missed a write, the second is down, and the third is slower than the fallbacks.
+#[test]
+fn slow_primary_is_awaited_while_another_is_down() {
+    assert_detects(PlantedBug::SlowPrimaryCountsAsDown, "is stale", || {
+        for (operation, expected) in [(GET, "2"), (add_one(), "3")] {
+            let (mut sim, nodes) = start_five_nodes(0, "pn-counter");
+            text(execute(&mut sim, (0, "items"), (0, add_one()), |it| ItemRequest { w: 3, ..it }));
+            // Without a fallback's help, only the other two primaries get the write.
+            [0, 3, 4].iter().for_each(|rank| sim.cut_link(nodes[1], nodes[*rank]));
+            text(execute(&mut sim, (nodes[1], "items"), (1, add_one()), strict));
+            sim.crash(nodes[1]);
+            wait_until_down(&mut sim, &nodes[1..2]);
+
+            sim.network.stall_link(nodes[2], nodes[0]);
+            let id = send(&mut sim, nodes[0], "items", 2, operation);
+            sim.run(700);
+            let frames = sim.network.resume_link(nodes[2], nodes[0]);
+            sim.release_frames(frames);
+            let (response, warnings) = wait_for(&mut sim, id).split_warnings();
+            assert_eq!((text(response).as_str(), warnings.len()), (expected, 0), "it is stale");
+        }
+    });
 }
 
 #[test]

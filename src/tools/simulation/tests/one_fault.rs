@@ -1,10 +1,12 @@
 //! Checks that a keyed request takes effect exactly once through any one fault.
 //!
 //! Each seed chooses a table, a fault, a cluster size and whether the clients share one item. They use
-//! the real built-in modules, default quorums and the libraries' retry policy. The check has no
-//! exemptions: every request must succeed, and the final value must be exactly the expected one.
+//! the real built-in modules, default quorums and the libraries' retry policy, and see the API's status.
+//! The check has no exemptions: every request must get its expected status, and the final value must be
+//! exactly the expected one.
 
 mod clients;
+mod workload;
 
 use kinfold_causality::evicted_keys::RETENTION_MS;
 use kinfold_causality::planted_bugs::{Bug, PlantedBug as CausalityBug, with_bug};
@@ -13,7 +15,8 @@ use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 use kinfold_protocol::planted_bugs::PlantedBug;
 use serde_json::{Value, json};
 
-use self::clients::{Clients, Workload};
+use self::clients::{Clients, Quorums};
+use self::workload::Workload;
 use super::item_cluster::{self, KEY, add_one};
 use crate::event_loop::ScheduledCrash;
 use crate::random::Choose;
@@ -32,11 +35,14 @@ enum Fault {
     /// The node's messages arrive when the fault ends.
     Congestion,
     RollingRestart,
+    Join,
+    /// The cluster splits into two sides, and clients reach both.
+    Partition,
     /// A crash, and an outage that exceeds the retention of evicted keys.
     LongOutage,
 }
 
-const FAULTS: [Fault; 7] = [
+const FAULTS: [Fault; 9] = [
     Fault::None,
     Fault::Crash,
     Fault::Pause,
@@ -44,10 +50,12 @@ const FAULTS: [Fault; 7] = [
     Fault::Isolation,
     Fault::Congestion,
     Fault::RollingRestart,
+    Fault::Join,
+    Fault::Partition,
 ];
 
 /// Returns the settings and the workload of each table under test.
-fn tables() -> [(Value, Workload); 10] {
+fn tables() -> [(Value, Workload); 21] {
     [
         (json!({"reconciler": "pn-counter"}), Workload::Counter),
         (json!({"reconciler": "or-set"}), Workload::Set),
@@ -59,6 +67,17 @@ fn tables() -> [(Value, Workload); 10] {
         (json!({"reconciler": "lww", "fold_above": 4}), Workload::Overwrite),
         (json!({"reconciler": "lww", "w": 1}), Workload::Overwrite),
         (json!({}), Workload::Update),
+        (json!({"reconciler": "json"}), Workload::Append),
+        (json!({"reconciler": "json"}), Workload::Fields),
+        (json!({"reconciler": "json"}), Workload::Guarded),
+        (json!({"reconciler": "lww"}), Workload::Reset),
+        (json!({"reconciler": "cart-union", "fold_above": 2}), Workload::Union),
+        (json!({"reconciler": "or-cart", "expire_after": "1h"}), Workload::Cart),
+        (json!({"reconciler": "lww", "expire_after": "1h"}), Workload::Reset),
+        (json!({"reconciler": "pn-counter", "n": 2}), Workload::Counter),
+        (json!({"reconciler": "list", "n": 2}), Workload::List),
+        (json!({"reconciler": "lww", "n": 2}), Workload::Overwrite),
+        (json!({"reconciler": "json", "n": 2}), Workload::Append),
     ]
 }
 
@@ -111,6 +130,19 @@ fn inject(sim: &mut Simulation, clients: &mut Clients, fault: Fault) -> Result<(
         Fault::SlowDisk => sim.nodes[victim].disk.is_stalled = true,
         Fault::Isolation => item_cluster::isolate(sim, victim),
         Fault::Congestion => links.iter().for_each(|(from, to)| sim.network.stall_link(*from, *to)),
+        Fault::Join => _ = sim.join_node(),
+        Fault::Partition => {
+            let side = [victim, (victim + 1 + sim.rng.index(sim.len() - 1)) % sim.len()];
+            // The links do not all fail at the same moment.
+            for node in side {
+                for peer in (0..sim.len()).filter(|peer| !side.contains(peer)) {
+                    sim.cut_link(node, peer);
+                    sim.cut_link(peer, node);
+                }
+                let lag_ms = sim.rng.below(30);
+                clients.run(sim, lag_ms)?;
+            }
+        }
         Fault::RollingRestart => {
             for node in 0..sim.len() {
                 crash(sim, clients, node)?;
@@ -147,15 +179,19 @@ fn inject(sim: &mut Simulation, clients: &mut Clients, fault: Fault) -> Result<(
 }
 
 fn run(seed: u64, (settings, workload): &(Value, Workload), fault: Fault) -> Result<(), String> {
-    let node_count = [3, 3, 4, 5][seed as usize / 3 % 4];
+    let node_counts = if fault == Fault::Partition { [4, 5, 4, 5] } else { [3, 3, 4, 5] };
+    let node_count = node_counts[seed as usize / 3 % 4];
     let mut sim_settings =
         SimSettings { repair: NORMAL_REPAIR, ..item_cluster::settings(seed, node_count) };
     if fault == Fault::LongOutage {
         (sim_settings.tick_ms, sim_settings.gossip_interval_ms) = (50, 1_000);
     }
     let mut sim = item_cluster::start(seed, sim_settings, &[(TABLE, settings.clone())]);
-    let w = settings["w"].as_u64().unwrap_or(2) as u32;
-    let mut clients = Clients::new(&mut sim, *workload, w);
+    let [n, w] = [("n", 3), ("w", 2)]
+        .map(|(name, default)| settings[name].as_u64().unwrap_or(default) as u32);
+    // Both sides of a partition accept writes with a sloppy quorum, and only some types cancel a duplicate.
+    let is_strict = fault == Fault::Partition && !workload.cancels_duplicates();
+    let mut clients = Clients::new(&mut sim, *workload, Quorums { w, is_strict });
     let warm_up_ms = 20 + sim.rng.below(150);
     clients.run(&mut sim, warm_up_ms)?;
     inject(&mut sim, &mut clients, fault)?;
@@ -166,12 +202,12 @@ fn run(seed: u64, (settings, workload): &(Value, Workload), fault: Fault) -> Res
 
     // Check first before the replicas have converged, except where a read may be stale.
     assert!(sim.run_until(120_000, Simulation::is_stable));
-    if node_count == 3 && w == 2 {
+    if sim.len() == n as usize && w == 2 {
         clients.check(&mut sim, 2)?;
     }
     sim.run(2 * item_cluster::TIMEOUT_MS);
     assert!(sim.run_until(240_000, |sim| sim.is_stable() && sim.pending_hints() == 0));
-    clients.check(&mut sim, 3)?;
+    clients.check(&mut sim, n)?;
     for machine in (0..sim.len()).filter_map(|node| sim.machine(node)) {
         assert_eq!(machine.counters().requests_in_flight, 0, "a request or group has leaked");
     }
@@ -184,7 +220,11 @@ fn assert_exactly_once(seeds: std::ops::Range<u64>) {
     for round in seeds {
         for (index, table) in (0..).zip(&tables()) {
             for (offset, fault) in (0..).zip(FAULTS) {
-                let seed = (round * 10 + index) * 7 + offset;
+                // With two replicas, a strict quorum cannot outlast a partition between them.
+                if fault == Fault::Partition && table.0["n"] == 2 && !table.1.cancels_duplicates() {
+                    continue;
+                }
+                let seed = (round * tables().len() as u64 + index) * 10 + offset;
                 let failure = run(seed, table, fault).err();
                 failures.extend(
                     failure.map(|error| format!("seed {seed}, {}, {fault:?}: {error}", table.0)),
@@ -410,4 +450,26 @@ fn finds_writes_that_return_after_an_outage() {
     assert_finds(PlantedBug::KeysExpireDuringOutage, 9, Fault::LongOutage, "the value is");
     assert_finds(PlantedBug::ReadIgnoresEvictedKeys, 9, Fault::LongOutage, "the value is");
     assert_finds(PlantedBug::OperationStoredLocallyFirst, 3, Fault::LongOutage, "unexpected");
+}
+
+#[test]
+#[ignore = "planted bug"]
+fn finds_late_attempts_of_requests_that_changed_nothing() {
+    assert_finds(PlantedBug::OutcomeNotRecorded, 13, Fault::Pause, "the value is");
+    assert_finds(PlantedBug::OutcomeNotRecorded, 12, Fault::Pause, "unexpected");
+}
+
+#[test]
+#[ignore = "planted bug"]
+fn finds_merges_that_return_after_a_delete() {
+    for fault in [Fault::Crash, Fault::SlowDisk] {
+        assert_finds(PlantedBug::MergeStoredLocallyFirst, 14, fault, "unexpected");
+    }
+}
+
+#[test]
+#[ignore = "planted bug"]
+fn finds_requests_that_fail_through_one_fault() {
+    assert_finds(PlantedBug::ProposalNotHedged, 17, Fault::SlowDisk, "has failed after");
+    assert_finds(PlantedBug::StoredSaveRejected, 11, Fault::Crash, "has returned 409");
 }

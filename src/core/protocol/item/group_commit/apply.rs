@@ -1,64 +1,67 @@
-//! Applies the [operations](crate::item::operations) of a group, with one module call each, to the
-//! local row joined with a quorum read. A retry of an applied operation returns the current state.
+//! Applies the [operations](crate::item::operations) of a group, with one module call each, and its
+//! deletes without a context. They change the local row, joined with a quorum read.
 
-use kinfold_causality::idempotency::IdempotencyStatus;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::outcomes::{OUTCOME_FORMAT_VERSION, Outcome};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
 use crate::effect::ModuleResponse;
 use crate::io::Job;
-use crate::item::operations::{PlannedOperation, RunningOperation};
+use crate::item::envelope::{PendingRequestId, quorum_unmet};
+use crate::item::operations::{PlannedOperation, RunningOperation, plan_delete};
+use crate::item::outcomes::final_outcome;
+use crate::item::partial_read::ReadPolicy;
 use crate::item::validation::{self, Validation};
 use crate::item::write::Ack;
-use crate::message::{Rejection, Response};
+use crate::message::Response;
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::write_validation::CheckStep;
 
 /// How long a group keeps starting module calls. It then commits what it has, so that slow
 /// operations do not make the earlier ones miss their deadlines.
 const MAX_APPLY_MS: u64 = 50;
 
+/// Returns the record to store for a member with this response, if its retries must get the same.
+fn outcome_record(
+    cx: &GroupContext<'_, '_>,
+    member: PendingRequestId,
+    response: &Response,
+) -> Option<IdempotencyRecord> {
+    let change = cx.requests.writes.get(&member)?.change();
+    let (key, outcome) = (change.idempotency?, final_outcome(response)?);
+    let is_supported = cx.io.cluster.membership.all_support_format(OUTCOME_FORMAT_VERSION)
+        && !is_planted(PlantedBug::OutcomeNotRecorded);
+    is_supported.then(|| key.with_outcome(change.operation.client_context(), outcome))
+}
+
 impl Group {
     /// Starts the quorum read. With R = 1, reads only the local row, unless the local replica is
-    /// incomplete.
+    /// incomplete, or is a fallback and would report a delete's item as absent.
     pub(super) fn read_for_operations(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
-        let target = &self.envelope.target;
+        let (target, cluster) = (&self.envelope.target, cx.io.cluster);
         let is_complete = !target.table.replicas.is_copying()
-            && cx.io.cluster.has_complete_replica(target.table.id, target.partition);
-        if target.r > 1 || !is_complete {
-            self.start_read(cx, is_complete && target.is_read_optional())
-        } else {
-            self.load_row(cx, SiblingSet::new())
+            && cluster.has_complete_replica(target.table.id, target.partition);
+        let is_delete = |id: &_| !cx.requests.expect_write(*id).change().operation.is_operation();
+        let is_primary = || {
+            let n = target.table.replicas.read() as usize;
+            cluster
+                .read_ring()
+                .is_some_and(|ring| ring.primaries(target.partition, n).contains(&cx.io.me))
+        };
+        if target.r == 1 && is_complete && (!self.waiting.iter().any(is_delete) || is_primary()) {
+            return self.load_row(cx, SiblingSet::new());
         }
-    }
-
-    /// Removes the retries of applied operations and the contested ones, and starts to apply the others.
-    pub(super) fn apply_operations(
-        &mut self,
-        cx: &mut GroupContext<'_, '_>,
-        draft: Box<Draft>,
-    ) -> Stage {
-        let set = &draft.row.set;
-        for (member, status) in self.take_repeated_keys(cx.requests, set) {
-            cx.dismiss(member, |write, io, shared| match status {
-                IdempotencyStatus::KeyReused => write.reject(io, Rejection::KeyReused),
-                _ => write.store_duplicate(io, shared, set.clone()),
-            });
-        }
-        self.waiting.retain(|id| {
-            let key = cx.requests.writes.get(id).and_then(|member| member.change().idempotency);
-            let is_contested = key
-                .zip(self.attempt.as_ref())
-                .is_some_and(|(key, attempt)| attempt.is_contested(key));
-            if is_contested {
-                cx.dismiss(*id, |write, io, _| write.back_off(io));
-            }
-            !is_contested
-        });
-        self.apply_next(cx, draft)
+        let is_optional = is_complete && target.is_read_optional();
+        self.start_read(cx, if is_optional { ReadPolicy::Optional } else { ReadPolicy::Write })
     }
 
     /// Calls the module for the first waiting member that is in time, or commits the group.
-    fn apply_next(&mut self, cx: &mut GroupContext<'_, '_>, mut draft: Box<Draft>) -> Stage {
+    pub(super) fn apply_next(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        mut draft: Box<Draft>,
+    ) -> Stage {
         while cx.io.now.monotonic_ms < draft.loaded_at_ms + MAX_APPLY_MS
             && let Some(&id) = self.waiting.front()
         {
@@ -68,14 +71,26 @@ impl Group {
             }
             let mint_params = self.mint_params(cx);
             let member = cx.requests.expect_write(id);
-            let operation =
-                member.operation().expect("operations are not grouped with other writes");
+            let Some(operation) = member.operation() else {
+                let target = &self.envelope.target;
+                match plan_delete(cx.io, (member.change(), target), &draft.row, mint_params) {
+                    Ok((delete, Some(step))) => {
+                        return self.validate(cx, draft, Box::new(delete), step);
+                    }
+                    outcome => {
+                        self.record_outcome(cx, &mut draft, outcome.map(|(delete, _)| delete))
+                    }
+                }
+                continue;
+            };
             match operation.start(cx.io, &draft.row, mint_params) {
                 Ok((call, running)) => {
                     cx.io.run_module(Job::CoordinatorModuleCall(self.envelope.id), call);
                     return Stage::Applying(draft, Box::new(running));
                 }
-                Err(rejection) => self.record_outcome(cx, &mut draft, Err(rejection)),
+                Err(rejection) => {
+                    self.record_outcome(cx, &mut draft, Err(Response::Rejected(rejection)))
+                }
             }
         }
         self.commit(cx, draft)
@@ -98,7 +113,8 @@ impl Group {
                 return self.validate(cx, draft, Box::new(operation), step);
             }
             Some(outcome) => {
-                self.record_outcome(cx, &mut draft, outcome.map(|(operation, _)| operation))
+                let outcome = outcome.map(|(operation, _)| operation).map_err(Response::Rejected);
+                self.record_outcome(cx, &mut draft, outcome)
             }
             // The member has timed out.
             None => drop(self.waiting.pop_front()),
@@ -117,32 +133,58 @@ impl Group {
         match validation::execute(cx.io, &self.envelope, step) {
             Validation::Running(checks) => Stage::Validating(draft, operation, checks),
             Validation::Finished(verdict) => {
-                self.record_outcome(cx, &mut draft, verdict.map(|()| *operation));
+                self.record_outcome(
+                    cx,
+                    &mut draft,
+                    verdict.map(|()| *operation).map_err(Response::Rejected),
+                );
                 self.apply_next(cx, draft)
             }
         }
     }
 
-    /// Plans or rejects the first waiting member. There is none if the whole group has timed out.
+    /// Returns whether the item seems absent only because the primaries that may have it are missing.
+    fn may_have_missed_item(&self, draft: &Draft) -> bool {
+        let target = &self.envelope.target;
+        let has_too_few =
+            |primary_count| !target.is_read_optional() || primary_count < target.w as usize;
+        draft.row.set.is_empty()
+            && self.partial.as_ref().is_some_and(|it| has_too_few(it.primary_count))
+    }
+
+    /// Plans the first waiting member, whose `outcome` is an error if it changes nothing. There is no
+    /// member if the whole group has timed out.
     fn record_outcome(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
         draft: &mut Draft,
-        outcome: Result<PlannedOperation, Rejection>,
+        outcome: Result<PlannedOperation, Response>,
     ) {
         let Some(id) = self.waiting.pop_front() else { return };
         let response = match outcome {
             Ok(operation) => {
-                draft.row = operation.row;
+                (draft.row, draft.has_writes) = (operation.row, true);
                 draft.applied_keys.extend(operation.applied_key);
                 operation.response
             }
-            Err(rejection) if self.planned.is_empty() => {
-                cx.dismiss(id, |write, io, _| write.reject(io, rejection));
-                return;
+            Err(mut response) => {
+                let needs_item =
+                    final_outcome(&response).is_some_and(|it| it != Outcome::BadOperation);
+                if needs_item && self.may_have_missed_item(draft) {
+                    let got = self.partial.as_ref().map_or(0, |it| it.primary_count as u32);
+                    response =
+                        Response::Rejected(quorum_unmet(cx.io, self.envelope.target.r, got, false));
+                }
+                let record = outcome_record(cx, id, &response);
+                // Otherwise the response waits for the commit of its record, or of the earlier
+                // operations on which it may depend.
+                if record.is_none() && self.planned.is_empty() {
+                    cx.dismiss(id, |write, io, _| write.finish(io, response));
+                    return;
+                }
+                draft.outcomes.extend(record);
+                response
             }
-            // The rejection may depend on earlier operations, so it waits for their commit.
-            Err(rejection) => Response::Rejected(rejection),
         };
         // A member that has timed out prevents the commit.
         self.planned.push(id);

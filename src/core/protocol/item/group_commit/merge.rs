@@ -5,8 +5,8 @@
 //! the module, then store the result unless it conflicts.
 //!
 //! A write may be a stale attempt of one that this node has not received yet. Replication removes such
-//! a duplicate only while it is a sibling of its own, so the group first looks up its idempotency keys
-//! on other replicas. If that is slow or fails, it merges only the oldest siblings, as many as it
+//! a duplicate only while it is a sibling of its own, so a group with keys reads other replicas, as for
+//! an operation. If that is slow or fails, it merges only the oldest siblings, as many as it
 //! takes to stay within the item's limits.
 //!
 //! Guarantees: only a write stores a merge result, and a module failure affects only its own
@@ -24,8 +24,9 @@ use super::{Draft, Group, GroupContext, Stage};
 use crate::editing::decimals;
 use crate::editing::deletion::{removes_observed_contents, tombstone_media_type};
 use crate::effect::ModuleResponse;
-use crate::io::{Io, Job};
+use crate::io::Job;
 use crate::item::envelope::Target;
+use crate::item::partial_read::ReadPolicy;
 use crate::item::rendering::{merged_content_type, merged_expiry, module_request, module_siblings};
 use crate::item::write::Write;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -58,16 +59,8 @@ fn merge_inputs(set: &SiblingSet, unmerged: &[Dot]) -> SiblingSet {
     inputs
 }
 
-/// Joins what a group has read from other replicas with the local row.
-fn store_quorum_state(io: &mut Io<'_>, target: &Target, draft: &Draft) {
-    if draft.row != draft.base_row {
-        let request = target.sync_request(io, draft.row.set.clone(), Vec::new());
-        io.store(Job::LocalReadRepair, request);
-    }
-}
-
 impl Group {
-    /// Looks up the idempotency keys on other replicas, or else reads the local row. A write with a
+    /// Starts the quorum read if the group has keys, or else reads the local row. A write with a
     /// quorum of 1 waits for no replica that is down or distant.
     pub(super) fn read_for_merge(&mut self, cx: &mut GroupContext<'_, '_>) -> Stage {
         let Target { ref table, partition, r, w, .. } = self.envelope.target;
@@ -89,7 +82,7 @@ impl Group {
             return self.load_row(cx, SiblingSet::new());
         }
         self.envelope.target.r = r.max(2);
-        self.start_read(cx, true)
+        self.start_read(cx, ReadPolicy::Optional)
     }
 
     pub(super) fn merge_writes(
@@ -98,15 +91,6 @@ impl Group {
         mut draft: Box<Draft>,
         started_at_us: u64,
     ) -> Stage {
-        // The store responds to retries, once it has seen their keys.
-        let retries = self.take_repeated_keys(cx.requests, &draft.row.set);
-        if !retries.is_empty() {
-            store_quorum_state(cx.io, &self.envelope.target, &draft);
-        }
-        for (member, _) in retries {
-            cx.dismiss(member, Write::store_unmerged);
-        }
-
         let row = self.plan_writes(cx, &mut draft, started_at_us);
         if self.planned.is_empty() {
             return Stage::Ended;
@@ -115,16 +99,19 @@ impl Group {
         let SiblingLimits { merge_threshold, max_siblings, .. } = table.limits();
         let needs_merge = merge_threshold.is_some_and(|limit| row.set.len() > limit.max(1));
         let Some(module) = table.module.as_ref().filter(|_| needs_merge) else {
-            store_quorum_state(cx.io, target, &draft);
+            if draft.row != draft.base_row {
+                let request = target.sync_request(cx.io, draft.row.set, Vec::new());
+                cx.io.store(Job::LocalReadRepair, request);
+            }
             return self.dismiss_all(cx, Write::store_unmerged);
         };
-        let unmerged = if self.has_abandoned_read {
+        let unmerged = if self.partial.is_some() && self.attempt.is_none() {
             possible_retries(&row.set, max_siblings)
         } else {
             Vec::new()
         };
         let inputs = merge_inputs(&row.set, &unmerged);
-        draft.row = row;
+        (draft.row, draft.has_writes) = (row, true);
         if inputs.len() < 2 {
             return self.commit(cx, draft);
         }
@@ -149,7 +136,9 @@ impl Group {
         for &id in &self.planned {
             let mint_params = self.mint_params(cx);
             let member = cx.requests.expect_write_mut(id);
-            let write = member.change().client_write(cx.io, &self.envelope.target.table);
+            let change = member.change();
+            let write =
+                change.client_write(cx.io, &self.envelope.target.table, change.client_context());
             let applied_write;
             (row, applied_write) = plan_write(row, &write, &MintParams { now_us, ..mint_params });
             member.on_planned(member.ack_for(&applied_write));

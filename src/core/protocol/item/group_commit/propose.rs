@@ -5,9 +5,10 @@ use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
 use crate::io::{Io, PendingRpc};
-use crate::item::attempt::{Attempt, LocalReplica, Step, Verdict};
+use crate::item::attempt::{Attempt, LocalReplica, Peers, Step, Verdict};
 use crate::item::claims::{Claimant, KeyClaims, lease_ms};
 use crate::item::envelope::{Envelope, Target, WRITE_HEDGE_MS};
+use crate::item::partial_read::PartialRead;
 use crate::item::replication::Plan;
 use crate::message::{Message, MessageId, ReadResponse};
 use crate::replica::Mutation;
@@ -20,35 +21,21 @@ pub(super) struct Proposal {
     mutation: Mutation,
 }
 
-/// Returns the item's other primaries and its fallbacks.
-fn peers(io: &Io<'_>, target: &Target) -> [Vec<NodeId>; 2] {
+/// Returns the nodes that an attempt may ask. After a `partial` read, it proposes to those that responded.
+fn peers(io: &Io<'_>, target: &Target, partial: Option<&PartialRead>) -> Peers {
     let nodes =
         io.cluster.read_ring().map_or(&[][..], |ring| ring.preference_list(target.partition));
     let (primaries, fallbacks) =
         nodes.split_at(nodes.len().min(target.table.replicas.read() as usize));
-    [primaries, fallbacks]
-        .map(|nodes| nodes.iter().copied().filter(|node| *node != io.me).collect())
-}
-
-/// Returns the live primaries, or else a live fallback, or else the primaries that seem down.
-fn acceptors(io: &Io<'_>, target: &Target) -> Vec<NodeId> {
-    let [mut primaries, fallbacks] = peers(io, target);
-    let is_up = |node: &NodeId| io.cluster.is_up(*node);
-    if primaries.iter().any(is_up) {
-        primaries.retain(is_up);
-    } else if let Some(fallback) = fallbacks.into_iter().find(is_up) {
-        return vec![fallback];
-    }
-    primaries
-}
-
-/// Returns the nodes that may have accepted another attempt.
-fn holders(io: &Io<'_>, target: &Target) -> Vec<NodeId> {
-    let [mut nodes, _] = peers(io, target);
-    nodes.extend(acceptors(io, target));
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes
+    let primaries = Vec::from_iter(primaries.iter().copied().filter(|node| *node != io.me));
+    let is_up = |node: &NodeId| *node != io.me && io.cluster.is_up(*node);
+    let acceptors = match partial {
+        Some(partial) => partial.acceptors.clone(),
+        None if primaries.iter().any(is_up) => primaries.iter().copied().filter(is_up).collect(),
+        None => primaries.clone(),
+    };
+    let spare = fallbacks.first().copied().filter(|node| is_up(node) && !target.strict_quorum);
+    Peers { primaries, acceptors, spare }
 }
 
 fn local_replica<'a>(io: &Io<'_>, group: &Envelope, claims: &'a mut KeyClaims) -> LocalReplica<'a> {
@@ -73,7 +60,11 @@ impl Group {
         let local = local_replica(cx.io, &self.envelope, &mut cx.retries.key_claims);
         let new_keys = self.keys.iter().copied().filter(|key| !key.is_key_in(set.context()));
         let step = self.attempt.as_mut().map_or(Step::Plan, |attempt| {
-            attempt.on_read(local, new_keys, || holders(cx.io, &self.envelope.target))
+            let partial = self.partial.as_ref();
+            let peers = || peers(cx.io, &self.envelope.target, partial);
+            let n = self.envelope.target.table.replicas.read() as usize;
+            let is_outage = partial.is_some_and(|partial| partial.primary_count + 1 < n);
+            attempt.on_read(local, new_keys, is_outage, peers)
         });
         self.step_takeover(cx, set, step)
     }
@@ -85,7 +76,8 @@ impl Group {
         (from, response): (NodeId, Option<ReadResponse>),
     ) -> Stage {
         let has_state = matches!(response, Some(ReadResponse::State(_)));
-        if let Some(ReadResponse::State(state)) = response {
+        if let Some(ReadResponse::State(mut state)) = response {
+            self.known_outcomes.extend(state.take_outcomes());
             set.sync(&state);
         }
         let step = self.expect_attempt().on_handover(&cx.retries.key_claims, from, has_state);
@@ -126,14 +118,13 @@ impl Group {
     ) -> Stage {
         let Some(attempt) = &mut self.attempt else { return self.store(cx, draft, plan, mutation) };
         // While the local store fails, each proposal would add an actor to its item.
-        let acceptors = if cx.retries.has_store_failed {
-            Vec::new()
+        let peers = if cx.retries.has_store_failed {
+            Peers::default()
         } else {
-            acceptors(cx.io, &self.envelope.target)
+            peers(cx.io, &self.envelope.target, self.partial.as_ref())
         };
         let local = local_replica(cx.io, &self.envelope, &mut cx.retries.key_claims);
-        let step =
-            attempt.propose(local, (draft.row.set.context(), &draft.key_hashes()), acceptors);
+        let step = attempt.propose(local, (draft.row.set.context(), &draft.key_hashes()), peers);
         self.step_proposal(cx, Box::new(Proposal { draft, plan, mutation }), step)
     }
 
@@ -153,6 +144,7 @@ impl Group {
                     let message = |id| Message::Propose { id, partition, key, set, key_hashes };
                     self.envelope.send_rpc(cx.io, node, PendingRpc::Proposal, message);
                 }
+                self.envelope.rearm_hedge(cx.io);
             }
             Step::Store => {
                 let Proposal { draft, plan, mutation } = *proposal;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::NodeId;
+use kinfold_causality::outcomes::OUTCOME_FORMAT_VERSION;
 use kinfold_cluster::membership::DiskHealth;
 
 use super::{Next, SharedState, Stage, Write};
@@ -131,10 +132,10 @@ impl Write {
             self.forward(io, node);
             return Some(Next::Wait);
         }
-        // Route every retry of a CRDT operation to the same coordinator, so that the coordinator
-        // can detect duplicates. Skip this if the table's module detects duplicates itself.
+        // With small quorums, only a single coordinator or the module can detect an operation's retry.
         let needs_single_coordinator = self.change.idempotency.is_some()
             && self.change.operation.is_operation()
+            && !self.is_exactly_once(io)
             && !self.is_deduplicated_by_module(io);
         let preference_list = if needs_single_coordinator {
             preference_list.into()
@@ -234,6 +235,12 @@ impl Write {
                 ItemOperation::Put { .. } | ItemOperation::Delete { client_context: Some(_) } => {
                     true
                 }
+                // An attempt that finds no item must be able to record that.
+                ItemOperation::Delete { client_context: None } => {
+                    self.is_exactly_once(io)
+                        && io.cluster.membership.all_support_format(OUTCOME_FORMAT_VERSION)
+                }
+                ItemOperation::Restore { .. } => false,
                 _ => self.is_proposed(io) || self.is_deduplicated_by_module(io),
             }
     }

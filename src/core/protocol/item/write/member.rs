@@ -14,6 +14,7 @@ use crate::item::operations::Operation;
 use crate::item::replication::{Plan, unknown_ring};
 use crate::message::{Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::replica::AppliedWrite;
 
 /// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
 /// coordinators. After that, the write or the operation's result is stored as a sibling.
@@ -45,22 +46,32 @@ impl Write {
         self.operation().is_some_and(|operation| operation.is_deduplicated_by_module(io))
     }
 
-    /// Returns whether this is an operation that is [proposed](crate::item::attempt)
-    /// before it is stored. That needs a key, and quorums that include another replica.
+    /// Returns whether the write's group runs an [attempt](crate::item::attempt). That needs a key, and
+    /// quorums that include another replica.
     pub fn is_proposed(&self, io: &Io<'_>) -> bool {
         let target = &self.envelope.target;
-        self.change.operation.is_operation()
-            && self.change.idempotency.is_some()
+        let bug = if self.change.reads_item() {
+            PlantedBug::OperationStoredLocallyFirst
+        } else {
+            PlantedBug::MergeStoredLocallyFirst
+        };
+        self.change.idempotency.is_some()
             && target.r.min(target.w) > 1
             && !target.is_read_optional()
-            && !is_planted(PlantedBug::OperationStoredLocallyFirst)
+            && !is_planted(bug)
             && io.cluster.membership.all_support_format(PROPOSAL_MIN_VERSION)
+    }
+
+    /// Returns whether at most one attempt is stored, whichever nodes coordinate them.
+    pub fn is_exactly_once(&self, io: &Io<'_>) -> bool {
+        let target = &self.envelope.target;
+        self.is_proposed(io) && 2 * target.r > target.table.replicas.read()
     }
 
     /// Returns whether this is an operation that has conflicted so often that it is now stored beside
     /// the writes of other coordinators.
     pub fn is_starving(&self) -> bool {
-        self.change.operation.is_operation() && self.conflict_count + 1 >= MAX_SWAP_ATTEMPTS
+        self.change.reads_item() && self.conflict_count + 1 >= MAX_SWAP_ATTEMPTS
     }
 
     /// Returns whether one read and one write can serve both writes, and still detect their retries.
@@ -70,7 +81,7 @@ impl Write {
         let is_groupable = |write: &Write| {
             write.change.idempotency.is_none()
                 || io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
-                    && (!write.change.operation.is_operation()
+                    && (!write.change.reads_item()
                         || write.is_proposed(io)
                         || write.is_deduplicated_by_module(io))
         };
@@ -81,8 +92,8 @@ impl Write {
                 target.r,
                 target.w,
                 target.strict_quorum,
-                write.change.operation.is_operation(),
-                write.is_proposed(io),
+                write.change.reads_item(),
+                write.change.reads_item() && write.is_proposed(io),
             )
         };
         needs(self) == needs(other) && is_groupable(self) && is_groupable(other)
@@ -136,7 +147,7 @@ impl Write {
     /// Retries a former member whose group has conflicted with another coordinator.
     pub fn on_conflict(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
         self.conflict_count += 1;
-        if !self.change.operation.is_operation() && self.conflict_count >= MAX_SWAP_ATTEMPTS {
+        if !self.change.reads_item() && self.conflict_count >= MAX_SWAP_ATTEMPTS {
             self.store_unmerged(io, shared)
         } else if self.conflict_count >= MAX_OPERATION_ATTEMPTS {
             self.reject(io, Rejection::Overloaded)
@@ -164,10 +175,11 @@ impl Write {
     /// Stores a former member as an additional sibling. Accepting the write takes priority over
     /// keeping the sibling count below the merge threshold.
     pub fn store_unmerged(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
+        self.envelope.rearm_hedge(io);
         self.store(io, shared, false)
     }
 
-    /// Replicates `set`, which has this former member's operation already, and then responds.
+    /// Replicates `set`, which has this former member's write already, and then responds.
     pub fn store_duplicate(
         &mut self,
         io: &mut Io<'_>,
@@ -178,13 +190,15 @@ impl Write {
         let Some(plan) = Plan::new(io, &self.envelope.target) else {
             return self.fail(io, shared, unknown_ring());
         };
-        let client_copy = self.operation().and_then(|operation| operation.client_copy());
-        let ack = match client_copy.zip(self.change.idempotency) {
-            Some((copy, key)) => Ack::Ready(Response::Written {
+        let key = self.change.idempotency.expect("only a keyed write has duplicates");
+        let ack = match self.operation().map(|operation| operation.client_copy()) {
+            Some(Some(copy)) => Ack::Ready(Response::Written {
                 context: editing::context_after_retry(copy, key, set.context()),
             }),
-            None => Ack::Duplicate,
+            Some(None) => Ack::Duplicate,
+            None => self.ack_for(&AppliedWrite::of_retry(set.clone(), key)),
         };
+        self.envelope.rearm_hedge(io);
         self.sync(io, plan, set, ack);
         Next::Wait
     }

@@ -1,18 +1,20 @@
-//! Clients that send one request at a time, retry as the libraries do, and know the expected values.
+//! Clients that send one request at a time, see the API's status, and retry as the libraries do.
 
-use std::collections::BTreeSet;
-
+use bytes::Bytes;
+use hyper::HeaderMap;
+use kinfold_api::headers::{CONTEXT, HeaderFlags};
+use kinfold_api::items::{ItemTarget, edits};
+use kinfold_api::problem::Problem;
 use kinfold_causality::context::Context;
-use kinfold_protocol::editing::DocumentEdit;
+use kinfold_causality::id::ItemKey;
 use kinfold_protocol::effect::RequestId;
-use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
-use serde_json::{Value, json};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use super::TABLE;
+use super::workload::{Expected, GET, Session, Workload};
 use crate::Simulation;
-use crate::client_requests::put_text;
 use crate::random::Choose;
-use crate::tests::item_cluster::{TIMEOUT_MS, add_one, keyed, operation, put, wait_for};
+use crate::tests::item_cluster::{TIMEOUT_MS, keyed, wait_for};
 
 /// The libraries' limits on one request.
 const MAX_ATTEMPTS: usize = 5;
@@ -22,31 +24,15 @@ const MAX_REQUEST_MS: u64 = 3 * TIMEOUT_MS;
 const HUNG_NODE_MS: [u64; 2] = [25, 1_500];
 const CLIENT_COUNT: usize = 12;
 const MAX_REQUESTS_PER_CLIENT: u64 = 100;
-const GET: ItemOperation = ItemOperation::Get { raw: false };
-
-/// What each client does in a loop.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Workload {
-    Counter,
-    /// Adds unique elements, removes some, and deletes or clears what it has read.
-    Set,
-    Map,
-    Cart,
-    /// Appends unique elements.
-    List,
-    Text,
-    /// Puts values without a context.
-    Overwrite,
-    /// Puts values with the context of its previous write.
-    Update,
-}
 
 struct Request {
     /// Determines the idempotency key.
     number: u64,
     operation: ItemOperation,
+    expected_statuses: &'static [u16],
     started_ms: u64,
-    attempt_count: usize,
+    /// The nodes whose attempts have failed.
+    failed_nodes: Vec<usize>,
     /// The current attempt, with its node and its start.
     attempt: Option<(RequestId, usize, u64)>,
     next_attempt_ms: u64,
@@ -59,40 +45,70 @@ struct Client {
     request: Option<Request>,
     /// The node that has failed most recently.
     avoided_node: Option<usize>,
-    /// The last element that the client has added and not removed.
-    last_element: Option<String>,
-    last_write: Context,
-    /// The context of a read whose elements the client will remove next.
-    read: Option<Context>,
+    session: Session,
 }
 
-/// What an item must contain once all requests have succeeded.
-#[derive(Default)]
-struct Expected {
-    count: u64,
-    elements: BTreeSet<String>,
-    last_value: String,
+/// The settings in which the clients' requests differ from the defaults.
+#[derive(Clone, Copy)]
+pub struct Quorums {
+    pub w: u32,
+    pub is_strict: bool,
 }
 
 pub struct Clients {
     workload: Workload,
-    w: u32,
+    quorums: Quorums,
     clients: Vec<Client>,
     items: Vec<Expected>,
+    /// The nodes that the clients know.
+    node_count: usize,
     last_number: u64,
     /// Whether operations are retried as impatiently as plain requests, as an application may do.
     is_impatient: bool,
+}
+
+/// What an HTTP client receives.
+struct Reply {
+    status: u16,
+    context: Option<Context>,
+    value: Option<Bytes>,
 }
 
 fn item_key(item: usize) -> Vec<u8> {
     format!("item-{item}").into_bytes()
 }
 
+/// Converts a node's response with the API's own code.
+fn to_reply(sim: &Simulation, item: usize, operation: &ItemOperation, response: Response) -> Reply {
+    let machine = (0..sim.len()).find_map(|node| sim.machine(node)).unwrap();
+    let (table, partition_key) = (machine.tables()[TABLE].clone(), item_key(item));
+    let key = ItemKey::new(table.id, &partition_key, None);
+    let has_copy = matches!(operation, ItemOperation::Edit(edit) if edit.is_full_document);
+    let target =
+        ItemTarget { table, key, partition_key: partition_key.into(), is_operation: false };
+    let (response, _) = response.split_warnings();
+    let value = if let Response::Value(read) = &response { Some(read.value.clone()) } else { None };
+    let request_headers = HeaderMap::new();
+    let request = (HeaderFlags::from_headers(&request_headers), &request_headers);
+    let response = edits::edit_response(&target, request, response, has_copy, None)
+        .unwrap_or_else(Problem::into_response);
+    let token = response.headers().get(CONTEXT).map(|token| token.to_str().unwrap());
+    let context =
+        token.map(|token| kinfold_api::context_token::decode(&target.key, token).unwrap());
+    Reply { status: response.status().as_u16(), context, value }
+}
+
 impl Clients {
-    pub fn new(sim: &mut Simulation, workload: Workload, w: u32) -> Self {
-        let is_hot =
-            sim.rng.below(2) == 0 && !matches!(workload, Workload::Overwrite | Workload::Update);
+    pub fn new(sim: &mut Simulation, workload: Workload, quorums: Quorums) -> Self {
+        let is_hot = sim.rng.below(2) == 0 && workload.can_share_items();
         let item_count = if is_hot { 1 } else { CLIENT_COUNT };
+        for (item, creation) in
+            (0..item_count).filter_map(|item| Some((item, workload.creation()?)))
+        {
+            let id =
+                sim.send_request(0, TABLE, &item_key(item), |request| keyed(request, 0, creation));
+            assert!(matches!(wait_for(sim, id), Response::Written { .. }));
+        }
         let client = |index| Client {
             item: index % item_count,
             remaining_requests: MAX_REQUESTS_PER_CLIENT,
@@ -100,9 +116,10 @@ impl Clients {
         };
         Clients {
             workload,
-            w,
+            quorums,
             clients: (0..CLIENT_COUNT).map(client).collect(),
             items: (0..item_count).map(|_| Expected::default()).collect(),
+            node_count: sim.len(),
             last_number: 0,
             is_impatient: sim.rng.below(2) == 0,
         }
@@ -135,7 +152,9 @@ impl Clients {
     /// Runs until every client has completed its requests.
     pub fn finish(&mut self, sim: &mut Simulation) -> Result<(), String> {
         while self.clients.iter().any(|client| {
-            client.remaining_requests > 0 || client.request.is_some() || client.read.is_some()
+            client.remaining_requests > 0
+                || client.request.is_some()
+                || client.session.read.is_some()
         }) {
             self.run(sim, 1)?;
         }
@@ -148,141 +167,90 @@ impl Clients {
         else {
             return Ok(());
         };
+        let item = self.clients[index].item;
         if let Some((id, node, sent_ms)) = request.attempt {
-            let is_operation = matches!(
-                request.operation,
-                ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_)
-            );
-            let hung_node_ms = HUNG_NODE_MS[usize::from(is_operation && !self.is_impatient)];
+            let is_patient = request.operation.is_operation() && !self.is_impatient;
+            let hung_node_ms = HUNG_NODE_MS[usize::from(is_patient)];
             let is_hung = !sim.is_up(node) || sim.nodes[node].paused_events.is_some();
             let is_reset = sim.nodes[node].started_ms > sent_ms
                 || !sim.is_up(node)
                     && sim.nodes[node].last_crash.is_some_and(|crash| !crash.drops_packets);
-            let error = match sim.responses.remove(&id) {
-                Some(Response::Rejected(
-                    error @ (Rejection::QuorumUnmet { .. } | Rejection::NotReady(_)),
-                )) => Some(error.to_string()),
-                Some(response) => return self.on_response(index, &request.operation, response),
+            let response = sim.responses.remove(&id);
+            let error = match response.map(|it| to_reply(sim, item, &request.operation, it)) {
+                Some(Reply { status: status @ (503 | 504), .. }) => Some(status.to_string()),
+                Some(reply) => return self.on_reply(index, &request, reply),
                 None if is_reset || is_hung && sim.now_ms >= sent_ms + hung_node_ms => {
                     Some("the node is down".to_owned())
                 }
                 None => (sim.now_ms > sent_ms + TIMEOUT_MS + 100).then(|| "no response".to_owned()),
             };
             if let Some(error) = error {
-                if request.attempt_count == MAX_ATTEMPTS
-                    || sim.now_ms > request.started_ms + MAX_REQUEST_MS
+                request.failed_nodes.push(node);
+                let attempt_count = request.failed_nodes.len();
+                if attempt_count == MAX_ATTEMPTS || sim.now_ms > request.started_ms + MAX_REQUEST_MS
                 {
+                    let operation = &request.operation;
                     return Err(format!(
-                        "{:?} has failed after {} attempts: {error}",
-                        request.operation, request.attempt_count
+                        "{operation:?} has failed after {attempt_count} attempts: {error}"
                     ));
                 }
                 self.clients[index].avoided_node = Some(node);
                 request.attempt = None;
-                request.next_attempt_ms =
-                    sim.now_ms + 50 * ((1 << (request.attempt_count - 1)) - 1);
+                request.next_attempt_ms = sim.now_ms + 50 * ((1 << (attempt_count - 1)) - 1);
             }
         }
         let client = &mut self.clients[index];
         if request.attempt.is_none() && sim.now_ms >= request.next_attempt_ms {
-            let nodes =
-                Vec::from_iter((0..sim.len()).filter(|node| Some(*node) != client.avoided_node));
+            let mut nodes = Vec::from_iter(
+                (0..self.node_count).filter(|node| Some(*node) != client.avoided_node),
+            );
+            if nodes.iter().any(|node| !request.failed_nodes.contains(node)) {
+                nodes.retain(|node| !request.failed_nodes.contains(node));
+            }
             let node = sim.rng.choose(&nodes);
-            let id = sim.send_request(node, TABLE, &item_key(client.item), |item| ItemRequest {
-                w: self.w,
+            let id = sim.send_request(node, TABLE, &item_key(item), |item| ItemRequest {
+                w: self.quorums.w,
+                strict_quorum: self.quorums.is_strict,
                 ..keyed(item, request.number, request.operation.clone())
             });
             request.attempt = Some((id, node, sim.now_ms));
-            request.attempt_count += 1;
         }
         client.request = Some(request);
         Ok(())
     }
 
-    /// Chooses a client's next request, and records its effect, because it must succeed.
     fn next_request(&mut self, sim: &mut Simulation, index: usize) -> Option<Request> {
         let client = &mut self.clients[index];
-        let is_collection = matches!(self.workload, Workload::Set | Workload::Map | Workload::Cart);
-        let read = client.read.take();
-        if read.is_none() {
+        if client.session.read.is_none() {
             client.remaining_requests = client.remaining_requests.checked_sub(1)?;
         }
         self.last_number += 1;
-        let (expected, new) = (&mut self.items[client.item], format!("e{}", self.last_number));
-        let apply = |body: Value| operation(&body.to_string());
-        let operation = match (self.workload, read, sim.rng.below(12)) {
-            (_, Some(client_context), 0..4) => {
-                let body = r#"{"clear":true}"#.into();
-                ItemOperation::Edit(DocumentEdit {
-                    body,
-                    client_context,
-                    ..DocumentEdit::default()
-                })
-            }
-            (_, client_context @ Some(_), _) => ItemOperation::Delete { client_context },
-            (_, _, 0) if is_collection => GET,
-            (workload, _, 1..8) if is_collection && client.last_element.is_some() => {
-                let old = client.last_element.take().unwrap();
-                expected.elements.remove(&old);
-                apply(if workload == Workload::Map {
-                    json!({"unset": [old]})
-                } else {
-                    json!({"remove": old})
-                })
-            }
-            (Workload::Counter, ..) => {
-                expected.count += 1;
-                add_one()
-            }
-            (Workload::Overwrite, ..) => {
-                expected.last_value = new;
-                put(&expected.last_value)
-            }
-            (Workload::Update, ..) => {
-                expected.last_value = new.clone();
-                put_text(client.last_write.clone(), new.into())
-            }
-            (workload, ..) => {
-                expected.elements.insert(new.clone());
-                client.last_element = Some(new.clone());
-                apply(match workload {
-                    Workload::Map => json!({"set": {new: 1}}),
-                    Workload::List => json!({"insert": new}),
-                    Workload::Text => json!({"insert": new + " "}),
-                    _ => json!({"add": new}),
-                })
-            }
-        };
+        let choice = (format!("e{}", self.last_number), sim.rng.below(12));
+        let (operation, expected_statuses) =
+            self.workload.next_step(&mut client.session, &mut self.items[client.item], choice);
         Some(Request {
             number: self.last_number,
             operation,
+            expected_statuses,
             started_ms: sim.now_ms,
-            attempt_count: 0,
+            failed_nodes: Vec::new(),
             attempt: None,
             next_attempt_ms: 0,
         })
     }
 
-    fn on_response(
-        &mut self,
-        index: usize,
-        operation: &ItemOperation,
-        response: Response,
-    ) -> Result<(), String> {
-        let client = &mut self.clients[index];
-        match (operation, response) {
-            (ItemOperation::Get { .. }, Response::Value(read)) => {
-                for element in elements(self.workload, &read.value) {
-                    self.items[client.item].elements.remove(&element);
-                }
-                client.read = Some(read.context);
+    fn on_reply(&mut self, index: usize, request: &Request, reply: Reply) -> Result<(), String> {
+        let Client { item, session, .. } = &mut self.clients[index];
+        if !request.expected_statuses.contains(&reply.status) {
+            return Err(format!("{:?} has returned {}", request.operation, reply.status));
+        }
+        match (&request.operation, reply.value) {
+            (ItemOperation::Get { .. }, Some(view)) => {
+                self.workload.on_read(&mut self.items[*item], &view);
+                session.read = reply.context;
             }
-            (ItemOperation::Get { .. }, Response::Absent { .. }) => {}
-            (ItemOperation::Put { .. }, Response::Written { context }) => {
-                client.last_write = context
-            }
-            (_, Response::Written { .. } | Response::Value(_)) => {}
-            (_, response) => return Err(format!("{operation:?} has returned {response:?}")),
+            (ItemOperation::Put { .. }, _) => session.last_write = reply.context.unwrap(),
+            _ => {}
         }
         Ok(())
     }
@@ -296,52 +264,12 @@ impl Clients {
                 r,
                 ..request
             });
-            let value = match wait_for(sim, id) {
-                Response::Value(read) => read.value,
-                Response::Absent { .. } => "[]".into(),
+            match wait_for(sim, id) {
+                Response::Value(read) => self.workload.check(expected, Some(&read.value))?,
+                Response::Absent { .. } => self.workload.check(expected, None)?,
                 response => return Err(format!("the value is {response:?}")),
-            };
-            let text = String::from_utf8_lossy(&value);
-            match self.workload {
-                Workload::Counter if text != expected.count.to_string() => {
-                    return Err(format!(
-                        "the counter is {text} after {} additions",
-                        expected.count
-                    ));
-                }
-                Workload::Overwrite | Workload::Update if text != expected.last_value => {
-                    return Err(format!("the value is {text}, not {}", expected.last_value));
-                }
-                Workload::Counter | Workload::Overwrite | Workload::Update => {}
-                workload => {
-                    let (mut missing, mut unexpected) =
-                        (expected.elements.clone(), elements(workload, &value));
-                    unexpected.retain(|element| !missing.remove(element));
-                    if !unexpected.is_empty() {
-                        return Err(format!(
-                            "item {item} has the unexpected elements {unexpected:?}"
-                        ));
-                    } else if !missing.is_empty() {
-                        return Err(format!("item {item} lacks {missing:?}"));
-                    }
-                }
             }
         }
         Ok(())
-    }
-}
-
-/// Returns each element of a view as often as the view has it.
-fn elements(workload: Workload, view: &[u8]) -> Vec<String> {
-    if workload == Workload::Text {
-        return String::from_utf8_lossy(view).split_whitespace().map(str::to_owned).collect();
-    }
-    match serde_json::from_slice(view).unwrap() {
-        Value::Object(counts) => {
-            let repeat =
-                |(element, count): (String, Value)| vec![element; count.as_u64().unwrap() as usize];
-            counts.into_iter().flat_map(repeat).collect()
-        }
-        list => serde_json::from_value(list).unwrap(),
     }
 }
