@@ -6,13 +6,14 @@
 use std::time::Duration;
 
 use kinfold_protocol::planted_bugs::PlantedBug;
+use kinfold_simulated_host::Fault;
 use kinfold_store::planted_bugs::PlantedBug as StoreBug;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::backup_tool::BackupTool;
 use crate::client::{Request, Response};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, simulate};
 use crate::items::elements;
 use crate::site::Site;
 use crate::{config_files, operator};
@@ -237,10 +238,29 @@ fn more_fixed_seeds_pass() {
     }
 }
 
-/// The bad pages of this single node include the end of its Raft log.
+/// A single node must elect itself after a restart, although it can store neither its vote nor an entry.
 #[test]
 fn strict_items_stay_readable_when_no_write_succeeds() {
-    crate::SEEDS.assert_passes(1744);
+    simulate(1, async |cluster| {
+        let site = Site::new(cluster.clone(), false);
+        config_files::bootstrap_with(&site, 1, "1h", json!({"strict": {"consistency": "strict"}}))
+            .await;
+        let paths =
+            Vec::from_iter((0..ROUND_ITEMS).map(|key| format!("/v1/tables/strict/items/{key}")));
+        for path in &paths {
+            site.expect_success(&site.idempotent("PUT", path).json(json!("stored"))).await;
+        }
+        cluster.stop(0).await;
+        cluster.start(0);
+        cluster.wait_until_ready(0).await;
+        cluster.disk(0).inject(Fault::Full, 0, u64::MAX);
+        for path in &paths {
+            let read = site.send(0, &Request::get(path)).await.expect("the node responds");
+            assert_eq!(read.json(), "stored", "{read}");
+        }
+        let put = site.idempotent("PUT", &paths[0]).json(json!("new"));
+        assert!(!site.send(0, &put).await.expect("the node responds").is_success());
+    });
 }
 
 #[test]

@@ -56,12 +56,13 @@ async fn edit(site: &Site, field: &str, expected: &RefCell<Value>) {
         add(&mut document, amount);
         let save = site.idempotent("PUT", ITEM).header("kinfold-context", &context);
         let response = site.retry(&save.json(document.clone())).await;
-        if response.is_success() {
-            let context = response.header("kinfold-context").filter(|_| !site.one_in(4));
-            copy = context.map(|context| (document, context.to_owned()));
-        } else {
-            assert_eq!(response.json()["code"], "stored_before", "{response}");
+        // After a retry, the context of a stored save may be unusable.
+        if !response.is_success() {
+            assert_eq!(response.json()["code"], "version_too_old", "{response}");
+            continue;
         }
+        let context = response.header("kinfold-context").filter(|_| !site.one_in(4));
+        copy = context.map(|context| (document, context.to_owned()));
         add(&mut expected.borrow_mut(), amount);
     }
 }

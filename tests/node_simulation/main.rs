@@ -26,6 +26,7 @@ mod modules;
 mod operator;
 mod outdated_directories;
 mod replication;
+mod retries;
 mod scenario;
 mod scheduler;
 mod settings;

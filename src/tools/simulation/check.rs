@@ -21,7 +21,7 @@ use crate::coverage::{Check, Exemption};
 use crate::faults::FaultKind;
 use crate::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
 use crate::plan::{HINT_LOSS_FAULTS, SILENT_ROLLBACK_FAULTS, SimulationPlan};
-use crate::tables::WorkloadKind;
+use crate::tables::{SHORT_CONTEXT_MAX_ACTORS, WorkloadKind};
 use crate::workload::WorkloadRun;
 use crate::{NO_REPAIR, Simulation, Violation, expiry};
 
@@ -33,10 +33,6 @@ const HANDOFF_TIMEOUT_MS: u64 = 240_000;
 const CONVERGENCE_TIMEOUT_MS: u64 = 240_000;
 /// Time to wait after a read for its read repair to finish.
 const READ_REPAIR_WAIT_MS: u64 = 100;
-
-/// Default limit on the number of actors (writers) in a causal context, above which the context is
-/// truncated.
-const MAX_ACTORS: usize = DEFAULT_MAX_ACTORS as usize;
 
 /// Returns whether a Raft member may have lost votes or log entries without detecting it.
 pub(super) fn raft_state_may_be_lost(run: &WorkloadRun) -> bool {
@@ -172,7 +168,9 @@ fn check_replicas(
             && context_may_be_truncated(history.table.workload_kind, set)
         {
             run.sim.coverage.record_exemption(Exemption::RetryTimestampTruncated);
-        } else if stored_siblings != expected && !(may_lack_expiry && has_every_write) {
+        } else if stored_siblings != expected && may_lack_expiry && has_every_write {
+            run.sim.coverage.record_exemption(Exemption::ExpiryWithoutHints);
+        } else if stored_siblings != expected {
             let name = history.name();
             let mut message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
             if stored_siblings.hash() == expected.hash() {
@@ -227,14 +225,17 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
             // delivers it, and the write was never acknowledged.
             let lacks_hints = run.plan.settings.repair == NO_REPAIR
                 && run.sim.audit.open_proposals.iter().any(|(key, _)| *key == history.item_key);
-            if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true })
-                && !lacks_hints
-            {
+            if history.table.workload_kind != (WorkloadKind::Register { truncates_context: true }) {
                 // Expiry tombstones get no hints. Only anti-entropy delivers a missed one.
                 let may_have_expired =
                     history.writes.iter().any(|write| !write.is_definitely_live(run.sim.now_ms));
                 let may_lack_expiry = may_have_expired && run.plan.settings.repair == NO_REPAIR;
-                check_replicas(run, item_index, &merged_siblings, may_lack_expiry)?;
+                match check_replicas(run, item_index, &merged_siblings, may_lack_expiry) {
+                    Err(_) if lacks_hints => {
+                        run.sim.coverage.record_exemption(Exemption::ProposalWithoutHints);
+                    }
+                    result => result?,
+                }
             }
         }
     }
@@ -246,13 +247,10 @@ pub fn check_invariants(run: &mut WorkloadRun) -> Result<(), Violation> {
         run.sim.coverage.record(Check::Convergence);
         check_replicas(run, item_index, &set, false)?;
         let result = match run.items[item_index].table.workload_kind {
-            kind @ WorkloadKind::Register { .. } => {
-                let may_be_truncated = context_may_be_truncated(kind, &set);
+            WorkloadKind::Register { .. } => {
                 let (sim, history) = (&mut run.sim, &run.items[item_index]);
-                match check_register(sim, history, &set, may_be_truncated) {
-                    Ok(()) if !may_be_truncated => check_no_resurrection(sim, history, &set),
-                    result => result,
-                }
+                check_register(sim, history, &set)
+                    .and_then(|()| check_no_resurrection(sim, history, &set))
             }
             WorkloadKind::Lines | WorkloadKind::Set => {
                 run.sim.coverage.record(Check::Sets);
@@ -303,7 +301,15 @@ fn check_strict_table(run: &mut WorkloadRun) -> Result<(), Violation> {
     let has_clock_faults = any_injected(&[FaultKind::ClockStep, FaultKind::ClockDrift]);
     let clocks_are_accurate = !has_clock_faults || run.plan.settings.max_wrong_clocks == 1;
     match &mut run.strict_clients {
-        Some(clients) => clients.check(&mut run.sim, expect_linearizable, clocks_are_accurate),
+        Some(clients) => {
+            if !expect_linearizable {
+                run.sim.coverage.record_exemption(Exemption::RaftStateLost);
+            }
+            if !clocks_are_accurate {
+                run.sim.coverage.record_exemption(Exemption::ClocksWrong);
+            }
+            clients.check(&mut run.sim, expect_linearizable, clocks_are_accurate)
+        }
         None => Ok(()),
     }
 }
@@ -311,12 +317,7 @@ fn check_strict_table(run: &mut WorkloadRun) -> Result<(), Violation> {
 type CheckResult = Result<(), (u8, String)>;
 
 /// Checks a register for lost writes (invariant 1), resurrected writes (3) and phantom values (4).
-fn check_register(
-    sim: &mut Simulation,
-    history: &ItemHistory,
-    set: &SiblingSet,
-    may_be_truncated: bool,
-) -> CheckResult {
+fn check_register(sim: &mut Simulation, history: &ItemHistory, set: &SiblingSet) -> CheckResult {
     let mut visible_dots = BTreeMap::new();
     for (dot, version) in set.siblings() {
         let Some(value) = &version.value else {
@@ -349,14 +350,17 @@ fn check_register(
                 return Err((1, message));
             }
         }
-        if may_be_truncated || !definitely_superseded.contains(write_index) {
+        if !definitely_superseded.contains(write_index) {
             continue;
         }
         sim.coverage.record(Check::Superseded);
         let Some(&dot) = visible_dots.get(&write_index) else {
             continue;
         };
-        // Report the resurrected value, except in one documented case (`docs/guarantees.md`): a
+        if is_excused_by_truncation(sim, history, set, dot) {
+            continue;
+        }
+        // Report the resurrected value, except in another documented case (`docs/guarantees.md`): a
         // client retry reached new primaries after its idempotency key was evicted, and was
         // executed as a new write.
         let retry = retry_that_created(sim, write, dot);
@@ -368,6 +372,31 @@ fn check_register(
         sim.coverage.record_exemption(Exemption::RetryAtNewPrimaries);
     }
     Ok(())
+}
+
+/// Returns whether the replicas may have forgotten that the sibling `dot` is superseded, and records that.
+/// They forget an actor only after `max_actors` others have written later.
+fn is_excused_by_truncation(
+    sim: &mut Simulation,
+    history: &ItemHistory,
+    set: &SiblingSet,
+    dot: Dot,
+) -> bool {
+    let (_, version) =
+        set.siblings().find(|(sibling, _)| *sibling == dot).expect("it is a sibling");
+    let later_actors = set.context().iter().filter(|(actor, counters)| {
+        !is_idempotency_key(*actor)
+            && *actor != dot.actor
+            && counters.newest_us >= version.written_at_us
+    });
+    // An actor that has written again since is among the newest itself.
+    let has_returned = set.context().max_counter(dot.actor) > dot.counter;
+    let is_excused =
+        later_actors.count() + usize::from(has_returned) >= max_actors(history.table.workload_kind);
+    if is_excused {
+        sim.coverage.record_exemption(Exemption::ActorTruncated);
+    }
+    is_excused
 }
 
 /// Returns the client's delayed retry of `write` if that retry created the sibling identified by
@@ -398,6 +427,7 @@ fn check_no_resurrection(
         // recreation.
         if earlier_write_index
             .is_some_and(|index| retry_that_created(sim, &history.writes[index], dot).is_none())
+            && !is_excused_by_truncation(sim, history, set, dot)
         {
             let value = value.escape_ascii();
             return Err((3, format!("the expired value {value} is back: {set:?}")));
@@ -477,7 +507,7 @@ fn may_have_evicted_idempotency_keys(set: &SiblingSet) -> bool {
 
 /// Checks the siblings that a register read returned. Each must have been written by a client
 /// (invariant 4). With strict quorums and R + W > N, they must cover every write acknowledged
-/// before the read, unless disks are rolled back or membership changes.
+/// before the read, unless a disk has lost data.
 pub(super) fn check_read(
     sim: &mut Simulation,
     plan: &SimulationPlan,
@@ -495,34 +525,49 @@ pub(super) fn check_read(
             sim.report_violation(4, Some(&history.item_key), || format!("no client wrote {value}"));
         }
     }
-    if strict && !context_may_be_truncated(history.table.workload_kind, set) {
-        let n = history.table.replication_factor.min(plan.settings.node_count as u32);
-        let strict = history.quorum_writes.iter();
-        for quorum_write in
-            strict.filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.write_quorum))
-        {
-            let value = history.writes[quorum_write.write_index].value.as_ref();
-            let dot = value.and_then(|value| sim.dot_by_value.get(value)).copied();
-            let Some(dot) = dot.filter(|dot| !may_be_evicted_idempotency_key(*dot, set)) else {
-                continue;
-            };
-            let acked_before_read = quorum_write.acked_at_ms < sent_at_ms;
-            if !acked_before_read || quorum_write.write_quorum + r <= n {
-                continue;
-            }
-            sim.coverage.record(Check::QuorumReads);
-            if !set.context().covers(dot) {
-                sim.report_violation(1, Some(&history.item_key), || {
-                    let w = quorum_write.write_quorum;
-                    format!(
-                        "a strict read (r={r}) sent at {sent_at_ms} ms did not see the strict \
-                         write of {dot:?} (w={w}), acknowledged at {} ms: {set:?}",
-                        quorum_write.acked_at_ms
-                    )
-                });
-            }
+    let n = history.table.replication_factor.min(plan.settings.node_count as u32);
+    for quorum_write in history.quorum_writes.iter().filter(|_| strict) {
+        let (w, acked_at_ms) = (quorum_write.write_quorum, quorum_write.acked_at_ms);
+        let value = history.writes[quorum_write.write_index].value.as_ref();
+        let Some(&dot) = value.and_then(|value| sim.dot_by_value.get(value)) else { continue };
+        if acked_at_ms >= sent_at_ms || w + r <= n {
+            continue;
         }
+        let is_guaranteed = plan.guarantees_quorum_reads(w);
+        if is_guaranteed {
+            sim.coverage.record(Check::QuorumReads);
+        }
+        if has_seen_write(sim, history, set, (quorum_write.write_index, dot)) {
+            continue;
+        }
+        if !is_guaranteed {
+            sim.coverage.record_exemption(Exemption::ReadAfterDataLoss);
+            continue;
+        }
+        sim.report_violation(1, Some(&history.item_key), || {
+            format!(
+                "a strict read (r={r}) sent at {sent_at_ms} ms did not see the strict \
+                 write of {dot:?} (w={w}), acknowledged at {acked_at_ms} ms: {set:?}"
+            )
+        });
     }
+}
+
+/// Returns whether the result of a read reflects a write. A context drops the dot of a write only if
+/// that is superseded or has expired.
+fn has_seen_write(
+    sim: &Simulation,
+    history: &ItemHistory,
+    set: &SiblingSet,
+    (index, dot): (usize, Dot),
+) -> bool {
+    let may_have_dropped_dot = may_be_evicted_idempotency_key(dot, set)
+        || context_may_be_truncated(history.table.workload_kind, set);
+    let may_be_gone = || {
+        !history.writes[index].is_definitely_live(sim.now_ms)
+            || history.writes.iter().any(|write| write.observed_writes.contains(index))
+    };
+    set.context().covers(dot) || may_have_dropped_dot && may_be_gone()
 }
 
 /// Checks a read that reported an item as never written. Reports a false "not found" (invariant 8)
@@ -534,14 +579,16 @@ pub(super) fn check_absent_read(
     sent_at_ms: u64,
 ) {
     let n = history.table.replication_factor.min(plan.settings.node_count as u32);
-    if !plan.guarantees_quorum_reads(n) {
-        return;
+    let is_guaranteed = plan.guarantees_quorum_reads(n);
+    if is_guaranteed {
+        sim.coverage.record(Check::AbsentReads);
     }
-    sim.coverage.record(Check::AbsentReads);
     let fully_acked_write = history.quorum_writes.iter().find(|quorum_write| {
         quorum_write.write_quorum == n && quorum_write.acked_at_ms < sent_at_ms
     });
-    if let Some(quorum_write) = fully_acked_write {
+    if fully_acked_write.is_some() && !is_guaranteed {
+        sim.coverage.record_exemption(Exemption::ReadAfterDataLoss);
+    } else if let Some(quorum_write) = fully_acked_write {
         let at_ms = quorum_write.acked_at_ms;
         sim.report_violation(8, Some(&history.item_key), || {
             format!(
@@ -552,13 +599,16 @@ pub(super) fn check_absent_read(
     }
 }
 
-/// Returns true if the causal context may have been truncated, which can resurrect superseded
-/// versions. That happens with a low actor limit or when the item reaches the default limit.
+/// Returns the number of actors to which the item's causal context is truncated.
+fn max_actors(kind: WorkloadKind) -> usize {
+    let is_short = kind == WorkloadKind::Register { truncates_context: true };
+    (if is_short { SHORT_CONTEXT_MAX_ACTORS } else { DEFAULT_MAX_ACTORS }) as usize
+}
+
+/// Returns true if the causal context has reached its limit, and so may have been truncated.
 fn context_may_be_truncated(kind: WorkloadKind, set: &SiblingSet) -> bool {
-    kind == (WorkloadKind::Register { truncates_context: true }) || {
-        let actors = set.context().iter().filter(|(actor, _)| !is_idempotency_key(*actor));
-        actors.count() >= MAX_ACTORS
-    }
+    let actors = set.context().iter().filter(|(actor, _)| !is_idempotency_key(*actor));
+    actors.count() >= max_actors(kind)
 }
 
 #[cfg(test)]

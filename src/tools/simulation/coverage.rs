@@ -137,6 +137,18 @@ pub enum Exemption {
     /// A change feed reader skipped a change whose sequence number was reused, because a node
     /// restarted on a rolled-back disk with a clock that was behind.
     FeedSequenceReused,
+    /// A superseded or expired value returned, after `max_actors` other actors had written the item.
+    ActorTruncated,
+    /// With anti-entropy off, a replica lacked a proposal whose coordinator never stored it.
+    ProposalWithoutHints,
+    /// With anti-entropy off, a replica missed the removal of an expired item.
+    ExpiryWithoutHints,
+    /// A read missed a write that too few replicas had kept, because a disk lost data.
+    ReadAfterDataLoss,
+    /// The strict table's history was not checked, because a Raft member may have lost state unnoticed.
+    RaftStateLost,
+    /// The strict table did not have to accept writes, because several clocks were wrong.
+    ClocksWrong,
 }
 
 impl Exemption {
@@ -147,6 +159,12 @@ impl Exemption {
             Exemption::RetryTimestampTruncated => "retry-timestamp-truncated",
             Exemption::FeedSawLostWrite => "feed-saw-lost-write",
             Exemption::FeedSequenceReused => "feed-sequence-reused",
+            Exemption::ActorTruncated => "actor-truncated",
+            Exemption::ProposalWithoutHints => "proposal-without-hints",
+            Exemption::ExpiryWithoutHints => "expiry-without-hints",
+            Exemption::ReadAfterDataLoss => "read-after-data-loss",
+            Exemption::RaftStateLost => "raft-state-lost",
+            Exemption::ClocksWrong => "clocks-wrong",
         }
     }
 }

@@ -355,7 +355,7 @@ impl SimulationPlan {
             && self.settings.durability == Durability::Synced
             && !self.faults.contains_any(&quorum_breaking_faults)
             && w >= MIN_DURABLE_ACKS;
-        survives_data_loss || (!self.may_lose_data() && !self.faults.contains(FaultKind::Join))
+        survives_data_loss || !self.may_lose_data()
     }
 
     pub(super) fn fault_interval_ms(&self) -> u64 {

@@ -39,7 +39,7 @@ const SET_DIGEST: Digest = Digest([0x73; 32]);
 /// The modules of the simulated tables.
 pub(super) const BUILT_IN_DIGESTS: [Digest; 3] = [LINES_DIGEST, SET_DIGEST, COUNTER_DIGEST];
 /// Maximum number of actors in a causal context of the table `short`.
-const SHORT_CONTEXT_MAX_ACTORS: u32 = 2;
+pub const SHORT_CONTEXT_MAX_ACTORS: u32 = 2;
 /// Change feed retention, chosen to outlast any simulation run.
 const CHANGE_RETENTION_MS: u64 = 24 * 3_600_000;
 

@@ -483,7 +483,7 @@ impl WorkloadRun {
         let mut other_responses = Vec::new();
         for (id, response) in std::mem::take(&mut self.sim.responses) {
             if let Some(pending) = self.pending_requests.remove(&id) {
-                self.on_response(pending, response);
+                self.on_response(pending, response.split_warnings().0);
             } else {
                 other_responses.push((id, response));
             }

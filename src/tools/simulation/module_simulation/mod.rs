@@ -409,7 +409,7 @@ impl SimulationRound<'_> {
                 continue;
             };
             let client_context = &mut self.client_contexts[client_index][item_index];
-            match response {
+            match response.split_warnings().0 {
                 Response::Value(value) => *client_context = value.context,
                 Response::Siblings { set, .. } => *client_context = set.context().clone(),
                 Response::Written { context } => *client_context = context,
@@ -418,7 +418,7 @@ impl SimulationRound<'_> {
                     self.writes_rejected += u64::from(is_write);
                     continue;
                 }
-                Response::Warned(..) => unreachable!("no table has documents"),
+                Response::Warned(..) => unreachable!("warnings are not nested"),
                 Response::Explained(_) => unreachable!("clients never send explain requests"),
             }
             self.writes_acknowledged += u64::from(is_write);
