@@ -39,15 +39,13 @@ fn patch(key: &str, operations: &Value) -> Request {
 
 /// Returns the path that lists a table's changes from now on.
 async fn feed_from_now(site: &Site, table: &str) -> String {
-    let mut path = format!("/v1/tables/{table}/changes");
-    loop {
-        let page = site.expect_success(&Request::get(&path)).await;
-        let is_drained = path.contains('?') && elements(&page["changes"]).is_empty();
-        path = format!("/v1/tables/{table}/changes?wait=2s&cursor={}", text(&page["cursor"]));
-        if is_drained {
-            return path;
-        }
-    }
+    let path = format!("/v1/tables/{table}/changes");
+    let next = async |path: &str| {
+        let page = site.expect_success(&Request::get(path)).await;
+        format!("/v1/tables/{table}/changes?wait=2s&cursor={}", text(&page["cursor"]))
+    };
+    // The first page can repeat a write that just preceded the cursor.
+    next(&next(&path).await).await
 }
 
 #[test]
@@ -70,7 +68,7 @@ fn request_that_changed_nothing_leaves_no_trace_and_keeps_its_outcome() {
         assert_eq!((rejection.status, &rejection.json()["stored"]), (409, &json!("no")));
         assert_eq!(etag().await, etag_before);
         for feed in &feeds {
-            assert_eq!(site.expect_success(&Request::get(feed)).await["changes"], json!([]));
+            assert_eq!(site.expect_success(&Request::get(feed)).await["items"], json!([]));
         }
 
         // Both requests would succeed now.
@@ -144,7 +142,7 @@ fn each_write_without_its_read_quorum_has_a_warning() {
         let batch =
             Request::new("POST", "/v1/batch").json(json!({"requests": [{"operation": entry}]}));
         let batch = send(&site, nodes[4], &batch).await.json();
-        assert!(text(&batch["responses"][0]["warning"]).starts_with("not_current: "), "{batch}");
+        assert!(text(&batch["answers"][0]["warning"]).starts_with("not_current: "), "{batch}");
 
         assert_eq!(
             send(&site, nodes[4], &Request::get(CART)).await.json(),

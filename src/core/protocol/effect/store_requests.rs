@@ -3,10 +3,10 @@
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{StoreReply, StoreRequest, StoreResult};
-use crate::replica::Mutation;
+use crate::replica::{Mutation, Row};
 
 impl StoreRequest {
     /// Builds a request to read a row, or only the row's state hash. The store also looks up the
@@ -38,6 +38,20 @@ impl StoreRequest {
 }
 
 impl StoreReply {
+    /// Builds the reply to `ReadForDedup` from the row with the keys that were found. The hash suffices
+    /// only if it is still the `stored_hash`.
+    pub fn for_dedup(
+        row: Option<(Row, StateHash)>,
+        stored_hash: Option<StateHash>,
+        hash_only: bool,
+    ) -> Self {
+        if hash_only && row.as_ref().map(|(_, hash)| *hash) == stored_hash {
+            StoreReply::StateHash(stored_hash)
+        } else {
+            StoreReply::Row(row)
+        }
+    }
+
     /// Builds the reply to `UpdateMany` from the result of an `Update` for each row.
     pub fn updated_many(results: impl IntoIterator<Item = StoreResult>) -> Self {
         let (mut changes, mut first_error) = (Vec::new(), None);

@@ -89,6 +89,11 @@ fn corrupt(rng: &mut SampleRng, state: &[u8]) -> Bytes {
     state.into()
 }
 
+/// Returns the number of offsets in a counter's state.
+fn offset_count(state: &[u8]) -> usize {
+    state.windows(8).filter(|window| window == b"\xffcleared").count()
+}
+
 struct Pair {
     latest: Build,
     reference: Build,
@@ -114,18 +119,20 @@ impl Pair {
     }
 
     /// Applies an operation with both builds. If their records differ, the states must still have the
-    /// same size and view.
+    /// same view, and the same size unless the latest records that a counter's sum has restarted.
     #[track_caller]
     fn apply(&self, state: Option<&[u8]>, operation: &Operation) -> Option<Bytes> {
         if !self.tags_records {
             return self.call(|build| build.apply(state, operation));
         }
+        let latest = self.latest.apply(state, operation).ok();
+        let has_restarted =
+            latest.as_deref().is_some_and(|new| offset_count(new) > state.map_or(0, offset_count));
         self.call(|build| {
-            build
-                .apply(state, operation)
-                .map(|state| (state.len(), self.reference.render(&state).ok()))
+            let state = build.apply(state, operation)?;
+            Ok(((!has_restarted).then_some(state.len()), self.reference.render(&state).ok()))
         })?;
-        self.latest.apply(state, operation).ok()
+        latest
     }
 
     /// Applies operations on replicas that merge occasionally. Operation ids collide, and expire in
@@ -139,6 +146,7 @@ impl Pair {
                 let at = rng.below(REPLICAS);
                 counter += *rng.pick(&[1, 1, 1, 1 << (3 * seed)]);
                 let id = (has_ids && !rng.once_in(8)).then(|| step + rng.roll() % 4);
+                let counter = if states[at].is_some() { counter } else { 1 };
                 let mut operation = operation(&generate(&mut rng), at as u64, counter, id);
                 operation.written_at_us += (seed % 2 * step + rng.roll() % 2) * 2 * HOUR_US;
                 let Some(state) = self.apply(states[at].as_deref(), &operation) else {

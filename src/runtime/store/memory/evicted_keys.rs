@@ -86,10 +86,8 @@ impl StoreSnapshot {
     ) -> StoreReply {
         let hashes = hashes_to_look_up(row.map(|entry| &entry.row), keys);
         let evicted_keys = self.evicted_keys.find(partition, &hashes);
-        if hash_only && evicted_keys.is_empty() {
-            return StoreReply::StateHash(row.map(|entry| entry.state_hash));
-        }
+        let stored_hash = row.map(|entry| entry.state_hash);
         let row = row.map(|entry| (entry.row.clone(), entry.state_hash));
-        StoreReply::Row(with_evicted_keys(row, &evicted_keys))
+        StoreReply::for_dedup(with_evicted_keys(row, &evicted_keys), stored_hash, hash_only)
     }
 }

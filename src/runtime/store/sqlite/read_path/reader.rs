@@ -466,10 +466,9 @@ impl SharedStoreState {
         let evicted_records = log.find(connection, &hashes).map_err(|error| {
             self.handle_sqlite_error(file_for_partition(item.0, self.file_count as usize), &error)
         })?;
-        if hash_only && evicted_records.is_empty() {
-            return Ok(StoreReply::StateHash(row.map(|(_, state_hash)| state_hash)));
-        }
-        Ok(StoreReply::Row(evicted_keys::with_evicted_keys(row, &evicted_records)))
+        let stored_hash = row.as_ref().map(|(_, state_hash)| *state_hash);
+        let row = evicted_keys::with_evicted_keys(row, &evicted_records);
+        Ok(StoreReply::for_dedup(row, stored_hash, hash_only))
     }
 
     /// Reads a row and decodes it with `decode`. Returns `None` if the row does not exist.
