@@ -45,6 +45,8 @@ pub struct Editor<'a, 'v> {
     pub stamp: Stamp,
     /// Makes the positions of inserted elements unique. Without it, they follow from the values.
     pub tag: Option<u32>,
+    /// More bits of the request's id, if another attempt may insert the same elements elsewhere.
+    pub attempt_salt: Option<u32>,
     /// Whether all nodes know families, and elements that are stored under a key other than `id`.
     pub is_upgraded: bool,
     /// Whether the value takes the place of an old element. Its sums then start as plain numbers, which do

@@ -5,6 +5,8 @@
 //! - An element that replaces another, or is moved without a key, gets a new slot. Its position names the
 //!   [`Family`] of the old one, so two such writes to one element leave two members of a family.
 //! - Two writes that create the same array each have their own slots for the values that both contain.
+//! - Both sides of a partition can apply one request. A side without its read quorum gives the new elements a
+//!   family that names the request.
 //!
 //! A hidden copy with another value is a conflict.
 
@@ -111,6 +113,7 @@ impl<'a> View<'a, '_> {
             .any(|element| element.position.and_then(Position::family).is_some())
         {
             self.merge_families(node, &mut elements);
+            self.merge_attempts(node, &mut elements)?;
         }
         let creations = self.creations(node);
         if creations.len() > 1 {
@@ -156,6 +159,38 @@ impl<'a> View<'a, '_> {
                 elements.removals.entry(*heir).or_default().push(index);
             }
         }
+    }
+
+    /// Shows an element once that an attempt with a read quorum and one without have both inserted. Only the
+    /// latter has a family, and the tag alone is too short to rely on, so the values must be equal too.
+    fn merge_attempts(
+        &mut self,
+        node: &Node<'a>,
+        elements: &mut Elements<'_>,
+    ) -> Result<(), Fault> {
+        let shown = || elements.shown.iter().enumerate();
+        let marked =
+            shown().filter_map(|(index, it)| Some((it.position?.family()?.origin()?, index)));
+        let (mut marked, mut pairs) = (BTreeMap::from_iter(marked), Vec::new());
+        for (index, element) in shown() {
+            let child = &node.children[element.child];
+            let origin = child.0.slot().filter(|it| it.family().is_none()).map(Position::origin);
+            let Some((origin, &other_index)) = origin.and_then(|it| Some((it, marked.get(&it)?)))
+            else {
+                continue;
+            };
+            let other = elements.shown[other_index].child;
+            let stamps = [child, &node.children[other]].map(|(_, it)| it.entries[0].stamp);
+            if !stamps[0].is_same_write(stamps[1])
+                && self.element_json(child, index)?
+                    == self.element_json(&node.children[other], other_index)?
+            {
+                marked.remove(&origin);
+                pairs.push(vec![other, element.child]);
+            }
+        }
+        elements.hide_older(node, pairs.into_iter());
+        Ok(())
     }
 
     /// Shows each value once that several `creations` contain, and keeps the order of each creation.

@@ -20,6 +20,8 @@ const MAX_SEGMENTS: usize = 32;
 const SHARED_VALUES: usize = 8;
 /// The number of leading zero bits of a [`Family`]. Counting down from [`ORIGIN`] never gets that low.
 const FAMILY_ZEROS: u32 = 2;
+/// The first ten bits of a [family](Family::of_attempt) that joins the attempts of a request.
+const ATTEMPT_PREFIX: u64 = 0xa5;
 
 /// Identifies an element together with all that have replaced it. It is a position's last segment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -29,6 +31,28 @@ impl Family {
     pub fn from_hash(hash: u64) -> Self {
         Family(hash >> FAMILY_ZEROS)
     }
+
+    /// Returns the family of an element that another attempt of its request may insert elsewhere. `salt`
+    /// separates requests with the same tag. Returns `None` far into a long insertion.
+    ///
+    /// The bits are `ATTEMPT_PREFIX`, then 14 of the salt, 32 of the tag and 8 of the index.
+    pub fn of_attempt(Origin { tag, index }: Origin, salt: u32) -> Option<Self> {
+        let (salt, index) = (u64::from(salt) & 0x3fff, u64::from(u8::try_from(index).ok()?));
+        Some(Family(ATTEMPT_PREFIX << 54 | salt << 40 | u64::from(tag) << 8 | index))
+    }
+
+    /// Returns what [`Self::of_attempt`] has received. Another family rarely seems to have that too.
+    pub fn origin(self) -> Option<Origin> {
+        let origin = Origin { tag: (self.0 >> 8) as u32, index: u32::from(self.0 as u8) };
+        (self.0 >> 54 == ATTEMPT_PREFIX).then_some(origin)
+    }
+}
+
+/// The tag of the insertion that has allocated a position, and the position's index in it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Origin {
+    tag: u32,
+    index: u32,
 }
 
 /// One or more segments. Each has an ordinal in its high half, and a tag that separates concurrent
@@ -66,6 +90,16 @@ impl Position {
     /// Returns the family that [`Self::with_family`] has added.
     pub fn family(&self) -> Option<Family> {
         (self.last.leading_zeros() >= FAMILY_ZEROS).then_some(Family(self.last))
+    }
+
+    /// Reverses what [`allocate`] has done with a tag.
+    pub fn origin(&self) -> Origin {
+        match (self.last as u32, self.parent.last()) {
+            (0, Some(head)) => {
+                Origin { tag: *head as u32, index: ordinal(self.last).wrapping_sub(ORIGIN) }
+            }
+            (tag, _) => Origin { tag, index: 0 },
+        }
     }
 
     pub fn hash(&self) -> u64 {

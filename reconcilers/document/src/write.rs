@@ -190,6 +190,10 @@ pub fn apply(
         view: view(&version),
         stamp,
         tag: insertion_tag(request, format, event),
+        attempt_salt: details
+            .operation_id
+            .filter(|_| details.may_be_duplicate)
+            .map(|id| (id >> 32) as u32),
         is_upgraded: details.format_version >= FORMAT_OF_0_8,
         is_copy: false,
         has_digests,

@@ -56,6 +56,8 @@ pub struct Details {
     pub is_truncated: bool,
     /// A format version that all nodes of the cluster support: 10 is release 0.8. 0 if unknown.
     pub format_version: u32,
+    /// Whether the node has missed its read quorum, so that another attempt of the request may be stored too.
+    pub may_be_duplicate: bool,
 }
 
 /// The result of a write, with what its client should know.

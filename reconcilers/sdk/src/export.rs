@@ -632,6 +632,7 @@ mod document {
                 seen: to_spans(details.seen),
                 is_truncated: details.is_truncated,
                 format_version: details.format_version,
+                may_be_duplicate: details.may_be_duplicate,
             };
             let (write, event) = (to_write(request), Event { dot, written_at });
             let report = P::Merge::write_with_details(state.as_deref(), &write, &details, &event)

@@ -77,6 +77,15 @@ impl<'a> Names<'a> {
         self.new_ids.insert(id).then_some(Key::Id(id))
     }
 
+    /// Makes the new element at `index` a copy of what other attempts of this request insert for it.
+    fn join_attempts(&mut self, index: usize, position: &Position, salt: u32) {
+        let family = Family::of_attempt(position.origin(), salt);
+        // Only the request's first insertion into an array can be told from the others.
+        if let Some(family) = family.filter(|family| self.in_use.insert(*family)) {
+            self.inherited.insert(index, family);
+        }
+    }
+
     /// Adds a family to the position of the element at `index`, if it needs one.
     fn with_family(&self, index: usize, id: Option<&Key<'_>>, position: Position) -> Position {
         if let Some(family) = self.inherited.get(&index) {
@@ -209,6 +218,12 @@ impl<'a> Editor<'a, '_> {
                     Step::Move { child } => Some(children.node.children[child].0.clone()),
                     _ => self.free_id(children.node, json).and_then(|id| names.claim(id)),
                 };
+                if let Some(salt) =
+                    self.attempt_salt.filter(|_| self.tag.is_some() && self.is_upgraded)
+                    && matches!((step, &id), (Step::Insert, None))
+                {
+                    names.join_attempts(index, &position, salt);
+                }
                 let position = names.with_family(index, id.as_ref(), position);
                 let key = id.unwrap_or_else(|| Key::Slot(position.clone()));
                 let child = children.get(&key);

@@ -720,6 +720,8 @@ pub mod exports {
                     pub is_truncated: bool,
                     /// A format version that all nodes of the cluster support: 10 is release 0.8. 0 if unknown.
                     pub format_version: u32,
+                    /// Whether the node has missed its read quorum, so that another attempt of the request may be stored too.
+                    pub may_be_duplicate: bool,
                 }
                 impl ::core::fmt::Debug for Details {
                     fn fmt(
@@ -731,6 +733,7 @@ pub mod exports {
                             .field("seen", &self.seen)
                             .field("is-truncated", &self.is_truncated)
                             .field("format-version", &self.format_version)
+                            .field("may-be-duplicate", &self.may_be_duplicate)
                             .finish()
                     }
                 }
@@ -762,7 +765,7 @@ pub mod exports {
                 pub unsafe fn _export_write_cabi<T_: Guest>(arg0: *mut u8) -> *mut u8 {
                     unsafe {
                         #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
-                        let result38 = {
+                        let result39 = {
                             let l0 = i32::from(*arg0.add(0).cast::<u8>());
                             let l4 = *arg0
                                 .add(8 + 2 * ::core::mem::size_of::<*const u8>())
@@ -903,18 +906,23 @@ pub mod exports {
                             let l32 = *arg0
                                 .add(44 + 10 * ::core::mem::size_of::<*const u8>())
                                 .cast::<i32>();
-                            let l33 = *arg0
-                                .add(48 + 10 * ::core::mem::size_of::<*const u8>())
-                                .cast::<*mut u8>();
+                            let l33 = i32::from(
+                                *arg0
+                                    .add(48 + 10 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
                             let l34 = *arg0
-                                .add(48 + 11 * ::core::mem::size_of::<*const u8>())
+                                .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                .cast::<*mut u8>();
+                            let l35 = *arg0
+                                .add(56 + 11 * ::core::mem::size_of::<*const u8>())
                                 .cast::<usize>();
-                            let len35 = l34;
-                            let l36 = *arg0
-                                .add(48 + 12 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i64>();
+                            let len36 = l35;
                             let l37 = *arg0
                                 .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                .cast::<i64>();
+                            let l38 = *arg0
+                                .add(64 + 12 * ::core::mem::size_of::<*const u8>())
                                 .cast::<i64>();
                             T_::write(
                                 match l0 {
@@ -965,142 +973,143 @@ pub mod exports {
                                     seen: result30,
                                     is_truncated: _rt::bool_lift(l31 as u8),
                                     format_version: l32 as u32,
+                                    may_be_duplicate: _rt::bool_lift(l33 as u8),
                                 },
                                 crate::Dot {
                                     actor: <_ as From<
                                         _rt::Vec<_>,
                                     >>::from(
-                                        _rt::Vec::from_raw_parts(l33.cast(), len35, len35),
+                                        _rt::Vec::from_raw_parts(l34.cast(), len36, len36),
                                     ),
-                                    counter: l36 as u64,
+                                    counter: l37 as u64,
                                 },
-                                l37 as u64,
+                                l38 as u64,
                             )
                         };
                         _rt::cabi_dealloc(
                             arg0,
-                            64 + 12 * ::core::mem::size_of::<*const u8>(),
+                            72 + 12 * ::core::mem::size_of::<*const u8>(),
                             8,
                         );
-                        let ptr39 = (&raw mut _RET_AREA.0).cast::<u8>();
-                        match result38 {
+                        let ptr40 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result39 {
                             Ok(e) => {
-                                *ptr39.add(0).cast::<u8>() = (0i32) as u8;
+                                *ptr40.add(0).cast::<u8>() = (0i32) as u8;
                                 let Report {
-                                    state: state40,
-                                    kept_field: kept_field40,
-                                    changes_sum: changes_sum40,
-                                    is_copy_complete: is_copy_complete40,
+                                    state: state41,
+                                    kept_field: kept_field41,
+                                    changes_sum: changes_sum41,
+                                    is_copy_complete: is_copy_complete41,
                                 } = e;
-                                let vec41 = <_ as Into<_rt::Vec<_>>>::into(state40)
+                                let vec42 = <_ as Into<_rt::Vec<_>>>::into(state41)
                                     .into_boxed_slice();
-                                let ptr41 = vec41.as_ptr().cast::<u8>();
-                                let len41 = vec41.len();
-                                ::core::mem::forget(vec41);
-                                *ptr39
+                                let ptr42 = vec42.as_ptr().cast::<u8>();
+                                let len42 = vec42.len();
+                                ::core::mem::forget(vec42);
+                                *ptr40
                                     .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len41;
-                                *ptr39
+                                    .cast::<usize>() = len42;
+                                *ptr40
                                     .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>() = ptr41.cast_mut();
-                                match kept_field40 {
+                                    .cast::<*mut u8>() = ptr42.cast_mut();
+                                match kept_field41 {
                                     Some(e) => {
-                                        *ptr39
+                                        *ptr40
                                             .add(3 * ::core::mem::size_of::<*const u8>())
                                             .cast::<u8>() = (1i32) as u8;
-                                        let vec42 = (e.into_bytes()).into_boxed_slice();
-                                        let ptr42 = vec42.as_ptr().cast::<u8>();
-                                        let len42 = vec42.len();
-                                        ::core::mem::forget(vec42);
-                                        *ptr39
+                                        let vec43 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr43 = vec43.as_ptr().cast::<u8>();
+                                        let len43 = vec43.len();
+                                        ::core::mem::forget(vec43);
+                                        *ptr40
                                             .add(5 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len42;
-                                        *ptr39
+                                            .cast::<usize>() = len43;
+                                        *ptr40
                                             .add(4 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<*mut u8>() = ptr42.cast_mut();
+                                            .cast::<*mut u8>() = ptr43.cast_mut();
                                     }
                                     None => {
-                                        *ptr39
+                                        *ptr40
                                             .add(3 * ::core::mem::size_of::<*const u8>())
                                             .cast::<u8>() = (0i32) as u8;
                                     }
                                 };
-                                *ptr39
+                                *ptr40
                                     .add(6 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>() = (match changes_sum40 {
+                                    .cast::<u8>() = (match changes_sum41 {
                                     true => 1,
                                     false => 0,
                                 }) as u8;
-                                *ptr39
+                                *ptr40
                                     .add(1 + 6 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>() = (match is_copy_complete40 {
+                                    .cast::<u8>() = (match is_copy_complete41 {
                                     true => 1,
                                     false => 0,
                                 }) as u8;
                             }
                             Err(e) => {
-                                *ptr39.add(0).cast::<u8>() = (1i32) as u8;
-                                use super::super::super::super::exports::kinfold::reconciler::document::Failure as V46;
+                                *ptr40.add(0).cast::<u8>() = (1i32) as u8;
+                                use super::super::super::super::exports::kinfold::reconciler::document::Failure as V47;
                                 match e {
-                                    V46::Invalid(e) => {
-                                        *ptr39
+                                    V47::Invalid(e) => {
+                                        *ptr40
                                             .add(::core::mem::size_of::<*const u8>())
                                             .cast::<u8>() = (0i32) as u8;
-                                        let vec43 = (e.into_bytes()).into_boxed_slice();
-                                        let ptr43 = vec43.as_ptr().cast::<u8>();
-                                        let len43 = vec43.len();
-                                        ::core::mem::forget(vec43);
-                                        *ptr39
-                                            .add(3 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len43;
-                                        *ptr39
-                                            .add(2 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<*mut u8>() = ptr43.cast_mut();
-                                    }
-                                    V46::Conflict(e) => {
-                                        *ptr39
-                                            .add(::core::mem::size_of::<*const u8>())
-                                            .cast::<u8>() = (1i32) as u8;
                                         let vec44 = (e.into_bytes()).into_boxed_slice();
                                         let ptr44 = vec44.as_ptr().cast::<u8>();
                                         let len44 = vec44.len();
                                         ::core::mem::forget(vec44);
-                                        *ptr39
+                                        *ptr40
                                             .add(3 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>() = len44;
-                                        *ptr39
+                                        *ptr40
                                             .add(2 * ::core::mem::size_of::<*const u8>())
                                             .cast::<*mut u8>() = ptr44.cast_mut();
                                     }
-                                    V46::Unprocessable(e) => {
-                                        *ptr39
+                                    V47::Conflict(e) => {
+                                        *ptr40
                                             .add(::core::mem::size_of::<*const u8>())
-                                            .cast::<u8>() = (2i32) as u8;
+                                            .cast::<u8>() = (1i32) as u8;
                                         let vec45 = (e.into_bytes()).into_boxed_slice();
                                         let ptr45 = vec45.as_ptr().cast::<u8>();
                                         let len45 = vec45.len();
                                         ::core::mem::forget(vec45);
-                                        *ptr39
+                                        *ptr40
                                             .add(3 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>() = len45;
-                                        *ptr39
+                                        *ptr40
                                             .add(2 * ::core::mem::size_of::<*const u8>())
                                             .cast::<*mut u8>() = ptr45.cast_mut();
                                     }
-                                    V46::VersionTooOld => {
-                                        *ptr39
+                                    V47::Unprocessable(e) => {
+                                        *ptr40
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>() = (2i32) as u8;
+                                        let vec46 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr46 = vec46.as_ptr().cast::<u8>();
+                                        let len46 = vec46.len();
+                                        ::core::mem::forget(vec46);
+                                        *ptr40
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len46;
+                                        *ptr40
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>() = ptr46.cast_mut();
+                                    }
+                                    V47::VersionTooOld => {
+                                        *ptr40
                                             .add(::core::mem::size_of::<*const u8>())
                                             .cast::<u8>() = (3i32) as u8;
                                     }
-                                    V46::Deleted => {
-                                        *ptr39
+                                    V47::Deleted => {
+                                        *ptr40
                                             .add(::core::mem::size_of::<*const u8>())
                                             .cast::<u8>() = (4i32) as u8;
                                     }
                                 }
                             }
                         };
-                        ptr39
+                        ptr40
                     }
                 }
                 #[doc(hidden)]
@@ -1351,9 +1360,9 @@ macro_rules! __export_detailed_document_exporter_impl {
         #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe (link_section =
         "component-type:wit-bindgen:0.61.1:kinfold:reconciler@1.0.0:detailed-document-exporter:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1327] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1345] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x9e\x09\x01A\x02\x01\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb0\x09\x01A\x02\x01\
 A\x0a\x01B\x0c\x01p}\x01r\x02\x05actor\0\x07counterw\x04\0\x03dot\x03\0\x01\x01k\
 \0\x01r\x03\x05tables\x0dpartition-key\0\x08sort-key\x03\x04\0\x04item\x03\0\x04\
 \x01r\x04\x05value\x03\x0ccontent-types\x0awritten-atw\x03dot\x02\x04\0\x07sibli\
@@ -1375,14 +1384,15 @@ kinfold:reconciler/document@1.0.0\x05\x02\x02\x03\0\x01\x07request\x02\x03\0\x01
 \x04span\x02\x03\0\x01\x07failure\x01B\x14\x02\x03\x02\x01\x01\x04\0\x03dot\x03\0\
 \0\x02\x03\x02\x01\x03\x04\0\x07request\x03\0\x02\x02\x03\x02\x01\x04\x04\0\x04s\
 pan\x03\0\x04\x02\x03\x02\x01\x05\x04\0\x07failure\x03\0\x06\x01kw\x01p\x05\x01r\
-\x04\x0coperation-id\x08\x04seen\x09\x0cis-truncated\x7f\x0eformat-versiony\x04\0\
-\x07details\x03\0\x0a\x01p}\x01ks\x01r\x04\x05state\x0c\x0akept-field\x0d\x0bcha\
-nges-sum\x7f\x10is-copy-complete\x7f\x04\0\x06report\x03\0\x0e\x01k\x0c\x01j\x01\
-\x0f\x01\x07\x01@\x05\x05state\x10\x07request\x03\x07details\x0b\x03dot\x01\x0aw\
-ritten-atw\0\x11\x04\0\x05write\x01\x12\x04\0)kinfold:reconciler/document-detail\
-s@1.0.0\x05\x06\x04\03kinfold:reconciler/detailed-document-exporter@1.0.0\x04\0\x0b\
-\x20\x01\0\x1adetailed-document-exporter\x03\0\0\0G\x09producers\x01\x0cprocesse\
-d-by\x02\x0dwit-component\x070.258.3\x10wit-bindgen-rust\x060.61.1";
+\x05\x0coperation-id\x08\x04seen\x09\x0cis-truncated\x7f\x0eformat-versiony\x10m\
+ay-be-duplicate\x7f\x04\0\x07details\x03\0\x0a\x01p}\x01ks\x01r\x04\x05state\x0c\
+\x0akept-field\x0d\x0bchanges-sum\x7f\x10is-copy-complete\x7f\x04\0\x06report\x03\
+\0\x0e\x01k\x0c\x01j\x01\x0f\x01\x07\x01@\x05\x05state\x10\x07request\x03\x07det\
+ails\x0b\x03dot\x01\x0awritten-atw\0\x11\x04\0\x05write\x01\x12\x04\0)kinfold:re\
+conciler/document-details@1.0.0\x05\x06\x04\03kinfold:reconciler/detailed-docume\
+nt-exporter@1.0.0\x04\0\x0b\x20\x01\0\x1adetailed-document-exporter\x03\0\0\0G\x09\
+producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.258.3\x10wit-bindgen-rus\
+t\x060.61.1";
         };
     };
 }

@@ -68,6 +68,8 @@ pub struct DocumentBase {
     pub is_truncated: bool,
     /// A format version that all members support, or 0.
     pub format_version: u32,
+    /// Whether the node has missed its read quorum, so that another attempt of the request may be stored too.
+    pub may_be_duplicate: bool,
 }
 
 /// What a document type says about a write that it has applied.
@@ -185,6 +187,7 @@ pub(crate) fn resolve_base(
         seen_writes: read.map(listed_writes).unwrap_or_default(),
         is_truncated: read.is_some_and(|read| may_be_truncated(read, max_actors)),
         format_version,
+        may_be_duplicate: false,
     };
     Ok(EditBase { is_full_document, unseen_writes, document })
 }

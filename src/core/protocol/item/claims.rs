@@ -167,6 +167,7 @@ impl KeyClaims {
         key_hashes
             .iter()
             .all(|key_hash| proposer.follows(self.get_or_insert(*key_hash, proposer).holder))
+            || is_planted(PlantedBug::ProposalIgnoresClaims)
     }
 
     /// Like [`Self::accept`], on the proposer's own node. There, an attempt has only one id, so another

@@ -92,11 +92,11 @@ impl<'a> Operation<'a> {
             && io.cluster.deduplicates_operations(&self.target.table)
     }
 
-    /// Builds the module call that applies the operation to `row`.
+    /// Builds the module call that applies the operation to `row`, which may be from a partial read.
     pub fn start(
         &self,
         io: &Io<'_>,
-        row: &Row,
+        (row, is_partial): (&Row, bool),
         mint_params: MintParams,
     ) -> Result<(ModuleRequest, RunningOperation), Rejection> {
         let Target { table, key, .. } = self.target;
@@ -121,7 +121,9 @@ impl<'a> Operation<'a> {
         let document_base = |edit| {
             let item = (context, self.incarnation(io, &row.set), is_gone);
             let limits = (max_actors, io.cluster.membership.common_format_version());
-            documents::resolve_base(edit, item, limits, resolve).map(Some)
+            let mut base = documents::resolve_base(edit, item, limits, resolve)?;
+            base.document.may_be_duplicate = is_partial && self.change.idempotency.is_some();
+            Ok::<_, Rejection>(Some(base))
         };
         let (body, edit_base) = match self.kind {
             OperationKind::Apply { body, .. } if table.has_documents() => {

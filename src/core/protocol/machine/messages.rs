@@ -12,7 +12,6 @@ use crate::item::claims::{Claimant, lease_ms};
 use crate::item::{DelayedRead, WriteOutcome};
 use crate::item::{Event, Verdict};
 use crate::message::{Message, MessageId};
-use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::misplaced;
 use crate::replica::peers::{self, PeerWrite};
 
@@ -73,9 +72,7 @@ impl Machine {
                 self.node_state.budget.on_request();
                 let proposer = self.claimant(from, id);
                 let claims = self.coordinator.key_claims();
-                if claims.accept(proposer, &key_hashes)
-                    || is_planted(PlantedBug::ProposalIgnoresClaims)
-                {
+                if claims.accept(proposer, &key_hashes) {
                     let write = PeerWrite::Proposal { key_hashes };
                     peers::on_write(io!(self), claims, (from, id), partition, key, *set, write);
                 } else {

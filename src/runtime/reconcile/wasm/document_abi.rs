@@ -87,6 +87,8 @@ pub struct Details {
     is_truncated: bool,
     #[component(name = "format-version")]
     format_version: u32,
+    #[component(name = "may-be-duplicate")]
+    may_be_duplicate: bool,
 }
 
 impl Details {
@@ -97,6 +99,7 @@ impl Details {
             seen: document.map_or_else(Vec::new, |document| to_ranges(&document.seen_writes)),
             is_truncated: document.is_some_and(|document| document.is_truncated),
             format_version: document.map_or(0, |document| document.format_version),
+            may_be_duplicate: document.is_some_and(|document| document.may_be_duplicate),
         }
     }
 }

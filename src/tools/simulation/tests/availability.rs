@@ -1,6 +1,6 @@
 //! An item stays writable wherever `w` nodes can be reached, however long an outage lasts.
 
-use kinfold_causality::planted_bugs::assert_detects;
+use kinfold_causality::planted_bugs::{PlantedBug as CausalityBug, assert_detects};
 use kinfold_protocol::editing::documents::WriteWarning;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 use kinfold_protocol::planted_bugs::PlantedBug;
@@ -10,6 +10,7 @@ use super::item_cluster::{
     self, KEY, add_one, execute, final_value, isolate, operation, put, send, text, wait_for,
 };
 use crate::Simulation;
+use crate::client_requests::put_text;
 
 /// More writes than an item can have siblings.
 const WRITES: u64 = 250;
@@ -215,6 +216,75 @@ fn item_is_readable_and_writable_while_two_or_three_primaries_are_down() {
     }
     assert_detects(PlantedBug::SloppyReadNeedsPrimaries, "expected a value", || {
         use_item_in_outage(0, "or-cart", 2, true);
+    });
+}
+
+/// Cuts all links between the nodes of `side` and the others, and waits until each side has noticed.
+fn split(sim: &mut Simulation, side: &[usize]) {
+    let links = Vec::from_iter(side.iter().flat_map(|node| {
+        (0..5).filter(|peer| !side.contains(peer)).flat_map(|peer| [(*node, peer), (peer, *node)])
+    }));
+    links.iter().for_each(|(from, to)| sim.cut_link(*from, *to));
+    assert!(sim.run_until(30_000, |sim| {
+        links
+            .iter()
+            .all(|(from, to)| !sim.machine(*from).unwrap().membership().is_up(sim.node_id(*to)))
+    }));
+}
+
+#[test]
+fn retry_on_the_other_side_of_a_partition_counts_once_in_counters_carts_and_arrays() {
+    let append = |value: u64| format!(r#"[{{"op":"add","path":"/log/-","value":{value}}}]"#);
+    let add = |amount: u64| format!(r#"{{"add":{amount}}}"#);
+    let add_pears = |count: u64| format!(r#"{{"add":"pear","quantity":{count}}}"#);
+    let types: [(_, &dyn Fn(u64) -> String, _); 3] = [
+        ("json", &append, r#"{"log":[2,4,1]}"#),
+        ("pn-counter", &add, "7"),
+        ("or-cart", &add_pears, r#"{"pear":7}"#),
+    ];
+    for (reconciler, body, expected) in types {
+        let (mut sim, nodes) = start_five_nodes(0, reconciler);
+        if reconciler == "json" {
+            let create = operation(r#"{"log":[]}"#);
+            text(execute(&mut sim, (0, "items"), (0, create), |it| ItemRequest { w: 3, ..it }));
+        }
+        split(&mut sim, &[nodes[0], nodes[3]]);
+        for (rank, number) in [(0, 1), (0, 4), (1, 2), (1, 4)] {
+            let request = (number, operation(&body(number)));
+            let response = execute(&mut sim, (nodes[rank], "items"), request, |it| it);
+            text(if rank == 0 { expect_warning(response) } else { response });
+        }
+        assert_eq!(final_value(&mut sim, "items"), expected);
+    }
+}
+
+/// The first attempt's proposal is delayed until a plain PUT has stored the retry, and a delete has
+/// removed that. No claim is left then.
+#[test]
+fn replica_rejects_a_late_proposal_for_a_key_that_it_has_stored() {
+    let is_deleted = |delay_ms| {
+        let tables = [("items", json!({"reconciler": "cart-union", "fold_above": 1}))];
+        let mut sim = item_cluster::start(0, item_cluster::settings(0, 3), &tables);
+        let first = execute(&mut sim, (0, "items"), (0, put(r#"{"a":1}"#)), |it| ItemRequest {
+            w: 3,
+            ..it
+        });
+        let Response::Written { context } = first else { panic!("{first:?}") };
+        send(&mut sim, 0, "items", 1, put(r#"{"b":1}"#));
+        sim.run(delay_ms);
+        [1, 2].into_iter().for_each(|peer| sim.network.stall_link(0, peer));
+        let retry = put_text(context, r#"{"b":1}"#.into());
+        execute(&mut sim, (1, "items"), (1, retry), |it| it);
+        execute(&mut sim, (1, "items"), (2, DELETE), |it| it);
+        for peer in [1, 2] {
+            let frames = sim.network.resume_link(0, peer);
+            sim.release_frames(frames);
+        }
+        sim.run(1_000);
+        matches!(execute(&mut sim, (1, "items"), (3, GET), |it| it), Response::Absent { .. })
+    };
+    assert_detects(CausalityBug::ProposalIgnoresStoredKeys, "is back", || {
+        assert!((0..10).all(is_deleted), "the cart is back");
     });
 }
 

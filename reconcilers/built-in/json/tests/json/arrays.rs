@@ -235,3 +235,47 @@ fn concurrent_replacements_are_both_shown_while_a_node_would_show_both() {
     }
     assert_eq!((replica.json().as_array().unwrap().len(), replica.conflicts()), (2, json!([])));
 }
+
+/// Applies a JSON Patch as an attempt of the request with this id.
+fn attempt(replica: &mut Replica, patch: &str, id: u64, may_be_duplicate: bool) {
+    let details = Details { operation_id: Some(id << 32 | id), may_be_duplicate, ..details(None) };
+    replica.write_with(Format::JsonPatch, patch, None, &details).unwrap();
+}
+
+fn appends(values: &[&str]) -> String {
+    let append = |value: &&str| format!(r#"{{"op":"add","path":"/log/-","value":{value}}}"#);
+    format!("[{}]", Vec::from_iter(values.iter().map(append)).join(","))
+}
+
+#[test]
+fn append_that_both_sides_of_a_partition_apply_counts_once() {
+    for is_other_partial in [false, true] {
+        let start = Replica::with(r#"{"log":[0]}"#);
+        let (mut one, mut other) = (start.fork(2), start.fork(3));
+        let retried = appends(&["7", r#"{"n":8}"#, "7"]);
+        attempt(&mut one, &appends(&["1"]), 1, true);
+        attempt(&mut one, &retried, 2, true);
+        // Another request with an equal value is no duplicate.
+        attempt(&mut one, &appends(&["7"]), 3, true);
+        attempt(&mut other, &appends(&["2"]), 4, is_other_partial);
+        attempt(&mut other, &retried, 2, is_other_partial);
+        one.receive(&other);
+        assert_eq!(one.text(), r#"{"log":[0,1,7,2,7,{"n":8},7]}"#);
+        assert_eq!(one.conflicts(), serde_json::json!([]));
+
+        // The hidden copy does not return when the shown one is removed.
+        one.patch(r#"[{"op":"remove","path":"/log/5"}]"#);
+        other.receive(&one);
+        assert_eq!(other.text(), r#"{"log":[0,1,7,2,7,7]}"#);
+    }
+}
+
+#[test]
+fn equal_insertions_of_one_attempt_are_all_kept() {
+    let mut replica = Replica::with(r#"{"log":[0]}"#);
+    let patch =
+        r#"[{"op":"add","path":"/log/0","value":7},{"op":"add","path":"/log/-","value":7}]"#;
+    attempt(&mut replica, patch, 1, true);
+    attempt(&mut replica, &appends(&["1"; 300]), 2, true);
+    assert_eq!(replica.json()["log"].as_array().unwrap().len(), 303);
+}

@@ -119,7 +119,8 @@ fn any_document_is_saved_exactly_and_an_unchanged_copy_changes_nothing() {
         let is_current = client.seen == replica.context;
         change(rng, &mut client.json, 3);
         let operation_id = (rng.below(2) == 0).then(|| rng.below(u64::MAX));
-        let details = Details { operation_id, ..details(Some(&client.seen)) };
+        let may_be_duplicate = operation_id.is_some_and(|id| id % 3 == 0);
+        let details = Details { operation_id, may_be_duplicate, ..details(Some(&client.seen)) };
         let body = client.json.to_string();
         let id = replica.write_with(Format::Whole, &body, Some(&client.seen), &details).unwrap();
         assert!(

@@ -120,7 +120,8 @@ impl History<'_> {
         let needs_key = draft.actions.iter().any(|action| matches!(action, Action::Rate));
         self.tally.writes += 1;
         let operation_id = (needs_key || self.author.index(2) == 0).then_some(self.tally.writes);
-        let details = Details { operation_id, ..details(Some(&read.seen)) };
+        let may_be_duplicate = operation_id.is_some_and(|id| id % 4 == 0);
+        let details = Details { operation_id, may_be_duplicate, ..details(Some(&read.seen)) };
         self.log
             .push(format!("{:?} to replica {replica}, {operation_id:?}: {body}", draft.actions));
         // A PUT has every value that its client has left alone.

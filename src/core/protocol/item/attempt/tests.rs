@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::evicted_keys::{EvictedKey, apply_with_evicted_keys};
 use kinfold_causality::outcomes::Outcome;
-use kinfold_causality::planted_bugs::{Bug, PlantedBug as CausalityBug, with_bug};
+use kinfold_causality::planted_bugs::with_bug;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::*;
@@ -580,20 +580,19 @@ fn read_quorum_must_be_a_majority() {
 #[test]
 #[ignore = "planted bug"]
 fn model_finds_planted_bugs() {
-    fn assert_finds(bug: impl Bug, layout: Layout) {
-        let result = with_bug(bug, || check(layout, &PRIMARIES));
-        if result.is_ok() {
-            println!("NOT FOUND {bug:?}");
-        }
+    let bugs = [
+        (PlantedBug::ContestedKeyApplied, THREE_REPLICAS),
+        (PlantedBug::ProposalIgnoresClaims, THREE_REPLICAS),
+        (PlantedBug::LostClaimsIgnored, THREE_REPLICAS),
+        (PlantedBug::StoringClaimTakenOver, THREE_REPLICAS),
+        (PlantedBug::DoubtIgnored, THREE_REPLICAS),
+        (PlantedBug::OverlappingAttemptProposes, THREE_REPLICAS),
+        (PlantedBug::LateTakeoverAccepted, THREE_REPLICAS),
+        (PlantedBug::UnconfirmedTakeoverProposes, THREE_REPLICAS),
+        (PlantedBug::DoubtHandedOverSilently, THREE_REPLICAS),
+        (PlantedBug::TakeoverSkipsSpare, TWO_REPLICAS),
+    ];
+    for (bug, layout) in bugs {
+        assert!(with_bug(bug, || check(layout, &PRIMARIES)).is_err(), "{bug:?} was not found");
     }
-    assert_finds(PlantedBug::ContestedKeyApplied, THREE_REPLICAS);
-    assert_finds(PlantedBug::LostClaimsIgnored, THREE_REPLICAS);
-    assert_finds(PlantedBug::StoringClaimTakenOver, THREE_REPLICAS);
-    assert_finds(PlantedBug::DoubtIgnored, THREE_REPLICAS);
-    assert_finds(PlantedBug::OverlappingAttemptProposes, THREE_REPLICAS);
-    assert_finds(PlantedBug::LateTakeoverAccepted, THREE_REPLICAS);
-    assert_finds(PlantedBug::UnconfirmedTakeoverProposes, THREE_REPLICAS);
-    assert_finds(PlantedBug::DoubtHandedOverSilently, THREE_REPLICAS);
-    assert_finds(CausalityBug::ProposalIgnoresStoredKeys, THREE_REPLICAS);
-    assert_finds(PlantedBug::TakeoverSkipsSpare, TWO_REPLICAS);
 }

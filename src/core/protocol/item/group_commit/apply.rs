@@ -83,7 +83,7 @@ impl Group {
                 }
                 continue;
             };
-            match operation.start(cx.io, &draft.row, mint_params) {
+            match operation.start(cx.io, (&draft.row, self.partial.is_some()), mint_params) {
                 Ok((call, running)) => {
                     cx.io.run_module(Job::CoordinatorModuleCall(self.envelope.id), call);
                     return Stage::Applying(draft, Box::new(running));
