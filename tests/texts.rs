@@ -113,9 +113,13 @@ fn retried_save_is_applied_once() {
     save(0, "a-b", &start).assert_status(204);
     let first = save(1, "b-c", &start).assert_status(204).context_token();
     assert_eq!(save(2, "b-c", &start).assert_status(204).context_token(), first);
-    save(0, "b-c-d", &first).assert_status(204);
+    // Once its coordinator has written again, the dot of the first save is unknown.
+    let mut context = first;
+    for (node, text) in ["b-c-d", "b-c-d-e", "b-c-d-e-f"].into_iter().enumerate() {
+        context = save(node, text, &context).assert_status(204).context_token();
+    }
     save(1, "b-c", &start).assert_error(409, "stored_before");
-    assert_eq!(read(&cluster, &path).text(), "a-b-c-d");
+    assert_eq!(read(&cluster, &path).text(), "a-b-c-d-e-f");
 }
 
 #[test]
