@@ -153,3 +153,34 @@ fn each_write_without_its_read_quorum_has_a_warning() {
         assert_warns(send(&site, nodes[4], &site.idempotent("DELETE", CART)).await, 204);
     });
 }
+
+#[test]
+fn copy_on_fallbacks_is_no_reason_to_reject_a_patch() {
+    simulate(1, async |cluster| {
+        const ITEM: &str = "/v1/tables/pairs/items/ada";
+        let site = start_cluster(cluster.clone(), 5).await;
+        site.create_table("pairs", json!({"reconciler": "json", "n": 2})).await;
+        site.expect_success(&Request::new("PUT", ITEM).json(json!({"a": 1}))).await;
+        let ring = site.expect_success(&Request::get("/v1/cluster/ring/pairs/ada")).await;
+        let index = |replica: &Value| text(&replica["node"])[1..].parse::<usize>().unwrap();
+        let primaries =
+            Vec::from_iter(elements(&ring["preference_list"]).iter().take(2).map(index));
+        let others = Vec::from_iter((0..5).filter(|node| !primaries.contains(node)));
+        primaries.iter().for_each(|node| cluster.crash(*node, Crash::Process));
+        for observer in &others {
+            for down in &primaries {
+                site.wait_for_peer(*observer, *down, false).await;
+            }
+        }
+
+        let unrelated = keyed("PATCH", ITEM, "unrelated").json(json!({"b": 1}));
+        assert_eq!(send(&site, others[0], &unrelated).await.status, 200);
+        let replace = json!([{"op": "replace", "path": "/a", "value": 2}]);
+        let replace = keyed("PATCH", ITEM, "replace").json(replace);
+        assert_eq!(send(&site, others[0], &replace).await.status, 503);
+
+        primaries.iter().for_each(|node| cluster.start(*node));
+        site.wait_until_healthy(|_| ()).await;
+        assert_eq!(site.expect_success(&replace).await["a"], 2);
+    });
+}

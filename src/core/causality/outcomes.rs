@@ -10,7 +10,7 @@
 //! ```
 //!
 //! It travels in the causal context of a message, and a store keeps it with the
-//! [evicted keys](crate::evicted_keys). Whoever receives a set must [take the records
+//! [evicted keys](crate::evicted_keys). A node that receives a set must [take the records
 //! out](SiblingSet::take_outcomes) before joining it.
 //!
 //! Guarantees: a record is never part of a row, so it changes no ETag, scan or change feed. It applies

@@ -396,6 +396,7 @@ impl<'a> Operation<'a> {
 
 /// Plans a delete of everything in `row`. Returns it with the first step of its validation, if the table
 /// has rules, or else the response for an absent item.
+#[expect(clippy::result_large_err, reason = "the planned row is larger")]
 pub(super) fn plan_delete(
     io: &Io<'_>,
     (change, target): (&Change, &Target),

@@ -104,7 +104,7 @@ struct Run {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct State {
     nodes: Vec<Node>,
-    /// `None` before an attempt's start and after its end.
+    /// `None` before an attempt starts and after it finishes.
     runs: [Option<Run>; 2],
     has_started: [bool; 2],
     network: BTreeSet<Request>,

@@ -143,13 +143,12 @@ impl Group {
         }
     }
 
-    /// Returns whether the item seems absent only because the primaries that may have it are missing.
+    /// Returns whether the item may seem absent or incomplete only because its primaries are missing.
+    /// Fallbacks have only the writes of the outage.
     fn may_have_missed_item(&self, draft: &Draft) -> bool {
-        let target = &self.envelope.target;
-        let has_too_few =
-            |primary_count| !target.is_read_optional() || primary_count < target.w as usize;
-        draft.row.set.is_empty()
-            && self.partial.as_ref().is_some_and(|it| has_too_few(it.primary_count))
+        let (target, Some(read)) = (&self.envelope.target, &self.partial) else { return false };
+        let has_too_few = !target.is_read_optional() || read.primary_count < target.w as usize;
+        read.primary_count == 0 || draft.row.set.is_empty() && has_too_few
     }
 
     /// Plans the first waiting member, whose `outcome` is an error if it changes nothing. There is no
