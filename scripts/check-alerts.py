@@ -75,6 +75,7 @@ class Scenario:
         add("kinfold_changes_behind_seconds", 0, table="feed")
         add("kinfold_reconciler_quarantined", 0, name="cart-union")
         add("kinfold_reconciler_regressed_items", 0, name="cart-union")
+        add("kinfold_reconciler_unlawful_tables", 0, name="cart-union")
         add("kinfold_replication_lag_seconds", 0.4, replication="west", table="carts")
         add("kinfold_replication_differing_settings", 0, replication="west", table="carts")
         add("kinfold_replication_failed", 0, replication="west", table="carts")
@@ -356,6 +357,11 @@ def module_quarantined(scenario):
 @case(70, "ModuleRefuses instance=b name=cart-union")
 def new_module_version_rejects_old_items(scenario):
     scenario.set("kinfold_reconciler_regressed_items", 12, instance="b")
+
+
+@case(63, "ModuleUnlawful instance=b name=cart-union")
+def audit_finds_a_violation(scenario):
+    scenario.set("kinfold_reconciler_unlawful_tables", 1, instance="b")
 
 
 @case(130, "CertificateEnds instance=b")

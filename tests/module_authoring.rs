@@ -10,11 +10,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::common::http::retry_server_errors;
 use crate::common::{
-    Cluster, ClusterConfig, ClusterHandle, CommandOutput, KINFOLD_BIN, SharedCluster, eventually,
-    output_of, report_skipped,
+    Cluster, ClusterConfig, ClusterHandle, CommandOutput, KINFOLD_BIN, ResponseExt, SharedCluster,
+    eventually, item_url, output_of, report_skipped,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Size limit for the template module, to catch accidental bloat. Built-in modules are 20 to 110
@@ -333,6 +334,50 @@ fn document_template_passes_its_tests() {
         .run("cargo", &["test"])
         .assert_exit_code(0)
         .assert_output_contains("test tests::longest_concurrent_title_wins ... ok");
+}
+
+#[test]
+fn rule_that_overflows_is_rejected_on_stored_documents_or_leaves_the_conflict() {
+    let Some(workspace) = ModuleWorkspace::new(&["totals", "--document"]) else { return };
+    workspace.edit_source(
+        "titles.max_by_key(|title| title.len()).map(Value::from)",
+        "Some(titles.filter_map(|title| title.parse::<u32>().ok()).fold(0, |a, b| a + b).into())",
+    );
+    if !workspace.build() {
+        return;
+    }
+    workspace.push("totals.wasm").assert_exit_code(0);
+    let (client, titles) = (workspace.cluster.client(0), ["3000000000", "4000000000"]);
+    let put_titles = |table: &str, keys: [&str; 2]| {
+        for (key, title) in keys.into_iter().zip(titles) {
+            let document = json!({"title": title}).to_string();
+            retry_server_errors(|| client.put(&item_url(table, key), document.clone()));
+        }
+    };
+    client.create_table("stored", json!({"reconciler": "json", "w": "all"}));
+    put_titles("stored", ["one", "two"]);
+    workspace
+        .run_cli_with_retries(&["table", "set", "stored", "--reconciler", "totals", "--yes"])
+        .assert_code_only(1)
+        .assert_output_contains("attempt to add with overflow");
+
+    client.create_table("totals", json!({"reconciler": "totals"}));
+    let url = item_url("totals", "one");
+    let context = client.write(&url, r#"{"title":"1"}"#);
+    for title in titles {
+        let document = json!({"title": title}).to_string();
+        client.put_with_context(&url, document, &context).assert_status(204);
+    }
+    let read = client.get(&url).assert_status(200);
+    assert_eq!(read.json_body(), json!({"title": titles[1]}));
+    assert_eq!(read.header("kinfold-conflicts"), Some("1"));
+    workspace.run_cli(&["reconciler", "logs", "totals"]).assert_output_contains("with overflow");
+    workspace
+        .run_cli(&["reconciler", "failures", "totals"])
+        .assert_code_only(7)
+        .assert_output_contains("with overflow");
+    client.write(&url, r#"{"title":"7"}"#);
+    assert_eq!(client.get(&url).assert_status(200).json_body(), json!({"title": "7"}));
 }
 
 #[test]

@@ -80,7 +80,7 @@ impl ModuleRegistry for BuiltIns {
         NoModules.inspect(bytes, check)
     }
 
-    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError> {
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<Vec<String>, ModuleError> {
         NoModules.inspect_use(bytes, check)
     }
 

@@ -280,6 +280,13 @@ groups:
           severity: page
         annotations:
           summary: "Reconciler {{ $labels.name }} rejects {{ $value }} items that another version accepts"
+      - alert: KinfoldModuleUnlawful
+        expr: "kinfold_reconciler_unlawful_tables > 0"
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "Reconciler {{ $labels.name }} violates a merge law on real data, so merged values may be wrong"
       - alert: KinfoldCertificateEnds
         expr: "kinfold_certificate_days_left < 14"
         for: 1h

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use kinfold_api::reconcilers::MAX_MODULE_BYTES;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
 use kinfold_base::text;
 use kinfold_cluster::catalog::{ModuleKind, ModuleOptions};
@@ -25,7 +24,7 @@ use serde_json::{Value, json};
 
 use super::error::CliError;
 use super::table::read_options;
-use super::{GlobalArgs, item, output};
+use super::{GlobalArgs, item};
 
 /// The number of skipped sample files that a report names.
 const MAX_NAMED_SAMPLES: usize = 10;
@@ -88,17 +87,8 @@ struct LawCheckResult<'a> {
 /// Reads a module file, and links its WASI imports as an upload would.
 pub fn read_module(file: &Path) -> Result<Bytes, CliError> {
     let bytes = item::read_input(Some(file))?;
-    if bytes.len() as u64 > MAX_MODULE_BYTES {
-        return Err(CliError::Usage(format!(
-            "{} has {} bytes, but the module size limit is {MAX_MODULE_BYTES}; strip the debug \
-             information",
-            file.display(),
-            bytes.len()
-        )));
-    }
     let linked = link_wasi(bytes.into())
         .map_err(|source| CheckError::Invalid { file: file.to_owned(), source })?;
-    linked.warning().inspect(|warning| output::warn(warning));
     Ok(linked.bytes)
 }
 
@@ -106,13 +96,26 @@ pub fn read_module(file: &Path) -> Result<Bytes, CliError> {
 pub fn read_samples(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>, SamplesError> {
     let mut files = Samples::read_files(dir)?;
     for (_, bytes) in &mut files {
-        if let Ok(json) = text::as_utf8(bytes)
-            && serde_json::from_slice::<IgnoredAny>(&json).is_ok()
-        {
-            *bytes = json.into_owned();
-        }
+        normalize_json_file(bytes);
     }
     Ok(files)
+}
+
+/// Returns the flags with which another command gets the same samples and options.
+pub fn input_flags(samples: Option<&Path>, options: Option<&str>) -> String {
+    let samples = samples.map(|dir| format!(" --samples {}", dir.display()));
+    let options = options.map(|options| format!(" --options '{}'", options.replace('\'', r"'\''")));
+    samples.into_iter().chain(options).collect()
+}
+
+/// Converts a JSON file to UTF-8 without a byte order mark. Returns false if it is not JSON.
+pub fn normalize_json_file(bytes: &mut Vec<u8>) -> bool {
+    let json = text::as_utf8(bytes).ok();
+    let Some(json) = json.filter(|json| serde_json::from_slice::<IgnoredAny>(json).is_ok()) else {
+        return false;
+    };
+    *bytes = json.into_owned();
+    true
 }
 
 /// Converts a table's `reconciler_options`, and fails unless the module accepts them.
@@ -252,11 +255,12 @@ impl LawCheckResult<'_> {
 
     /// Returns the command line that repeats this check, without `--seed` and `--cases`.
     fn rerun_command(&self) -> String {
-        let mut command = format!("kinfold reconciler check {}", self.args.file.display());
-        if let Some(dir) = &self.args.samples {
-            command.push_str(&format!(" --samples {}", dir.display()));
-        }
-        command
+        let CheckArgs { file, samples, options, .. } = self.args;
+        format!(
+            "kinfold reconciler check {}{}",
+            file.display(),
+            input_flags(samples.as_deref(), options.as_deref())
+        )
     }
 
     fn format_report(&self) -> String {

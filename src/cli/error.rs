@@ -79,6 +79,9 @@ pub enum CliError {
          version, or roll back: kinfold reconciler rollback {name}"
     )]
     DryRunFailed { name: String, failed: u64, tried: u64 },
+    /// A module violates a law on a table's real conflicts. The counterexample has already been printed.
+    #[error("{module} is not {law} on the table {table}, so its results may be wrong; {advice}")]
+    UnlawfulOnTable { module: String, law: String, table: String, advice: String },
     /// Replicated tables differ between two clusters. The items have already been printed.
     #[error(
         "the clusters differ in {items}; check `kinfold replication list` on both, because an \
@@ -257,6 +260,7 @@ impl CliError {
             }
             CliError::DryRunDiffers { .. }
             | CliError::DryRunFailed { .. }
+            | CliError::UnlawfulOnTable { .. }
             | CliError::ConfigDiffers { .. }
             | CliError::ReplicationProblems { .. }
             | CliError::ClustersDiffer { .. } => EXIT_DIFFERS,

@@ -23,6 +23,7 @@ mod secrets;
 mod sole_replicas;
 mod start;
 pub mod supervisor;
+mod unused_modules;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -23,7 +23,9 @@ use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
 use kinfold_protocol::format;
 use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use kinfold_protocol::module_logs::LogEntry;
+use kinfold_protocol::module_violations::ModuleViolation;
 use kinfold_reconcile::ModuleRunner;
+use kinfold_reconcile::audit::AuditRunner;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 use kinfold_reconcile::quarantine::QuarantineRunner;
 use kinfold_reconcile::registry::{
@@ -45,6 +47,7 @@ use super::host::{self, Host};
 use super::placeholder::StartupPlaceholder;
 use super::{
     EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload, sole_replicas,
+    unused_modules,
 };
 use crate::config::{Config, Durability};
 
@@ -105,7 +108,7 @@ impl ModuleRegistry for RegistryModules {
         self.registry.validate_upload(bytes, check, self.next_seed()?).map_err(upload_error)
     }
 
-    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError> {
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<Vec<String>, ModuleError> {
         self.registry.validate_use(bytes, check, self.next_seed()?).map_err(upload_error)
     }
 
@@ -121,6 +124,10 @@ impl ModuleRegistry for RegistryModules {
     fn log_entries(&self, digest: Digest) -> Vec<LogEntry> {
         let loaded_module = self.registry.sandbox().get_module(digest);
         loaded_module.map(|loaded_module| loaded_module.log.entries()).unwrap_or_default()
+    }
+
+    fn violations(&self) -> Vec<ModuleViolation> {
+        self.registry.sandbox().violations.entries()
     }
 
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
@@ -151,12 +158,18 @@ async fn exit_if_data_dir_lost(host: Arc<dyn Host>, name: String, dir: PathBuf, 
     }
 }
 
-/// Builds the WASM module runner: the worker pool, wrapped in layers that quarantine failing
-/// modules, fall back to other module versions, and deduplicate identical calls.
-fn build_module_runner(workers: Arc<WorkerPool>, clock: &Arc<dyn Clock>) -> Arc<dyn ModuleRunner> {
-    let quarantine_runner = Arc::new(QuarantineRunner::new(workers, clock.clone()));
+/// Builds the WASM module runner: the worker pool, wrapped in layers that audit merges, quarantine
+/// failing modules, fall back to other module versions, and deduplicate identical calls.
+fn build_module_runner(
+    workers: Arc<WorkerPool>,
+    clock: &Arc<dyn Clock>,
+) -> anyhow::Result<Arc<dyn ModuleRunner>> {
+    let sandbox = workers.sandbox().clone();
+    let audit_runner = AuditRunner::start(workers, sandbox, clock.clone())
+        .context("failed to start the thread that audits merges")?;
+    let quarantine_runner = Arc::new(QuarantineRunner::new(Arc::new(audit_runner), clock.clone()));
     let fallback_runner = Arc::new(VersionFallbackRunner::new(quarantine_runner, clock.clone()));
-    Arc::new(SingleFlightRunner::new(fallback_runner))
+    Ok(Arc::new(SingleFlightRunner::new(fallback_runner)))
 }
 
 /// The components of a running node, which are shut down after its connections have closed.
@@ -402,9 +415,9 @@ pub(super) async fn start(
     let services = NodeServices {
         clock: clock.clone(),
         store: store.clone(),
-        module_runner: build_module_runner(workers.clone(), &clock),
+        module_runner: build_module_runner(workers.clone(), &clock)?,
         modules: Arc::new(RegistryModules {
-            registry,
+            registry: registry.clone(),
             rng: std::sync::Mutex::new(SeededRng::from_seed(seed)),
         }),
         metrics: metrics.clone(),
@@ -424,6 +437,7 @@ pub(super) async fn start(
     tokio::spawn(exit_if_data_dir_lost(host.clone(), name, data_dir.clone(), weak_node));
     monitors.spawn(cluster_events::monitor_liveness(Arc::downgrade(&node)));
     monitors.spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
+    monitors.spawn(unused_modules::remove_periodically(Arc::downgrade(&node), registry));
     let stores_to_import = abandoned_stores::pending(&data_dir)?;
     node.storage.set_importing(!stores_to_import.is_empty());
     tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));

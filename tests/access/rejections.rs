@@ -5,7 +5,9 @@ use serde_json::json;
 
 use super::run_cli_ok;
 use crate::common::http::with_header;
-use crate::common::{Cluster, ClusterConfig, Reply, Request, ResponseExt, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, Reply, Request, ResponseExt, item_url, read_module, wait_until,
+};
 
 fn start_secured_node() -> Cluster {
     let cluster = Cluster::prepare(1, ClusterConfig::default());
@@ -54,6 +56,31 @@ fn dry_run_reports_require_read_permission() {
         response.assert_error(409, "needs_confirm");
         assert_eq!(text.contains("apple") || text.contains("bob"), may_read, "{text}");
     }
+}
+
+#[test]
+fn counterexample_of_the_audit_requires_read_permission() {
+    let cluster = start_secured_node();
+    cluster.expect_errors(&["violates a merge law"]);
+    let (admin, _) = create_key(&cluster, "read,write,define,operate,observe:*");
+    let (observer, _) = create_key(&cluster, "observe:*");
+    let upload =
+        Request::put("/v1/reconcilers/orders", read_module("test/mistakes/real_data.wasm"));
+    let upload = with_header(upload, "authorization", &format!("Bearer {admin}"));
+    cluster.client(0).send(upload).assert_status(201);
+    let table = Request::put("/v1/tables/orders", r#"{"reconciler":"orders","n":1}"#);
+    send(&cluster, &admin, table).assert_status(201);
+    for value in [r#"{"step":1,"refunded":5}"#, r#"{"step":2}"#] {
+        send(&cluster, &admin, Request::put(item_url("orders", "bob"), value)).assert_status(204);
+    }
+    let violation = |key: &str| {
+        let response = send(&cluster, key, Request::get("/v1/reconcilers/orders?siblings=true"));
+        response.assert_status(200).json_body()["violations"][0].take()
+    };
+    wait_until("the audit has run", || violation(&admin)["counterexample"].is_object());
+    let redacted = violation(&observer);
+    let fields = Vec::from_iter(redacted.as_object().expect("a violation").keys());
+    assert_eq!(fields, ["active", "at", "count", "digest", "law", "node", "table"]);
 }
 
 #[test]

@@ -227,3 +227,23 @@ test('a validator’s rejections count as rejected values, not as failures', asy
   assert.deepEqual(await accessibilityViolations(page), []);
   await check();
 });
+
+test('a law violation on real data is shown with its counterexample', async () => {
+  const orders = readFileSync(modulePath('test/mistakes/real_data'));
+  await send(a, 'PUT', 'v1/reconcilers/orders', orders, { 'Content-Type': 'application/wasm' });
+  await send(a, 'PUT', 'v1/tables/orders', { reconciler: 'orders' });
+  for (const step of [1, 2]) await send(a, 'PUT', 'v1/tables/orders/items/ada', { step, refunded: 10 });
+  await until('the audit has run', async () => {
+    const { violations } = await (await send(a, 'GET', 'v1/reconcilers/orders')).json();
+    return violations.length > 0;
+  });
+
+  const { page, check } = await open(browser, a, '#/modules');
+  await page.getByText('not idempotent').waitFor();
+  await page.getByRole('link', { name: 'orders', exact: true }).click();
+  const violations = page.getByRole('region', { name: 'Law violations' });
+  await violations.getByText('merged values may be wrong').waitFor();
+  await violations.getByText('"refunded":20').waitFor();
+  assert.deepEqual(await accessibilityViolations(page), []);
+  await check();
+});

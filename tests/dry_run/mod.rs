@@ -5,6 +5,7 @@ mod failures;
 mod module_updates;
 #[cfg(target_os = "linux")]
 mod toolchains;
+mod violations;
 
 use std::fs;
 use std::ops::Deref;

@@ -26,7 +26,7 @@ fn module_gets_stubs_and_its_memory_and_no_blame_if_the_os_refuses_that() {
     let module = wat::parse_str(MODULE).expect("valid text");
     let upload = client.put("/v1/reconcilers/large", module.clone()).assert_status(201).json_body();
     assert_eq!(upload["stubbed_imports"], json!(["clock_time_get"]));
-    assert!(upload["warnings"].to_string().contains("not unique"), "{upload}");
+    assert!(!upload.to_string().contains("depends on"), "it never reads the clock: {upload}");
     client.put("/v1/reconcilers/large", module).assert_status(200);
     client.create_table("large", json!({"reconciler": "large", "n": 1}));
     write_siblings(&cluster, "large", "ada", &["1", "2"]);

@@ -79,12 +79,32 @@ mod write;
 
 #[doc(hidden)]
 pub use kinfold_reconciler as sdk;
+#[doc(hidden)]
+pub use types::disable_rule;
 pub use types::{Document, Json, Rule};
 
 /// Exports a [`Rule`] as this crate's module, which is the type `json` with that rule.
 #[macro_export]
 macro_rules! export_document {
     ($rule:ty) => {
+        $crate::export_document!($rule, without_rule);
+
+        #[cfg(target_arch = "wasm32")]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::sdk::bindings::rule::exports::kinfold::reconciler::rule::Guest for Exported {
+                fn disable() {
+                    $crate::disable_rule();
+                }
+            }
+
+            $crate::sdk::bindings::rule::export_rule!(
+                Exported with_types_in $crate::sdk::bindings::rule
+            );
+        };
+    };
+    ($rule:ty, without_rule) => {
         $crate::sdk::export_data_type!($crate::Document<$rule>);
         $crate::sdk::export_document_type!($crate::Document<$rule>);
         $crate::sdk::export_meaning!($crate::Document<$rule>);

@@ -2,6 +2,7 @@
 //!
 //! A tombstone wins over concurrent states only if the table's deletes win.
 
+use std::cell::Cell;
 use std::marker::PhantomData;
 
 use kinfold_reconciler::document::{
@@ -33,8 +34,18 @@ pub trait Rule {
     /// Returns the value of the field at the JSON Pointer `path`, or `None` to leave the conflict. There
     /// are at least two different `values`, newest first.
     ///
-    /// Reads call this function, and no state stores its result. It need only be deterministic.
+    /// Reads call this function, and no state stores its result. It need only be deterministic. If it
+    /// panics, the node leaves all conflicts of the document, and reports the failure.
     fn resolve(path: &str, values: &[Value]) -> Option<Value>;
+}
+
+thread_local! {
+    static IS_RULE_DISABLED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Implements the WIT interface `rule`.
+pub fn disable_rule() {
+    IS_RULE_DISABLED.set(true);
 }
 
 /// The rule of the built-in type, which leaves every conflict.
@@ -56,6 +67,9 @@ impl<R: Rule> Document<R> {
     const RULE: Option<RuleFn> = if R::IS_USED { Some(Self::call_rule) } else { None };
 
     fn call_rule(path: &str, values: &[String]) -> Option<String> {
+        if IS_RULE_DISABLED.get() {
+            return None;
+        }
         let parsed: Vec<Value> =
             values.iter().map(|json| serde_json::from_str(json).ok()).collect::<Option<_>>()?;
         let result = R::resolve(path, &parsed)?;

@@ -27,6 +27,7 @@ fn generate(world: &str, export_macro: &str) -> String {
         "sync-exporter",
         "options-exporter",
         "limits-exporter",
+        "rule-exporter",
     ]
     .contains(&world);
     let mut resolve = Resolve::default();
@@ -81,6 +82,7 @@ fn committed_bindings_match_wit() {
         ("options-exporter", "options.rs", "export_options"),
         ("limits-exporter", "limits.rs", "export_limits"),
         ("detailed-document-exporter", "document.rs", "export_document"),
+        ("rule-exporter", "rule.rs", "export_rule"),
         ("sampling-exporter", "sampling.rs", "export_sampling"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);

@@ -10,7 +10,7 @@ use crate::dice::SampleRng;
 use crate::finding::{Law, Side, Violation};
 use crate::mutate::mutate;
 use crate::play::run_history;
-use crate::probe::{BoxedViolation, CaseOutcome, check_merge_laws};
+use crate::probe::{BoxedViolation, CaseOutcome, check_merge_laws, check_quickly};
 use crate::samples::{GENERIC_SAMPLES, Samples};
 use crate::shrink::shrink;
 use crate::subject::{
@@ -228,18 +228,38 @@ pub fn check(
 
 /// Checks the merge laws on the given siblings, as item `k` of table `t`. For property tests that
 /// generate their own input. Does not shrink the counterexample.
+///
+/// Up to five siblings are merged in every order and grouping. Of more, that is done for every three
+/// adjacent ones, followed by [`check_conflict`] on all.
 pub fn check_siblings(
     subject: &dyn Subject,
     siblings: Vec<Sibling>,
 ) -> Result<(), Box<Counterexample>> {
-    let values = SiblingSet { item: default_item(), siblings, is_large: false };
-    match check_merge_laws(subject, &values) {
-        Ok(_) => Ok(()),
-        Err(finding) => {
-            let violation = counterexample(subject, &Case::SiblingSet(values), *finding, 0, 0);
-            Err(Box::new(violation))
-        }
+    if siblings.len() > MAX_SIBLINGS {
+        siblings.windows(3).try_for_each(|window| check_siblings(subject, window.to_vec()))?;
+        return check_conflict(subject, siblings);
     }
+    let values = SiblingSet { item: default_item(), siblings, is_large: false };
+    let result = check_merge_laws(subject, &values).map(drop);
+    result.map_err(|violation| unshrunk(subject, values, *violation))
+}
+
+/// Merges the siblings of a real conflict reversed, repeated and regrouped, in at most eleven calls if
+/// the results agree. Real values can have any size, so exceeding a limit is no violation.
+pub fn check_conflict(
+    subject: &dyn Subject,
+    siblings: Vec<Sibling>,
+) -> Result<(), Box<Counterexample>> {
+    let values = SiblingSet { item: default_item(), siblings, is_large: true };
+    check_quickly(subject, &values).map_err(|violation| unshrunk(subject, values, *violation))
+}
+
+fn unshrunk(
+    subject: &dyn Subject,
+    values: SiblingSet,
+    violation: Violation,
+) -> Box<Counterexample> {
+    Box::new(counterexample(subject, &Case::SiblingSet(values), violation, 0, 0))
 }
 
 struct LawCheck<'a> {

@@ -51,7 +51,7 @@ mod tell;
 mod text;
 mod validator;
 
-pub use check::{Progress, Report, Settings, Verdict, check, check_siblings};
+pub use check::{Progress, Report, Settings, Verdict, check, check_conflict, check_siblings};
 pub use dice::SampleRng;
 /// An alias of [`SampleRng`], which had this name up to release 0.4.
 pub use dice::SampleRng as Dice;

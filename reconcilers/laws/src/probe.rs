@@ -2,6 +2,9 @@
 //!
 //! Reports the first violation, checking simple laws first. Exceeding a limit counts as a violation
 //! only if the inputs are small.
+//!
+//! The exhaustive check tries every order and grouping, so it suits only a few siblings. The quick
+//! check of a lawful merge makes at most eleven calls, however many siblings there are.
 
 use crate::case::{SiblingSet, default_item};
 use crate::finding::{Law, Side, Violation, Within, join_names, sibling_label};
@@ -99,21 +102,74 @@ pub(crate) fn check_merge_laws(
     if values.siblings.is_empty() {
         return Ok(CaseOutcome::SingleSibling);
     }
-    let operands = values
-        .siblings
-        .iter()
-        .enumerate()
-        .map(|(index, sibling)| Operand {
+    MergeChecker::new(subject, values).check_all()
+}
+
+/// Merges the siblings reversed, repeated and regrouped. These are a few of the expressions that
+/// [`check_merge_laws`] tries.
+pub(crate) fn check_quickly(
+    subject: &dyn Subject,
+    values: &SiblingSet,
+) -> Result<(), BoxedViolation> {
+    if values.siblings.len() < 2 {
+        return Ok(());
+    }
+    MergeChecker::new(subject, values).check_some()
+}
+
+impl<'a> MergeChecker<'a> {
+    fn new(subject: &'a dyn Subject, values: &'a SiblingSet) -> Self {
+        let operands = values.siblings.iter().enumerate().map(|(index, sibling)| Operand {
             sibling: sibling.clone(),
             formula: sibling_label(index),
             is_fold: false,
             subexpressions: vec![],
-        })
-        .collect();
-    MergeChecker { subject, item: &values.item, operands, is_large: values.is_large }.check_all()
+        });
+        let operands = operands.collect();
+        MergeChecker { subject, item: &values.item, operands, is_large: values.is_large }
+    }
 }
 
 impl MergeChecker<'_> {
+    fn check_some(&self) -> Result<(), BoxedViolation> {
+        let all: Vec<&Operand> = self.operands.iter().collect();
+        let (last, expected) = (all.len() - 1, self.fold(&all));
+        if let Err(failure) = &expected {
+            self.check_failure(failure, &all)?;
+        }
+        let reversed = Vec::from_iter(all.iter().rev().copied());
+        self.check_equal(Law::OrderFree, &expected, &reversed, "in reverse order")?;
+
+        let groupings: [&dyn Fn(usize) -> bool; 3] =
+            [&|index| index < last, &|index| index > 0, &|index| index % 2 == 0];
+        for is_member in groupings.into_iter().filter(|_| all.len() > 2) {
+            let select = |is_wanted: bool| {
+                let indexes = (0..=last).filter(|index| is_member(*index) == is_wanted);
+                Vec::from_iter(indexes.map(|index| all[index]))
+            };
+            let (members, outside) = (select(true), select(false));
+            let Some(group) = self.merge_operands(&members) else { continue };
+            let description = format!("{} first, then {}", names(&members), names(&outside));
+            let operands = sorted_by_dot([vec![&group], outside].concat());
+            self.check_equal(Law::Regroupable, &expected, &operands, &description)?;
+        }
+
+        let value = match &expected {
+            Ok(Outcome::Merged(value)) => Some(value.clone()),
+            Ok(Outcome::Deleted) => None,
+            Ok(Outcome::Unresolved) | Err(_) => return Ok(()),
+        };
+        let twice = [&all[..], &all[..]].concat();
+        self.check_equal(Law::Idempotent, &expected, &twice, "everything twice")?;
+        let folded = self.merged_operand(&all, value);
+        for operand in [all[0], all[last]] {
+            let description = format!("the result, merged with {} again", operand.formula);
+            let pair = sorted_by_dot(vec![&folded, operand]);
+            self.check_equal(Law::Idempotent, &expected, &pair, &description)?;
+        }
+        Ok(())
+    }
+
     fn check_all(&self) -> Result<CaseOutcome, BoxedViolation> {
         let all: Vec<&Operand> = self.operands.iter().collect();
         let expected = self.fold(&all);

@@ -19,6 +19,8 @@ pub mod options;
 #[rustfmt::skip]
 pub mod reconciler;
 #[rustfmt::skip]
+pub mod rule;
+#[rustfmt::skip]
 pub mod sampling;
 #[rustfmt::skip]
 pub mod strict;

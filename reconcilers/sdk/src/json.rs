@@ -5,20 +5,24 @@
 //! - tombstones are skipped, and the item is deleted only if all siblings are tombstones;
 //! - a value that fails to parse is rejected with [`JsonMerge::EXPECTED`] and the parse error,
 //!   independent of sibling order;
+//! - so is a value with a field that the type lacks, because the merge would drop it. To drop a field
+//!   deliberately, declare it with `#[serde(default, skip_serializing)]`;
 //! - output is canonical (no whitespace, sorted object keys), so equal values have equal bytes,
 //!   even from a `HashMap`.
 //!
-//! The adapter does not sort arrays (use a `BTreeSet`, not a `HashSet` or `Vec`), preserve unknown
-//! fields (`#[serde(deny_unknown_fields)]` rejects them instead), or enforce the merge laws, which
-//! the law check tests. It also does not normalize numbers such as `1` and `1.0` in a
+//! The adapter does not sort arrays (use a `BTreeSet`, not a `HashSet` or `Vec`), or enforce the merge
+//! laws, which the law check tests. It also does not normalize numbers such as `1` and `1.0` in a
 //! `serde_json::Value`; use [`text`] for that.
 
 pub mod text;
+mod unknown_fields;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::{DataType, Event, Item, Outcome, Reconciler, SampleRng, Sibling, View, fold_values};
+
+const INVALID_STATE: &str = "invalid state for this data type";
 
 /// A JSON value with a pairwise merge. Every implementor is a [`Reconciler`].
 pub trait JsonMerge: Serialize + DeserializeOwned {
@@ -76,11 +80,17 @@ impl<M: JsonMerge> Reconciler for M {
     const MUTATE_SAMPLES: bool = M::MUTATE_SAMPLES;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        let read = |value: &[u8]| parse::<M>(value, M::EXPECTED);
-        match fold_values(siblings, read, M::merge)? {
-            Some(value) => canonical(&value).map(Outcome::Merged),
-            None => Ok(Outcome::Deleted),
+        let read = |value: &[u8]| parse_completely::<M>(value, M::EXPECTED);
+        let Some(mut merged) = fold_values(siblings, read, M::merge)? else {
+            return Ok(Outcome::Deleted);
+        };
+        // A merge may normalize its result, for example by truncating a list. Merging a single value
+        // with a copy gives it the same form, as idempotence requires.
+        let mut values = siblings.iter().filter_map(|sibling| sibling.value.as_deref());
+        if let (Some(only_value), None) = (values.next(), values.next()) {
+            merged = merged.merge(parse(only_value, M::EXPECTED)?);
         }
+        canonical(&merged).map(Outcome::Merged)
     }
 
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -94,7 +104,8 @@ impl<D: JsonDataType> DataType for D {
     const MUTATE_SAMPLES: bool = D::MUTATE_SAMPLES;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        match fold_values(siblings, parse_state::<D>, D::join)? {
+        let read = |state: &[u8]| parse_completely::<D>(state, INVALID_STATE);
+        match fold_values(siblings, read, D::join)? {
             Some(state) => canonical(&state).map(Outcome::Merged),
             None => Ok(Outcome::Deleted),
         }
@@ -128,6 +139,18 @@ pub fn parse<T: DeserializeOwned>(json: &[u8], expected: &str) -> Result<T, Stri
     serde_json::from_slice(json).map_err(|error| format!("{expected}: {error}"))
 }
 
+/// Like [`parse`], but fails if `T` ignores one of the fields.
+fn parse_completely<T: Serialize + DeserializeOwned>(
+    json: &[u8],
+    expected: &str,
+) -> Result<T, String> {
+    let value = parse(json, expected)?;
+    match unknown_fields::find(json, &value) {
+        Some(path) => Err(format!("{expected}: unknown field {path}, which a merge would drop")),
+        None => Ok(value),
+    }
+}
+
 /// Serializes a value as canonical JSON, without whitespace and with sorted keys.
 pub fn canonical<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     let serialized = serde_json::to_value(value).and_then(|mut value| {
@@ -139,7 +162,7 @@ pub fn canonical<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
 }
 
 pub(crate) fn parse_state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String> {
-    parse(bytes, "invalid state for this data type")
+    parse(bytes, INVALID_STATE)
 }
 
 pub(crate) fn samples<T: Serialize>(
@@ -227,6 +250,40 @@ mod tests {
         let merged = Ok(Outcome::Merged(br#"{"ann":2,"bob":1}"#.to_vec()));
         assert_eq!(fold(&[Some(r#"{"ann":2}"#), None, Some(r#"{ "bob": 1, "ann": 1 }"#)]), merged);
         assert_eq!(fold(&[None, None]), Ok(Outcome::Deleted));
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct TopThree {
+        scores: std::collections::BTreeSet<u64>,
+    }
+
+    impl JsonMerge for TopThree {
+        const SUMMARY: &str = "The three highest scores";
+        const EXPECTED: &str = "scores";
+
+        fn merge(self, other: Self) -> Self {
+            TopThree { scores: (&self.scores | &other.scores).into_iter().rev().take(3).collect() }
+        }
+
+        fn sample(rng: &mut SampleRng) -> Self {
+            TopThree { scores: (0..rng.below(6)).map(|_| rng.below(9)).collect() }
+        }
+    }
+
+    #[test]
+    fn single_value_is_truncated_like_a_merged_one() {
+        let value = Some(r#"{"scores":[1,2,3,4]}"#);
+        let expected = Ok(Outcome::Merged(br#"{"scores":[2,3,4]}"#.to_vec()));
+        for values in [&[value][..], &[value, None], &[value, value]] {
+            assert_eq!(<TopThree as Reconciler>::fold(&item(), &siblings(values)), expected);
+        }
+    }
+
+    #[test]
+    fn merge_fails_instead_of_dropping_a_field() {
+        let values = siblings(&[Some(r#"{"scores":[1]}"#), Some(r#"{"scores":[],"nick":"Ann"}"#)]);
+        let error = <TopThree as Reconciler>::fold(&item(), &values).unwrap_err();
+        assert_eq!(error, "scores: unknown field /nick, which a merge would drop");
     }
 
     #[test]

@@ -26,6 +26,7 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffere
 use crate::lookup_errors::no_such_table;
 use crate::problem::Problem;
 use crate::query::Query;
+use crate::reconcilers::violations::Violations;
 use crate::{Api, ApiRequest, ApiResult, path};
 
 /// Time for a peer to report its config drift and storage. A hung peer delays the status by this much, until it
@@ -232,8 +233,9 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     let storage = node
         .diagnostics
         .storage_reports(StorageReportRequest { acknowledge: false }, REPORT_TIMEOUT);
-    let (strict, config_drift, (storage, _)) =
-        tokio::join!(node.diagnostics.strict_status(), config_drift(node), storage);
+    let violations = Violations::collect(node, Vec::new());
+    let (strict, config_drift, (storage, _), violations) =
+        tokio::join!(node.diagnostics.strict_status(), config_drift(node), storage, violations);
     let view = node.cluster.view();
     let members: Vec<Value> = view.members.iter().map(member_to_json).collect();
     let transfers: Vec<Value> = view.transfers.iter().map(transfer_to_json).collect();
@@ -253,6 +255,7 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     warnings.extend(storage::warnings(node, request, &storage));
     warnings.extend(warnings::status_warnings(node, view.members.len()));
     warnings.extend(api.replicator.failure_warnings(node));
+    warnings.extend(violations.warnings(node, None));
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
     }

@@ -39,7 +39,7 @@ use crate::lookup_errors::no_such_table;
 use crate::pagination::NDJSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
-use crate::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json, require_binary};
+use crate::reconcilers::{kind_label, law_check_to_json, read_module, require_binary};
 use crate::response_body::{MAX_BUFFERED_LINES, ResponseBody, ok_response};
 use crate::{ApiRequest, accept, explain, json_body, path};
 
@@ -92,12 +92,20 @@ async fn parse_plan(
     // With a generic content type, both are accepted, and the body decides.
     let [may_be_json, may_be_module] =
         media_types.map(|media_type| headers::require_content_type(headers, &[media_type]).is_ok());
-    let body =
-        request.body.read(if may_be_module { MAX_MODULE_BYTES } else { MAX_JSON_BYTES }).await?;
+    let body = if may_be_module {
+        read_module(request).await?
+    } else {
+        request.body.read(MAX_JSON_BYTES).await?
+    };
     let is_module =
         !may_be_json || body.starts_with(b"\0asm") || body.len() as u64 > MAX_JSON_BYTES;
+    let allowed_params =
+        if is_module { &["options", "limit", "examples"][..] } else { &["options"] };
+    let query = Query::parse(request.parts.uri.query(), allowed_params)?;
+    let options = query.get("options").map(serde_json::from_str).transpose();
+    let options =
+        options.map_err(|error| Problem::bad_request(format_args!("options: {error}")))?;
     let (candidate, item_limit, examples) = if is_module {
-        let query = Query::parse(request.parts.uri.query(), &["limit", "examples"])?;
         let parse_number = |param: &NumericParam| match query.get(param.name) {
             None => Ok(param.default),
             Some(text) => text
@@ -113,12 +121,11 @@ async fn parse_plan(
         require_binary(&body)?;
         (CandidateModule::Uploaded(body), limit, examples)
     } else {
-        Query::parse(request.parts.uri.query(), &[])?;
         parse_json_request(&node.catalog(), json_body::parse_object(&body)?)?
     };
     LIMIT_PARAM.check(item_limit)?;
     EXAMPLES_PARAM.check(examples)?;
-    Ok(DryRunPlan { table, candidate, item_limit, max_examples: examples as usize })
+    Ok(DryRunPlan { table, candidate, options, item_limit, max_examples: examples as usize })
 }
 
 /// The name, default and maximum of a numeric request parameter.
@@ -425,9 +432,9 @@ fn invalid_items_problem(
         .with_field("invalid_items", items.collect())
 }
 
-/// Returns caveats about the dry run's coverage, for the operator.
+/// Returns the warnings of the law check, and caveats about the dry run's coverage.
 fn coverage_notes(report: &DryRunReport) -> Vec<String> {
-    let mut notes = Vec::new();
+    let mut notes = report.results.law_notes.clone();
     if report.is_sample {
         let note = match report.stop_reason {
             Some(_) => "a sample of the table's items was tested, those in conflict first",

@@ -1,14 +1,17 @@
 //! `/v1/reconcilers`: uploads, lists, downloads, rolls back and deletes modules.
 //!
 //! Guarantees: a change that returns 200, 201 or 204 is durable on a majority of the layout's
-//! nodes. Module statistics and quarantine status are local to the responding node.
+//! nodes. Module statistics and quarantine status are local to the responding node, and law violations
+//! come from all nodes.
 
 mod endpoints;
 mod logs;
+pub(crate) mod violations;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
@@ -22,8 +25,10 @@ use kinfold_jobs::Cluster;
 use kinfold_jobs::maintenance::module_migration::{MigrationStatus, migration_statuses};
 use kinfold_node::dry_run::Coverage;
 use kinfold_node::{LastFailure, ModuleStatus, Node, UploadOptions};
+use kinfold_reconcile::wasm::MAX_MODULE_BYTES;
 use serde_json::{Value, json};
 
+use self::violations::Violations;
 use crate::access::Caller;
 use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
@@ -32,9 +37,6 @@ use crate::response_body::no_content;
 use crate::siblings::rfc3339;
 use crate::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
 
-/// Maximum size of an uploaded WASM module. Every node receives the module in one message and
-/// compiles it. Built-in modules are a few hundred kilobytes.
-pub const MAX_MODULE_BYTES: u64 = 8 << 20;
 /// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
 
@@ -89,13 +91,14 @@ fn digest_to_json(digest: Option<Digest>) -> Value {
 
 /// Returns a module's statistics and quarantine status on this node as JSON.
 fn health_to_json(catalog: &Catalog, status: &ModuleStatus) -> Value {
-    let ModuleStatus { stats, health: status } = status;
+    let ModuleStatus { stats, health: status, .. } = status;
     let mut document = json!({
         "folds": stats.calls,
         "failures": stats.failures,
         "refusals": stats.rejections,
         "validator_rejections": stats.validator_rejections,
         "fuel": stats.fuel,
+        "audits": stats.audits,
         "spared": status.short_circuit_count,
         "failing_items": status.failing_item_count,
         "regressed_items": status.regressed_items.len(),
@@ -246,12 +249,14 @@ async fn list(node: &Arc<Node>, request: &ApiRequest<'_>) -> ApiResult {
     require_catalog(node)?;
     let catalog = node.catalog();
     let migrations = migration_statuses(&Cluster::new(node)).await;
+    let violations = Violations::collect(node, Vec::new()).await;
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
         .map(|(name, definition)| {
             let mut document =
                 describe_reconciler(node, &catalog, request.caller, name, definition);
             document["migrations"] = migrations_to_json(node, &migrations, name);
+            document["violations"] = violations.to_json(node, request.caller, name);
             document
         })
         .collect();
@@ -269,7 +274,8 @@ async fn handle(node: &Arc<Node>, name: &str, request: &mut ApiRequest<'_>) -> A
 }
 
 async fn get(node: &Arc<Node>, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
-    let query = Query::parse(request.parts.uri.query(), &["digest"])?;
+    let query = Query::parse(request.parts.uri.query(), &["digest", "siblings"])?;
+    let has_siblings = query.flag("siblings")?;
     require_catalog(node)?;
     let catalog = node.catalog();
     let name = name.ok_or_else(Problem::no_such_reconciler)?;
@@ -290,6 +296,11 @@ async fn get(node: &Arc<Node>, name: Option<String>, request: &ApiRequest<'_>) -
                 describe_reconciler(node, &catalog, request.caller, &name, definition);
             document["migrations"] =
                 migrations_to_json(node, &migration_statuses(&Cluster::new(node)).await, &name);
+            let digests = definition.modules.iter().map(|module| module.digest);
+            let with_siblings = digests.filter(|_| has_siblings).collect();
+            let violations = Violations::collect(node, with_siblings).await;
+            document["violations"] = violations.to_json(node, request.caller, &name);
+            document["unreachable_nodes"] = json!(violations.unreachable_nodes);
             crate::json_response(StatusCode::OK, &document)
         }
         Some(_) => {
@@ -329,6 +340,20 @@ fn allows_law_violations(query: &Query) -> Result<bool, Problem> {
     }
 }
 
+/// Reads a body that may be a module.
+pub(super) async fn read_module(request: &mut ApiRequest<'_>) -> Result<Bytes, Problem> {
+    request.body.read(MAX_MODULE_BYTES).await.map_err(|problem| {
+        if problem.code() != ErrorCode::TooLarge {
+            return problem;
+        }
+        let detail = format_args!(
+            "a module may have at most {MAX_MODULE_BYTES} bytes; strip its debug information, or import \
+             fewer libraries"
+        );
+        problem.with_detail(detail)
+    })
+}
+
 /// Rejects a module file that was sent as text.
 pub(super) fn require_binary(body: &[u8]) -> Result<(), Problem> {
     // `curl -d @FILE` drops zero bytes and line breaks, or the rest of a line after a zero byte.
@@ -363,7 +388,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
         )));
     }
     headers::require_content_type(&request.parts.headers, &[WASM_MEDIA_TYPE])?;
-    let bytes = request.body.read(MAX_MODULE_BYTES).await?;
+    let bytes = read_module(request).await?;
     require_binary(&bytes)?;
     let may_quote_items = catalog.tables().all(|(table, definition)| {
         definition.reconciler.as_deref() != Some(name.as_str())
@@ -400,9 +425,8 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
         document["laws"]["notes"] = json!(upload.notes);
     }
     add_coverage(&mut document, request, &upload.coverage);
-    if let Some(warning) = upload.linked.warning() {
+    if !upload.linked.stubbed_imports.is_empty() {
         document["stubbed_imports"] = json!(upload.linked.stubbed_imports);
-        document["warnings"] = upload.coverage.warning().into_iter().chain([warning]).collect();
     }
     Ok(crate::json_response(status, &document))
 }
@@ -461,6 +485,11 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
         "changed": change_outcome.was_changed,
     });
     add_coverage(&mut document, request, &coverage);
+    // A rollback runs no law check, because it must work in an emergency.
+    let known = Violations::collect(node, Vec::new()).await.warnings(node, Some(&name));
+    if !known.is_empty() {
+        document["warnings"] = coverage.warning().into_iter().chain(known).collect();
+    }
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 

@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 
 use super::toolchain::{self, Toolchain, ToolchainError, WASM_TARGET};
 use super::{SHORT_DIGEST_CHARS, go, javascript};
+use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
-use crate::cli::{GlobalArgs, output};
 
 pub const EXAMPLES: &str = "\
 A TypeScript or JavaScript project requires Node.js 20 or later. The first build runs
@@ -162,7 +162,6 @@ fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
     let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open())?;
     let invalid_module_error = |source| BuildError::Invalid { name: name.clone(), source };
     let linked = link_wasi(wasm.into()).map_err(invalid_module_error)?;
-    linked.warning().inspect(|warning| output::warn(warning));
     let component = sandbox.encode(&linked.bytes).map_err(invalid_module_error)?;
     // Validate the module as a node does on upload, so that errors show up at build time.
     let loaded_module = sandbox.prepare(&component).map_err(invalid_module_error)?;

@@ -2,7 +2,7 @@
 //! items, before deployment.
 //!
 //! Guarantees: nothing is modified. The exit code is 0 only if every tested item reads the same
-//! with both modules, and 7 (`EXIT_DIFFERS`) otherwise.
+//! with both modules and the candidate violates no law, and 7 (`EXIT_DIFFERS`) otherwise.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,20 +17,22 @@ use super::push::report_law_violation;
 use super::{format_law_check, short_digest};
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
+use crate::cli::table::read_options;
 use crate::cli::{GlobalArgs, item};
 use kinfold_base::logging;
 
 pub const EXAMPLES: &str = "\
 Changes nothing and does not store the module. Merges stored siblings with both this module
 and the table's current one, and shows differences side by side, marked with ≠. For a data
-type, every stored state must be readable.
+type, every stored state must be readable. Each conflict is also merged reversed, repeated
+and regrouped.
 
 Examples:
   kinfold reconciler dry-run my_merge.wasm --table carts
   kinfold reconciler dry-run cart-union --table wishes --limit 100
   kinfold reconciler dry-run sha256:4c5f… --table wishes --json
 
-Exit codes: 0 no differences, 7 an item differs, fails or cannot be read.";
+Exit codes: 0 no differences, 7 an item differs, fails or cannot be read, or a law is violated.";
 
 /// Maximum time without data on the dry run's response stream. Once the current and candidate
 /// modules are compiled, the node reports progress several times per second.
@@ -48,6 +50,9 @@ pub struct DryRunArgs {
     /// Maximum number of items to test [default: 1000]
     #[arg(long)]
     limit: Option<u64>,
+    /// The `reconciler_options` that the module receives, or none [default: the table's]
+    #[arg(long, value_name = "JSON|FILE")]
+    options: Option<String>,
 }
 
 /// The candidate module of a dry run, identified by file, digest or name.
@@ -100,11 +105,24 @@ pub async fn run(global_args: &GlobalArgs, args: DryRunArgs) -> Result<(), CliEr
             Request::post(path, body.to_string()).content_type("application/json")?
         }
     };
+    let request = match &args.options {
+        Some(options) => request.query("options", &read_options(options)?.to_string()),
+        None => request,
+    };
     let report = run_with_progress(&client, request).await?;
     if output.json {
         output.json(&report)?;
     } else {
         print_report(&output, &report, &module_label)?;
+    }
+    if let Some(law) = report["candidate"]["laws"]["law"].as_str() {
+        let (law, advice) = (law.to_owned(), "fix the module before you deploy it".to_owned());
+        return Err(CliError::UnlawfulOnTable {
+            module: module_label,
+            law,
+            table: args.table,
+            advice,
+        });
     }
     check_report(&report, &args.table)
 }
@@ -241,7 +259,19 @@ fn print_report(output: &Output, report: &Value, module_label: &str) -> Result<(
         output.line(&format!("note       {}", cell(note)))?;
     }
     output.line("")?;
+    if let Some(counterexample) = candidate["laws"]["counterexample"].as_str() {
+        print_counterexample(output, counterexample)?;
+    }
     print_findings(output, report)
+}
+
+/// Prints the lines of a counterexample from a node, which can contain stored values.
+pub(super) fn print_counterexample(output: &Output, text: &str) -> Result<(), CliError> {
+    let escape =
+        |char: char| if char.is_control() { char.escape_debug().to_string() } else { char.into() };
+    text.lines()
+        .chain([""])
+        .try_for_each(|line| output.line(&String::from_iter(line.chars().map(escape))))
 }
 
 /// Prints a dry run's counts, costs, failures and example items.

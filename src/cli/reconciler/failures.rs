@@ -1,4 +1,5 @@
-//! `kinfold reconciler failures`: lists the stored items that a module cannot merge or read.
+//! `kinfold reconciler failures`: lists the stored items that a module cannot merge or read, and the
+//! laws that it violates on real conflicts.
 //!
 //! Guarantees: the command scans stored items, so through any node it also finds items that have
 //! not been read since the module changed. Nothing is modified. The exit code is 0 only if no item
@@ -9,6 +10,7 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
+use super::show::format_time;
 use super::{dry_run, reconciler_path, short_digest};
 use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
@@ -18,6 +20,9 @@ pub const EXAMPLES: &str = "\
 Runs the module on every conflicting item and every data type state in the tables that use it.
 To fix a failing item, push a module version that accepts it, or run `kinfold reconciler
 rollback`. The item's siblings are all retained.
+
+Also shows a conflict, stored or already merged, whose result depends on the order, grouping or
+repetition of its siblings.
 
 Examples:
   kinfold reconciler failures my-merge
@@ -43,12 +48,19 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
     let output = global_args.output();
     let client = global_args.client()?;
     let module: Value = expect_success(client.get(&reconciler_path(&args.name)).await?)?.json()?;
+    let is_one_table = args.table.is_some();
     let tables: Vec<String> = match args.table {
         Some(table) => vec![table],
         None => output::array_field(&module, "tables").iter().map(cell).collect(),
     };
     let (mut failures, mut failed_count, mut tested_count, mut is_complete) =
         (Vec::new(), 0, 0, true);
+    let mut violations = output::array_field(&module, "violations").to_vec();
+    violations.retain(|violation| !is_one_table || tables.contains(&cell(&violation["table"])));
+    for node in output::array_field(&module, "unreachable_nodes") {
+        output::warn(&format!("node {} is unreachable, so its violations are unknown", cell(node)));
+        is_complete = false;
+    }
     for table in &tables {
         let Some(report) = dry_run_table(&client, &module, table).await? else {
             output.info(&format!(
@@ -59,6 +71,9 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
         failed_count += ["failed", "unresolved", "unreadable"].map(count).iter().sum::<u64>();
         tested_count += count("sibling_sets") + count("states");
         is_complete &= report["complete"] == true;
+        let is_known =
+            violations.iter().any(|known| known["table"] == *table && known["active"] == true);
+        violations.extend(stored_violation(&module, table, &report).filter(|_| !is_known));
         for kind in ["unreadable_examples", "failed_examples", "unresolved_examples"] {
             failures.extend(
                 output::array_field(&report, kind).iter().map(|entry| failure_entry(table, entry)),
@@ -73,6 +88,7 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
             "failed": failed_count,
             "complete": is_complete,
             "failures": failures,
+            "violations": violations,
         }))?;
     } else if !failures.is_empty() {
         let keys = ["table", "item", "why"];
@@ -83,8 +99,18 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
             output.line(&format!("and {unlisted_count} more"))?;
         }
     }
+    for violation in violations.iter().filter(|_| !output.json) {
+        output.line(&format!("{}\n", describe_violation(violation)))?;
+        let hidden = "the counterexample is shown only to an access key with read permission";
+        dry_run::print_counterexample(&output, violation["text"].as_str().unwrap_or(hidden))?;
+    }
     if !is_complete {
         output.info("not all items were tested: a table is too large, or nodes are down")?;
+    }
+    if let Some(violation) = violations.iter().find(|violation| violation["active"] == true) {
+        let (law, table) = (cell(&violation["law"]), cell(&violation["table"]));
+        let advice = violation_remedy(&module, violation);
+        return Err(CliError::UnlawfulOnTable { module: args.name, law, table, advice });
     }
     if failed_count == 0 {
         return output.info(&format!(
@@ -93,6 +119,59 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
         ));
     }
     Err(CliError::DryRunFailed { name: args.name, failed: failed_count, tried: tested_count })
+}
+
+/// Returns the violation that a dry run has found in a stored conflict, in the form of the audit's.
+fn stored_violation(module: &Value, table: &str, report: &Value) -> Option<Value> {
+    let (digest, laws) = (&report["candidate"]["digest"], &report["candidate"]["laws"]);
+    // A version that was uploaded as unlawful repeats the counterexample of its upload.
+    let versions = output::array_field(module, "versions");
+    let is_from_upload = versions.iter().any(|version| version["laws"] == *laws);
+    let law = laws["law"].as_str().filter(|_| !is_from_upload)?;
+    Some(json!({
+        "digest": digest, "table": table, "law": law, "active": true, "text": laws["counterexample"],
+    }))
+}
+
+/// Summarizes a violation on real data in one line.
+pub(super) fn describe_violation(violation: &Value) -> String {
+    let field = |name: &str| cell(&violation[name]);
+    let subject = format!("version {} is not {}", short_digest(&violation["digest"]), field("law"));
+    let place = format!("in the table {}", field("table"));
+    let evidence = match violation["count"].as_u64() {
+        Some(count) => {
+            format!("in {count} audited merges, first at {} UTC", format_time(&violation["at"]))
+        }
+        None => "on a stored conflict".to_owned(),
+    };
+    if violation["active"] == true {
+        format!("VIOLATION {place}: {subject} {evidence}")
+    } else {
+        format!("earlier violation {place}, which no longer merges this way: {subject} {evidence}")
+    }
+}
+
+/// Says how to stop a violation from doing more damage.
+fn violation_remedy(module: &Value, violation: &Value) -> String {
+    let (name, table) = (cell(&module["name"]), cell(&violation["table"]));
+    let mut ways = vec!["push a fixed version".to_owned()];
+    if module["previous"].is_string() {
+        ways.push(format!("run `kinfold reconciler rollback {name}`"));
+    }
+    if module["kind"] == "reconciler" {
+        ways.push(format!(
+            "keep the siblings with `kinfold table set {table} --reconciler none --reconciler-options none --yes`"
+        ));
+    }
+    let replay = if violation["count"].is_u64() {
+        format!(" Test a fix with `kinfold reconciler replay FILE --violation {name}`.")
+    } else {
+        String::new()
+    };
+    format!(
+        "to stop the damage, {}.{replay} Values that were merged on write stay wrong",
+        ways.join(", or ")
+    )
 }
 
 /// Dry-runs the module version that `table` uses against the table's items. Returns `None` if the

@@ -25,7 +25,7 @@ pub async fn run(global_args: &GlobalArgs) -> Result<(), CliError> {
                 short_digest(&module["digest"]),
                 output::array_field(module, "versions").len().to_string(),
                 format_law_check(&module["laws"]),
-                format_health(&module["health"]),
+                format_health(module),
                 tables.join(" "),
             ]
         })
@@ -49,8 +49,12 @@ fn migration_row(migration: &Value) -> Vec<String> {
     vec![field("table"), field("state"), partitions, field("items"), field("failed")]
 }
 
-/// Summarizes a module's health on the responding node.
-fn format_health(health: &Value) -> String {
+/// Summarizes a module's violations, or else its health on the responding node.
+fn format_health(module: &Value) -> String {
+    let (health, violations) = (&module["health"], output::array_field(module, "violations"));
+    if let Some(violation) = violations.iter().find(|violation| violation["active"] == true) {
+        return format!("VIOLATION: not {}", cell(&violation["law"]));
+    }
     if health["quarantined_since"].is_string() {
         return "QUARANTINED".to_owned();
     }

@@ -1,37 +1,41 @@
 //! `kinfold reconciler replay`: merges the siblings of a stored item locally.
 //!
 //! Guarantees: the module runs exactly as it does on a node, and the cluster is only read. The
-//! module's debug output and panic messages are printed. The siblings are also merged in every
-//! order and grouping, and the exit code is 0 only if all results agree.
+//! module's debug output and panic messages are printed. The siblings are also merged in other
+//! orders and groupings, and the exit code is 0 only if all results agree.
+
+mod conflict;
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use kinfold_base::text;
-use kinfold_client::Request;
-use kinfold_reconcile::laws::{self, Dot, Item, Sibling, Verdict};
+use kinfold_reconcile::laws::{self, Item, Sibling, Verdict};
 use kinfold_reconcile::user_cache;
 use kinfold_reconcile::wasm::{
     CallError, ConfiguredModule, Sandbox, SandboxLimits, take_debug_output, thread_fuel_consumed,
 };
 use serde_json::{Value, json};
 
+use self::conflict::Conflict;
 use crate::cli::GlobalArgs;
 use crate::cli::check::{self, CheckError};
 use crate::cli::error::{CliError, expect_success};
-use crate::cli::item::{self, ItemName};
-use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
+use crate::cli::item::ItemName;
+use crate::cli::output::{Output, cell, preview};
 use crate::cli::table::{read_options, table_path};
 
 pub const EXAMPLES: &str = "\
-Reads the item's siblings from the cluster, or from the saved output of
-`kinfold get --siblings --json`, and merges them locally with the module. The module gets the
-table's name and options, and the item's key. Nothing is uploaded or changed.
+Merges siblings locally with the module, and checks the laws on them. They come from an item
+in the cluster, from the saved output of `kinfold get --siblings --json`, from a violation
+that the nodes have found, or from files with one value each. The module gets the table's name
+and options, and the item's key. Nothing is uploaded or changed.
 
 Examples:
   kinfold reconciler replay my_merge.wasm carts alice
+  kinfold reconciler replay my_merge.wasm --values a.json b.json
+  kinfold reconciler replay my_merge.wasm --violation my-merge
   kinfold get carts alice --siblings --json > conflict.json
   kinfold reconciler replay my_merge.wasm carts alice --from conflict.json
   kinfold reconciler replay my_merge.wasm carts alice --save samples/ && \\
@@ -41,7 +45,7 @@ Examples:
 pub struct ReplayArgs {
     /// Module file: a WebAssembly component, or a core module with embedded type information
     file: PathBuf,
-    #[arg(required_unless_present = "from", requires = "key")]
+    #[arg(required_unless_present_any = ["from", "values", "violation"], requires = "key")]
     table: Option<String>,
     /// Partition key (arbitrary bytes)
     key: Option<OsString>,
@@ -51,6 +55,12 @@ pub struct ReplayArgs {
     /// table and key, the module gets `t` and `k`
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
+    /// Merge these files, one value each and the oldest first, instead of an item in the cluster
+    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "from")]
+    values: Vec<PathBuf>,
+    /// Merge the newest conflict on which this uploaded module has violated a law
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["from", "values", "table"])]
+    violation: Option<String>,
     /// The `reconciler_options` that the module receives [default: the table's]
     #[arg(long, value_name = "JSON|FILE")]
     options: Option<String>,
@@ -68,15 +78,7 @@ impl ReplayArgs {
 
 pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> {
     let output = global_args.output();
-    let document = fetch_siblings(global_args, &args).await?;
-    let siblings: Option<Vec<Sibling>> =
-        array_field(&document, "siblings").iter().map(parse_sibling).collect();
-    let siblings = siblings.filter(|siblings| !siblings.is_empty()).ok_or_else(|| {
-        CliError::Usage(
-            "the input has no siblings; expected the output of `kinfold get --siblings --json`"
-                .into(),
-        )
-    })?;
+    let Conflict { item, options, siblings } = conflict::load(global_args, &args).await?;
     if let Some(dir) = &args.save {
         save_samples(dir, &siblings)?;
     }
@@ -88,60 +90,22 @@ pub async fn run(global_args: &GlobalArgs, args: ReplayArgs) -> Result<(), CliEr
         loaded_module.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let options = match (&args.options, &args.table) {
         (Some(options), _) => read_options(options)?,
-        (None, Some(table)) if loaded_module.interfaces().options => {
+        (None, Some(table)) if loaded_module.interfaces().options && args.values.is_empty() => {
             let reply = global_args.client()?.get(&table_path(table)).await?;
             expect_success(reply)?.json::<Value>()?["reconciler_options"].take()
         }
+        (None, _) if loaded_module.interfaces().options => options,
         (None, _) => Value::Null,
     };
     let options = check::check_options(&sandbox, &loaded_module, options)?;
-    let item = args.item_name().map_or_else(laws::sample_item, |name| Item {
-        table: name.table,
-        partition_key: name.partition_key.into_encoded_bytes(),
-        sort_key: name.sort_key.map(OsString::into_encoded_bytes),
-    });
     let module = loaded_module.with_options(options.as_ref());
-    let replay = ReplayResult::run(&sandbox, module, &item, &siblings);
+    let replay = ReplayResult::run(&sandbox, module, &item, &siblings, !args.values.is_empty());
     if output.json {
         output.json(&replay.to_json())?
     } else {
         replay.print(&output, &siblings)?
     }
     replay.check_success(&args.file)
-}
-
-/// Returns the siblings JSON, from the `--from` file or from the cluster.
-async fn fetch_siblings(global_args: &GlobalArgs, args: &ReplayArgs) -> Result<Value, CliError> {
-    if let Some(file) = &args.from {
-        let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
-        return serde_json::from_slice(&text::as_utf8(&bytes).unwrap_or_default())
-            .map_err(|error| CliError::Usage(format!("{} is not JSON: {error}", file.display())));
-    }
-    let name = args.item_name().expect("the arguments have an item or --from");
-    let request = Request::get(name.path()).query("siblings", "true");
-    Ok(expect_success(global_args.client()?.send(request).await?)?.json()?)
-}
-
-/// Parses a sibling from its JSON form. Returns `None` if it is malformed.
-fn parse_sibling(document: &Value) -> Option<Sibling> {
-    let value = match &document["value"] {
-        Value::Null => None,
-        value => Some(decode_base64(value.as_str()?)?),
-    };
-    let (actor, counter) = document["dot"].as_str()?.rsplit_once(':')?;
-    let (node, epoch) = actor.split_once('.')?;
-    let parse_hex = |text: &str| u64::from_str_radix(text, 16).ok();
-    let written_at = humantime::parse_rfc3339(document["written_at"].as_str()?).ok()?;
-    let since_epoch = written_at.duration_since(std::time::UNIX_EPOCH).ok()?;
-    Some(Sibling {
-        value,
-        content_type: document["content_type"].as_str()?.to_owned(),
-        written_at_us: u64::try_from(since_epoch.as_micros()).ok()?,
-        dot: Dot {
-            actor: [parse_hex(node)?.to_be_bytes(), parse_hex(epoch)?.to_be_bytes()].concat(),
-            counter: counter.parse().ok()?,
-        },
-    })
 }
 
 /// Writes each sibling's value to a numbered file, skipping tombstones.
@@ -165,21 +129,23 @@ struct ReplayResult {
     result: Result<Option<Vec<u8>>, String>,
     fuel: u64,
     debug_output: String,
-    /// Whether every order and grouping of the siblings gives the same result.
+    /// Whether other orders and groupings of the siblings give the same result.
     law_check: Verdict,
 }
 
 impl ReplayResult {
+    /// A node passes a single sibling through. With `merges_one`, the module gets it.
     fn run(
         sandbox: &Sandbox,
         module: ConfiguredModule<'_>,
         item: &Item,
         siblings: &[Sibling],
+        merges_one: bool,
     ) -> Self {
         drop(take_debug_output());
         let fuel_before = thread_fuel_consumed();
         let merged_value = match siblings {
-            [only_sibling] => Ok(only_sibling.value.clone()),
+            [only_sibling] if !merges_one => Ok(only_sibling.value.clone()),
             _ => laws::fold(sandbox, module, item, siblings),
         };
         let result = merged_value.and_then(|merged_value| match merged_value {
@@ -226,7 +192,10 @@ impl ReplayResult {
             output.line(&format!("\nprinted\n{}", self.debug_output))?;
         }
         let result = match &self.result {
-            Ok(Some(value)) => preview(value),
+            Ok(Some(value)) => match str::from_utf8(value) {
+                Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+                _ => preview(value),
+            },
             Ok(None) => "deleted".to_owned(),
             Err(reason) => format!("no value: {reason}"),
         };
@@ -250,27 +219,5 @@ impl ReplayResult {
             (_, Err(reason)) => Err(CliError::MergeFailed { module, reason: reason.clone() }),
             _ => Ok(()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sibling_is_parsed_from_json() {
-        let document = json!({
-            "value": "e30=", "content_type": "application/json",
-            "written_at": "1970-01-01T00:00:01.000002Z",
-            "dot": "00000000000000ab.0000000000000001:7",
-        });
-        let parsed = parse_sibling(&document).expect("a version");
-        assert_eq!(parsed.value.as_deref(), Some(&b"{}"[..]));
-        assert_eq!((parsed.written_at_us, parsed.dot.counter), (1_000_002, 7));
-        assert_eq!((parsed.dot.actor[7], parsed.dot.actor[15]), (0xab, 1));
-        let tombstone_json = json!({"value": null, "content_type": "", "written_at": document["written_at"],
-            "dot": document["dot"]});
-        assert_eq!(parse_sibling(&tombstone_json).map(|sibling| sibling.value), Some(None));
-        assert_eq!(parse_sibling(&json!({"value": "e30="})), None);
     }
 }

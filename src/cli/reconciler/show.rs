@@ -55,7 +55,7 @@ pub async fn run(global_args: &GlobalArgs, args: ShowArgs) -> Result<(), CliErro
 }
 
 /// Formats an RFC 3339 timestamp as `YYYY-MM-DD hh:mm:ss`.
-fn format_time(time: &Value) -> String {
+pub(super) fn format_time(time: &Value) -> String {
     match time.as_str().and_then(|text| text.split_once('T')) {
         Some((day, time)) => {
             let seconds = time.split(['.', 'Z']).next().unwrap_or(time);
@@ -105,6 +105,11 @@ fn summary_lines(response: &Value) -> Vec<String> {
     } else {
         "push a version that works"
     };
+    lines.extend(output::array_field(response, "violations").iter().map(|violation| {
+        let (summary, name) =
+            (super::failures::describe_violation(violation), cell(&response["name"]));
+        format!("{summary}; see `kinfold reconciler failures {name}`")
+    }));
     let regression = &health["last_regression"];
     if regression.is_object() {
         lines.push(format!(

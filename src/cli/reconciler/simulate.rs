@@ -23,10 +23,11 @@ use kinfold_simulation::module_simulation::report::{FailureReport, build_report,
 use kinfold_simulation::module_simulation::{
     ALLOWED_FAULTS, ClusterPlan, ModuleUnderTest, RoundResult, run_round, shrink,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::error::CliError;
 use crate::cli::output::Output;
+use crate::cli::table::read_options;
 use crate::cli::{GlobalArgs, check};
 
 /// Exclusive upper bound for random seeds, which keeps them easy to type.
@@ -65,6 +66,9 @@ pub struct SimulateArgs {
     /// instead of the module's own samples
     #[arg(long, visible_alias = "operations", value_name = "DIR")]
     samples: Option<PathBuf>,
+    /// The `reconciler_options` that the module receives
+    #[arg(long, value_name = "JSON|FILE")]
+    options: Option<String>,
     /// Comma-separated faults to inject, or none [default: chosen by the seed]
     #[arg(long, value_parser = faults)]
     faults: Option<FaultSet>,
@@ -148,10 +152,15 @@ pub fn run(global_args: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError
     let sandbox = Sandbox::new(SandboxLimits::default(), user_cache::open())
         .map_err(ModuleSimulationError::from)?;
     let sandbox = Arc::new(sandbox);
+    let setup_error =
+        |source| ModuleSimulationError::SetupFailed { file: args.file.clone(), source };
+    let module = sandbox.load(&bytes).map_err(|error| setup_error(error.into()))?;
+    let options = args.options.as_deref().map_or(Ok(Value::Null), read_options)?;
+    let options = check::check_options(&sandbox, &module, options)?;
     // Generate samples from a fixed seed, so that any cluster's run can be reproduced from that
     // cluster's seed alone.
-    let module_under_test = load_module_under_test(&sandbox, &bytes, samples, 0)
-        .map_err(|source| ModuleSimulationError::SetupFailed { file: args.file.clone(), source })?;
+    let module_under_test =
+        load_module_under_test(&sandbox, &bytes, options, samples, 0).map_err(setup_error)?;
     let duration_ms = (args.minutes * MS_PER_MINUTE).round() as u64;
     let plans = ClusterPlan::rounds(seed, args.nodes as usize, duration_ms);
     let mut totals = SimulationTotals::default();
@@ -208,8 +217,7 @@ fn print_progress(totals: &SimulationTotals, cluster_count: usize) {
 
 /// Returns the command line that reproduces this run.
 fn repro_command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
-    let samples = args.samples.as_ref();
-    let samples = samples.map_or_else(String::new, |dir| format!(" --samples {}", dir.display()));
+    let samples = check::input_flags(args.samples.as_deref(), args.options.as_deref());
     // Five decimal places of a minute preserve millisecond precision.
     let minutes = format!("{:.5}", plan.duration_ms as f64 / MS_PER_MINUTE);
     format!(
@@ -281,8 +289,9 @@ fn report_divergence(
         output.line(&format!("  {required_faults}{omitted}"))?;
         if let Some(law) = trace.violated_law {
             output.line(&format!(
-                "  the module is not {law}: kinfold reconciler check {module} tests the law \
-                 directly"
+                "  the module is not {law}: kinfold reconciler check {module}{} tests the law \
+                 directly",
+                check::input_flags(args.samples.as_deref(), args.options.as_deref())
             ))?;
         }
         output.line(&format!("  reproduce: {command}"))?;

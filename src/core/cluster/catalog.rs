@@ -72,7 +72,7 @@ pub use indexes::{
 pub use json_schema::{JsonSchema, MAX_JSON_SCHEMA_BYTES};
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
-pub use module_options::{MAX_OPTIONS_BYTES, ModuleOptions};
+pub use module_options::{MAX_OPTIONS_BYTES, ModuleOptions, options_as_text};
 pub use modules::{
     LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
     STRICT_TYPES_FORMAT_VERSION,

@@ -1,5 +1,5 @@
-//! Routes the peer requests for diagnostics that each node keeps in memory: module logs, hot keys,
-//! the status of jobs and the reports on its config file and storage.
+//! Routes the peer requests for diagnostics that each node keeps in memory: module logs and law
+//! violations, hot keys, the status of jobs and the reports on its config file and storage.
 //!
 //! The runtime owns the data and the timeout. The state machine only routes a request and its
 //! response.
@@ -15,6 +15,7 @@ use crate::jobs::{JobStatus, JobsRequest};
 use crate::machine::{Machine, io};
 use crate::message::MessageId;
 use crate::module_logs::{LogEntry, ModuleLogRequest};
+use crate::module_violations::{ModuleViolation, ViolationsRequest};
 use crate::rpc::PeerResponse;
 use crate::storage_reports::{StorageReport, StorageReportRequest};
 
@@ -29,6 +30,7 @@ pub enum DiagnosticsRequest {
     Jobs(JobsRequest),
     ConfigReport(ConfigReportRequest),
     StorageReport(StorageReportRequest),
+    Violations(ViolationsRequest),
 }
 
 impl DiagnosticsRequest {
@@ -40,6 +42,7 @@ impl DiagnosticsRequest {
             }
             DiagnosticsRequest::Jobs(_) => 7,
             DiagnosticsRequest::ConfigReport(_) | DiagnosticsRequest::StorageReport(_) => 8,
+            DiagnosticsRequest::Violations(_) => 10,
         }
     }
 }
@@ -52,6 +55,7 @@ pub enum DiagnosticsResponse {
     Jobs(Vec<JobStatus>),
     ConfigReport(ConfigReport),
     StorageReport(StorageReport),
+    Violations(Vec<ModuleViolation>),
 }
 
 impl From<DiagnosticsResponse> for PeerResponse {
@@ -62,6 +66,7 @@ impl From<DiagnosticsResponse> for PeerResponse {
             DiagnosticsResponse::Jobs(jobs) => PeerResponse::Jobs(Ok(jobs)),
             DiagnosticsResponse::ConfigReport(report) => PeerResponse::ConfigReport(Ok(report)),
             DiagnosticsResponse::StorageReport(report) => PeerResponse::StorageReport(Ok(report)),
+            DiagnosticsResponse::Violations(found) => PeerResponse::Violations(Ok(found)),
         }
     }
 }
@@ -84,6 +89,7 @@ impl Machine {
             DiagnosticsRequest::StorageReport(query) => {
                 io!(self).send_request(peer, request, query)
             }
+            DiagnosticsRequest::Violations(query) => io!(self).send_request(peer, request, query),
             DiagnosticsRequest::Jobs(query) => io!(self).send_request(peer, request, query),
         };
         (id, std::mem::take(&mut self.node_state.effects))

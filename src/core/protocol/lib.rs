@@ -80,7 +80,7 @@
 //! | replication between clusters | [`replication`] |
 //! | storage and wire formats | [`mod@format`] |
 //! | peer messages | [`message`], [`rpc`] |
-//! | diagnostics from all nodes | [`diagnostics`], [`module_logs`], [`hot_keys`], [`config_reports`] |
+//! | diagnostics from all nodes | [`diagnostics`], [`module_logs`], [`module_violations`], [`hot_keys`], [`config_reports`] |
 //! | runtime interface | [`effect`], [`kinfold_causality::time`] |
 //! | strict tables (Raft) | [`kinfold_strict`] |
 //! | collections | [`kinfold_causality::sorted_map`], [`kinfold_causality::pending`] |
@@ -112,6 +112,7 @@ pub use item::rendering::{
 pub mod machine;
 pub mod message;
 pub mod module_logs;
+pub mod module_violations;
 mod pages;
 pub mod planted_bugs;
 pub mod put;

@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::{
-    anti_entropy, changes, config_reports, format, hot_keys, jobs, module_logs, relay,
-    replication_reports, scan, storage_reports,
+    anti_entropy, changes, config_reports, format, hot_keys, jobs, module_logs, module_violations,
+    relay, replication_reports, scan, storage_reports,
 };
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
@@ -184,4 +184,7 @@ peer_rpcs! {
     /// Sent to all members by the node that serves the cluster status or an acknowledgement of data loss.
     #[serde(serialize_with = "format::only_since::<8, _, _>")]
     StorageReport(storage_reports::StorageReportRequest) -> storage_reports::StorageReport,
+    /// Sent to all members by the node that serves the cluster status or a module's description.
+    #[serde(serialize_with = "format::only_since::<10, _, _>")]
+    Violations(module_violations::ViolationsRequest) -> Vec<module_violations::ModuleViolation>,
 }

@@ -18,6 +18,7 @@ use kinfold_protocol::effect::{Effect, StoreError};
 use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::Rejection;
 use kinfold_reconcile::registry::{LinkedModule, link_wasi};
+use kinfold_reconcile::wasm::{LARGE_MODULE_FORMAT_VERSION, LEGACY_MAX_MODULE_BYTES};
 use tokio::runtime::Handle;
 
 use crate::dry_run::{Coverage, Preflight};
@@ -184,6 +185,14 @@ impl CatalogAdmin {
         let linked = host::spawn_blocking(&self.runtime, || link_wasi(bytes)).await;
         let linked = error::map_join_error(linked)?
             .map_err(|error| AdminError::InvalidModule(error.to_string()))?;
+        if linked.bytes.len() as u64 > LEGACY_MAX_MODULE_BYTES
+            && !self.cluster.all_members_support(LARGE_MODULE_FORMAT_VERSION)
+        {
+            return Err(AdminError::InvalidModule(format!(
+                "nodes before release 0.8 accept at most {LEGACY_MAX_MODULE_BYTES} bytes; upgrade all \
+                 nodes first"
+            )));
+        }
         let digest = Digest::of(&linked.bytes);
         let catalog = self.cluster.catalog();
         let existing = catalog

@@ -4,6 +4,7 @@
 
 pub(crate) mod module_logs;
 pub(crate) mod strict_status;
+mod violations;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -188,6 +189,9 @@ impl Diagnostics {
             }
             DiagnosticsRequest::StorageReport(query) => {
                 DiagnosticsResponse::StorageReport(self.local_storage_report(query))
+            }
+            DiagnosticsRequest::Violations(query) => {
+                DiagnosticsResponse::Violations(self.local_violations(query))
             }
             DiagnosticsRequest::Jobs(_) => DiagnosticsResponse::Jobs(self.local_jobs()),
             DiagnosticsRequest::ModuleLogs(query) => {

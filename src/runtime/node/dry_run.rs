@@ -1,7 +1,7 @@
 //! Dry runs: preview how a module would merge a table's stored items before it is deployed.
 //!
 //! A dry run scans each partition from one replica, and merges the items with both the candidate
-//! and the current module.
+//! and the current module. It also checks the candidate's laws on each conflict.
 //!
 //! Guarantees: nothing is written, and an uploaded candidate is not stored. Merges run in a
 //! separate thread and sandbox at a 50% duty cycle, so they do not delay requests. Memory use is
@@ -24,11 +24,13 @@ use kinfold_base::backoff::Backoff;
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_cluster::catalog::{Digest, ModuleInfo, ModuleKind, Table};
+use kinfold_cluster::catalog::{
+    Digest, LawCheckResult, ModuleInfo, ModuleKind, ModuleOptions, Table,
+};
 use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
-use kinfold_reconcile::laws::ItemSamples;
+use kinfold_reconcile::laws::TableSamples;
 use kinfold_reconcile::registry::link_wasi;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -74,6 +76,8 @@ pub enum CandidateModule {
 pub struct DryRunPlan {
     pub table: Arc<Table>,
     pub candidate: CandidateModule,
+    /// The options that the candidate gets, or `None` for those of the table.
+    pub options: Option<Option<ModuleOptions>>,
     /// Maximum number of items to test, 1..=[`MAX_ITEM_LIMIT`].
     pub item_limit: u64,
     /// Maximum number of example items reported per comparison outcome (such as "different" or
@@ -153,8 +157,8 @@ struct RowBatch {
 struct PreparedDryRun {
     comparator: ModuleComparator,
     candidate: ModuleInfo,
-    /// The seed and the items of the law check, which only an uploaded candidate gets.
-    law_check: Option<(u64, Vec<ItemSamples>)>,
+    /// The seed and the items of the law check, which only an uploaded candidate or new options get.
+    law_check: Option<(u64, TableSamples)>,
     /// Semaphore permit held until the dry run ends, so that only one dry run executes at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
 }
@@ -202,18 +206,23 @@ impl DryRuns {
         let permit = self.dry_run_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| busy_error())?;
         let modules = self.registry.clone();
-        let DryRunPlan { table, candidate, item_limit, max_examples } = plan;
+        let DryRunPlan { table, candidate, options, item_limit, max_examples } = plan;
         debug_assert!((1..=MAX_ITEM_LIMIT).contains(&item_limit));
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
-        let task_table = table.clone();
+        let mut changed_table = Table::clone(&table);
+        let has_other_options = options.is_some();
+        if let Some(options) = options {
+            changed_table.definition.reconciler_options = options;
+        }
+        let tables = [table.clone(), Arc::new(changed_table)];
         let mut law_check = None;
-        if is_upload {
-            let items = self.preflight.sample_for_law_check(std::slice::from_ref(&table)).await;
+        if is_upload || has_other_options {
+            let items = self.preflight.sample_for_law_check(&tables[1..]).await;
             law_check = Some((self.cluster.clock.now().wall_us, items));
         }
         let prepare_task = host::spawn_compilation(&self.runtime, move || {
             let mut prepared_run =
-                prepare_dry_run(&*modules, task_table, candidate, law_check, permit)?;
+                prepare_dry_run(&*modules, tables, candidate, law_check, permit)?;
             prepared_run.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared_run)
         });
@@ -269,13 +278,13 @@ fn table_with_module(table: &Table, module: ModuleInfo) -> Arc<Table> {
     Arc::new(table)
 }
 
-/// Compiles the candidate module and the table's current module in a new sandbox. Blocks the
-/// calling thread.
+/// Compiles the candidate module and the table's current module in a new sandbox. `table` has
+/// the candidate's options. Blocks the calling thread.
 fn prepare_dry_run(
     modules: &dyn ModuleRegistry,
-    table: Arc<Table>,
+    [current_table, table]: [Arc<Table>; 2],
     candidate: CandidateModule,
-    law_check: Option<(u64, Vec<ItemSamples>)>,
+    law_check: Option<(u64, TableSamples)>,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> Result<PreparedDryRun, AdminError> {
     let mut sandbox = modules.new_dry_run_sandbox()?;
@@ -305,6 +314,11 @@ fn prepare_dry_run(
             table.name
         )));
     }
+    if let Some(options) = &table.definition.reconciler_options {
+        sandbox.check_options(candidate.digest, options).map_err(|error| {
+            AdminError::InvalidModule(format!("the module does not accept the options: {error}"))
+        })?;
+    }
     let current_digest = table.module.as_ref().map(|module| module.digest);
     if let Some(digest) = current_digest.filter(|digest| *digest != candidate.digest) {
         let bytes = load_module_bytes(modules, digest)?;
@@ -313,10 +327,10 @@ fn prepare_dry_run(
     let candidate_table = table_with_module(&table, candidate.clone());
     Ok(PreparedDryRun {
         comparator: ModuleComparator {
-            operations: OperationComparator::new(&sandbox, &table, &candidate_table),
+            operations: OperationComparator::new(&sandbox, &current_table, &candidate_table),
             sandbox,
             candidate_table,
-            current_table: table,
+            current_table,
             test_single_values: false,
             max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
         },
@@ -385,9 +399,9 @@ impl BatchMerger {
         self.progress.send_modify(|progress| progress.is_checking_merge_laws = true);
         let progress = self.progress.clone();
         let is_client_connected = move || !progress.is_closed();
-        cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, || {
-            comparator.sandbox.check_laws(candidate, &items, seed);
-        });
+        let check = || comparator.sandbox.check_laws(candidate, &items, seed);
+        self.results.law_notes =
+            cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_client_connected, check);
         self.progress.send_modify(|progress| progress.is_checking_merge_laws = false);
         self.throttle.record_work(elapsed_since(&*self.clock, start_us).min(MAX_PAGE_DELAY));
         self
@@ -402,7 +416,13 @@ impl BatchMerger {
                 return false;
             }
             let start_us = clock.now().wall_us;
-            prepared_run.comparator.compare_item(key, set, batch.replica, &must_stop, results);
+            let PreparedDryRun { comparator, candidate, .. } = prepared_run;
+            comparator.compare_item(key, set, batch.replica, &must_stop, results);
+            if !matches!(candidate.law_check, LawCheckResult::Unlawful { .. })
+                && let Some(violation) = comparator.find_violation(key, set)
+            {
+                candidate.law_check = violation.to_result(true);
+            }
             progress.send_modify(|progress| progress.items_tested = results.items_tested());
             throttle.record_work(elapsed_since(&**clock, start_us));
         }

@@ -430,7 +430,21 @@ pub fn reconciler_metrics(catalog: &Catalog, modules: &Modules) -> Vec<MetricFam
         });
         MetricSamples::Gauge(samples.collect())
     };
+    let unlawful_tables = reconcilers.iter().map(|(labels, _, versions)| {
+        let counts = versions.values().map(|status| status.unlawful_tables);
+        (labels.clone(), counts.sum::<usize>() as f64)
+    });
     vec![
+        MetricFamily {
+            name: "kinfold_reconciler_audits",
+            help: "Merges of each reconciler that this node repeated to check the laws",
+            samples: sum_over_versions(|status| status.stats.audits),
+        },
+        MetricFamily {
+            name: "kinfold_reconciler_unlawful_tables",
+            help: "Tables in which this node saw the version in use violate a merge law",
+            samples: MetricSamples::Gauge(unlawful_tables.collect()),
+        },
         MetricFamily {
             name: "kinfold_reconciler_runs",
             help: "Calls of each reconciler on this node: merges, operations, views",

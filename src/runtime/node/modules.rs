@@ -31,6 +31,8 @@ use crate::{
 pub struct ModuleStatus {
     pub stats: ModuleStats,
     pub health: ModuleHealth,
+    /// The number of tables that use this version, and in which this node has seen it violate a law.
+    pub unlawful_tables: usize,
 }
 
 /// Returns whether `table` uses the file `digest` under another name instead of `name`.
@@ -193,9 +195,16 @@ impl Modules {
                 && !uses_other_name(catalog, table, name, digest)
         };
         let mut health = self.module_runner.module_health(&is_selected);
+        let (mut violations, tables) = (self.registry.violations(), self.cluster.tables());
+        violations.retain(|violation| {
+            is_selected(violation.digest, &violation.table)
+                && tables.get(&violation.table).is_some_and(|table| violation.is_active_in(table))
+        });
         let status = versions.iter().map(|&ModuleInfo { digest, .. }| {
             let stats = self.registry.stats(digest, &|table| is_selected(digest, table));
-            (digest, ModuleStatus { stats, health: health.remove(&digest).unwrap_or_default() })
+            let health = health.remove(&digest).unwrap_or_default();
+            let unlawful_tables = violations.iter().filter(|found| found.digest == digest).count();
+            (digest, ModuleStatus { stats, health, unlawful_tables })
         });
         status.collect()
     }

@@ -42,7 +42,7 @@ impl ModuleRegistry for NoModules {
         unavailable()
     }
 
-    fn inspect_use(&self, _: &Bytes, _: &UploadCheck) -> Result<(), ModuleError> {
+    fn inspect_use(&self, _: &Bytes, _: &UploadCheck) -> Result<Vec<String>, ModuleError> {
         unavailable()
     }
 

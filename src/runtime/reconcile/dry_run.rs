@@ -20,7 +20,7 @@ use kinfold_protocol::effect::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
 };
 
-use crate::laws::{self, ItemSamples};
+use crate::laws::{self, StoredItem, TableSamples, Violation};
 use crate::registry::describe_module;
 pub use crate::wasm::CallError;
 use crate::wasm::{
@@ -65,12 +65,25 @@ impl DryRunSandbox {
     }
 
     /// Property-tests a prepared module's merge laws, as is done for uploads, and records the result
-    /// in `info`. May block for several seconds.
-    pub fn check_laws(&self, info: &mut ModuleInfo, items: &[ItemSamples], seed: u64) {
-        let Some(module) = self.modules.get(&info.digest) else { return };
+    /// in `info`. Returns the warnings. May block for several seconds.
+    pub fn check_laws(
+        &self,
+        info: &mut ModuleInfo,
+        items: &TableSamples,
+        seed: u64,
+    ) -> Vec<String> {
+        let Some(module) = self.modules.get(&info.digest) else { return Vec::new() };
         let findings = laws::check_upload(&self.sandbox, module, items, seed);
         info.law_check = findings.to_result(true);
         info.is_law_check_cut_short = findings.is_cut_short;
+        findings.notes(true)
+    }
+
+    /// Checks the laws of a prepared module on an item's siblings.
+    pub fn find_violation(&self, digest: Digest, item: &StoredItem) -> Option<Violation> {
+        let result = laws::check_conflict(&self.sandbox, self.modules.get(&digest)?, item);
+        drop(take_debug_output());
+        Some(Violation::of_stored_item(result.err()?, item.name()))
     }
 
     /// Fails unless a prepared module accepts these options.

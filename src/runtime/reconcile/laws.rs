@@ -24,13 +24,19 @@ use kinfold_protocol::editing::{DotRange, EditBase};
 use kinfold_protocol::effect::{ModuleSibling, Operation, ValidatedWrite};
 
 pub(crate) use self::deployment::ReportCache;
-pub use self::deployment::{Findings, ItemSamples, Violation, check_items, check_upload};
+pub use self::deployment::{
+    Findings, ItemSamples, TableSamples, Violation, check_items, check_upload,
+};
+pub use self::stored::{StoredItem, check_conflict};
 use crate::cancellation;
 use crate::wasm::{
     CallContext, CallError, ConfiguredModule, MergeOutcome, Sandbox, thread_fuel_consumed,
 };
 
 mod deployment;
+mod documents;
+mod environment;
+mod stored;
 #[cfg(test)]
 mod tests;
 
@@ -92,12 +98,19 @@ fn check_until(
         });
         Report { is_cut_short: report.is_cut_short && !is_complete, ..report }
     };
-    if loaded_module.kind() == ModuleKind::Validator {
-        return run(None, &|progress| module.check_validator(samples, settings, progress));
+    let is_validator = loaded_module.kind() == ModuleKind::Validator;
+    let mut report = run(None, &|progress| {
+        if is_validator {
+            module.check_validator(samples, settings, progress)
+        } else {
+            kinfold_laws::check(&module, samples, settings, progress)
+        }
+    });
+    if matches!(report.verdict, Verdict::Violated(_)) {
+        return report;
     }
-    let mut report =
-        run(None, &|progress| kinfold_laws::check(&module, samples, settings, progress));
-    if loaded_module.interfaces().validate && !matches!(report.verdict, Verdict::Violated(_)) {
+    report.notes.extend(environment::warnings(&module, samples, settings.seed));
+    if loaded_module.interfaces().validate && !is_validator {
         // A data type's samples are operations, which a validator never receives.
         let values =
             if loaded_module.kind().takes_operations() { &Samples::Module } else { samples };
@@ -173,6 +186,7 @@ pub fn sample_item() -> Item {
 }
 
 /// Adapts a sandboxed module to the law checker's `Subject` trait.
+#[derive(Clone, Copy)]
 struct SandboxedModule<'a> {
     sandbox: &'a Sandbox,
     loaded_module: ConfiguredModule<'a>,
@@ -180,12 +194,14 @@ struct SandboxedModule<'a> {
     item: Option<&'a Item>,
     fuel_before: u64,
     max_fuel: u64,
+    max_output_bytes: u64,
 }
 
 impl<'a> SandboxedModule<'a> {
     fn new(sandbox: &'a Sandbox, loaded_module: ConfiguredModule<'a>, max_fuel: u64) -> Self {
         let fuel_before = thread_fuel_consumed();
-        SandboxedModule { sandbox, loaded_module, item: None, fuel_before, max_fuel }
+        let (item, max_output_bytes) = (None, MAX_OUTPUT_BYTES);
+        SandboxedModule { sandbox, loaded_module, item, fuel_before, max_fuel, max_output_bytes }
     }
 
     fn fuel_used(&self) -> u64 {
@@ -193,7 +209,7 @@ impl<'a> SandboxedModule<'a> {
     }
 
     fn context<'i>(&'i self, generic_item: &'i Item) -> CallContext<'i> {
-        call_context(self.item.unwrap_or(generic_item))
+        limited_call_context(self.item.unwrap_or(generic_item), self.max_output_bytes)
     }
 
     /// Checks the module's `validate` export, within the fuel budget.
@@ -277,9 +293,13 @@ fn to_module_sibling(sibling: &Sibling) -> ModuleSibling {
 }
 
 fn call_context(item: &Item) -> CallContext<'_> {
+    limited_call_context(item, MAX_OUTPUT_BYTES)
+}
+
+fn limited_call_context(item: &Item, max_output_bytes: u64) -> CallContext<'_> {
     let table = TableId::from_name(&item.table, 1);
     let key = ItemKey::new(table, &item.partition_key, item.sort_key.as_deref());
-    CallContext::new(&item.table, &key, MAX_OUTPUT_BYTES)
+    CallContext::new(&item.table, &key, max_output_bytes)
 }
 
 impl Subject for SandboxedModule<'_> {
@@ -370,7 +390,7 @@ impl Subject for SandboxedModule<'_> {
 
     fn render(&self, state: &[u8]) -> Result<View, kinfold_laws::Failure> {
         check_cancelled()?;
-        let view = self.sandbox.render(self.loaded_module, state, MAX_OUTPUT_BYTES);
+        let view = self.sandbox.render(self.loaded_module, state, self.max_output_bytes);
         let view = view.map_err(to_law_failure)?;
         Ok(View { body: view.body.into(), content_type: view.content_type.to_string() })
     }

@@ -10,6 +10,7 @@
 //! - [`extra_validation`]: rejects invalid operations that released built-in modules accept;
 //! - [`built_in_updates`]: newer builds of the built-in modules;
 //! - [`laws`]: property-tests merges for commutativity, associativity and idempotence;
+//! - [`audit`]: checks the same laws on a sample of real merges;
 //! - [`cancellation`]: stops a check on timeout or client disconnect;
 //! - [`module_log`]: the recent failures and messages of a module;
 //! - [`quarantine`]: circuit breakers for failing items and modules;
@@ -29,6 +30,7 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 
 use quarantine::ModuleHealth;
 
+pub mod audit;
 pub mod built_in_updates;
 pub mod cancellation;
 pub mod dry_run;
@@ -80,6 +82,8 @@ pub struct ModuleStats {
     pub validator_rejections: u64,
     /// Total fuel consumed, at about one unit per WebAssembly instruction.
     pub fuel: u64,
+    /// The number of merges that the [`audit`] has repeated. They count in no other field.
+    pub audits: u64,
 }
 
 impl std::ops::Add for ModuleStats {
@@ -92,6 +96,7 @@ impl std::ops::Add for ModuleStats {
             rejections: self.rejections + other.rejections,
             validator_rejections: self.validator_rejections + other.validator_rejections,
             fuel: self.fuel + other.fuel,
+            audits: self.audits + other.audits,
         }
     }
 }

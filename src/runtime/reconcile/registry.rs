@@ -3,15 +3,16 @@
 //! The registry is a content-addressed directory with one file per module.
 //!
 //! Guarantees: every read is verified against the digest and reports corruption. Stored modules
-//! survive a crash. Built-in modules are always available and need no file. Files are not deleted,
-//! because a rollback may need them.
+//! survive a crash. Built-in modules are always available and need no file. A file is removed
+//! only after neither the catalog nor the sandbox has had its module for some time.
 
 mod built_in;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use kinfold_base::shared_file::sync_dir;
@@ -23,7 +24,7 @@ pub use self::built_in::{JSON, YJS, built_ins, describe_built_ins, is_built_in};
 pub(crate) use self::built_in::{
     LATEST_BUILT_INS, digest_of, is_built_in_digest, renders_every_state,
 };
-use crate::laws::{self, Findings, ItemSamples};
+use crate::laws::{self, Findings, TableSamples};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 pub use crate::wasm::{LinkedModule, link_wasi};
 
@@ -67,7 +68,7 @@ pub struct UploadCheck {
     /// Accept the module even if it violates a merge law.
     pub accept_unlawful: bool,
     /// Items of the tables that use the module.
-    pub items: Vec<ItemSamples>,
+    pub items: TableSamples,
     /// Whether a counterexample may quote `items`.
     pub may_quote_items: bool,
 }
@@ -88,6 +89,8 @@ pub struct Registry {
     sandbox: Arc<Sandbox>,
     /// Held while a built-in module is loaded, which several tasks request at its first use.
     built_in_lock: Mutex<()>,
+    /// The files that the last [`Self::remove_unused`] found unused, and that were not stored since.
+    unused_files: Mutex<BTreeSet<Digest>>,
 }
 
 impl Registry {
@@ -95,7 +98,12 @@ impl Registry {
     pub fn open(dir: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
         fs::create_dir_all(&dir)
             .map_err(|source| RegistryError::Io { path: dir.clone(), source })?;
-        Ok(Registry { dir, sandbox, built_in_lock: Mutex::default() })
+        Ok(Registry {
+            dir,
+            sandbox,
+            built_in_lock: Mutex::default(),
+            unused_files: Mutex::default(),
+        })
     }
 
     /// Returns the sandbox that runs the modules.
@@ -138,11 +146,35 @@ impl Registry {
             });
         }
         verify_digest(digest, bytes)?;
+        self.unused_files.lock().unwrap_or_else(PoisonError::into_inner).remove(&digest);
         if matches!(self.bytes(digest), Ok(Some(_))) {
             return Ok(());
         }
         let path = self.path(digest);
         self.write_atomically(&path, bytes).map_err(|source| RegistryError::Io { path, source })
+    }
+
+    /// Removes the files of modules that are neither `needed` nor loaded, if that was also true at the
+    /// previous call. Blocks on disk I/O.
+    pub fn remove_unused(&self, needed: &[Digest]) -> Result<(), RegistryError> {
+        let io_error = |source| RegistryError::Io { path: self.dir.clone(), source };
+        let mut unused_files = self.unused_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let previously_unused = std::mem::take(&mut *unused_files);
+        for entry in fs::read_dir(&self.dir).map_err(io_error)? {
+            let name = entry.map_err(io_error)?.file_name();
+            let hex = name.to_str().and_then(|name| name.strip_suffix(".wasm"));
+            let digest = hex.and_then(|hex| format!("sha256:{hex}").parse::<Digest>().ok());
+            let is_unused = |digest: &Digest| {
+                !needed.contains(digest) && self.sandbox.get_module(*digest).is_none()
+            };
+            match digest.filter(is_unused) {
+                Some(digest) if previously_unused.contains(&digest) => {
+                    fs::remove_file(self.path(digest)).map_err(io_error)?;
+                }
+                digest => unused_files.extend(digest),
+            }
+        }
+        Ok(())
     }
 
     /// Writes a temporary file, fsyncs it, renames it and fsyncs the directory. After a crash, the
@@ -187,21 +219,23 @@ impl Registry {
             check.ensure_lawful(&findings)?;
             // The catalog is visible to clients that may not read the tables.
             let info = describe_module(&module, findings.to_result(false));
-            Ok(ValidatedUpload { info, is_cut_short: findings.is_cut_short, notes: findings.notes })
+            let notes = findings.notes(check.may_quote_items);
+            Ok(ValidatedUpload { info, is_cut_short: findings.is_cut_short, notes })
         };
         validate().inspect_err(|_| self.sandbox.remove_code(digest_of(bytes)))
     }
 
-    /// Runs the law check for `check.items` on a module that was uploaded earlier. May block for
-    /// several seconds.
+    /// Runs the law check for `check.items` on a module that was uploaded earlier, and returns
+    /// its warnings. May block for several seconds.
     pub fn validate_use(
         &self,
         bytes: &[u8],
         check: &UploadCheck,
         seed: u64,
-    ) -> Result<(), UploadError> {
+    ) -> Result<Vec<String>, UploadError> {
         let module = self.sandbox.prepare(bytes)?;
-        check.ensure_lawful(&laws::check_items(&self.sandbox, &module, &check.items, seed))
+        let findings = laws::check_items(&self.sandbox, &module, &check.items, seed);
+        check.ensure_lawful(&findings).map(|()| findings.notes(check.may_quote_items))
     }
 }
 
@@ -312,6 +346,25 @@ mod tests {
         fs::write(code_dir.join("of-an-earlier-release.code"), "").expect("written");
         sandbox.retain_code(&[]);
         assert_eq!(file_count(), 0);
+    }
+
+    #[test]
+    fn file_is_removed_if_two_searches_find_it_unused() {
+        const BITMAP: &[u8] = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
+        let files = [&b"in the catalog"[..], BITMAP, b"uploaded again", b"deleted"];
+        let digests @ [needed, loaded, uploaded_again, _] = files.map(Digest::of);
+        files.iter().for_each(|bytes| registry.store(Digest::of(bytes), bytes).expect("stored"));
+        registry.load(loaded).expect("loaded");
+        let search = || {
+            registry.remove_unused(&[needed]).expect("searched");
+            digests.map(|digest| registry.path(digest).exists())
+        };
+        assert_eq!(search(), [true; 4]);
+        registry.store(uploaded_again, files[2]).expect("stored");
+        assert_eq!(search(), [true, true, true, false]);
+        assert_eq!(search(), [true, true, false, false]);
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod document_abi;
 mod engine;
 mod epochs;
 mod failure;
+mod host_imports;
 mod host_memory;
 mod inline;
 mod limits;
@@ -47,9 +48,12 @@ pub(crate) use failure::PANIC_PREFIX;
 pub use failure::{CallError, InvalidModule, MAX_REASON_CHARS};
 pub use inline::{INLINE_STACK_BYTES, allow_inline_calls};
 pub use limits::{MAX_WORKERS, SMALL_INPUT_BYTES, SandboxLimits, ScaledLimits};
-pub use module::{ConfiguredModule, LoadedModule, MAX_MODULE_BYTES};
+pub use module::{
+    ConfiguredModule, LARGE_MODULE_FORMAT_VERSION, LEGACY_MAX_MODULE_BYTES, LoadedModule,
+    MAX_MODULE_BYTES,
+};
 pub use request::run_blocking;
 pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};
 pub use simulated::{WorkerStep, simulate_workers};
-pub use wasi::{LinkedModule, link_wasi};
+pub use wasi::{LinkedModule, Variation, link_wasi};
 pub use workers::WorkerPool;

@@ -94,8 +94,8 @@ impl ModuleRegistry for FakeModules {
         })
     }
 
-    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError> {
-        self.inspect(bytes, check).map(drop)
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<Vec<String>, ModuleError> {
+        self.inspect(bytes, check).map(|upload| upload.notes)
     }
 
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
@@ -103,7 +103,14 @@ impl ModuleRegistry for FakeModules {
     }
 
     fn stats(&self, _: Digest, _: &dyn Fn(&str) -> bool) -> ModuleStats {
-        ModuleStats { calls: 9, failures: 3, rejections: 2, validator_rejections: 0, fuel: 0 }
+        ModuleStats {
+            audits: 0,
+            calls: 9,
+            failures: 3,
+            rejections: 2,
+            validator_rejections: 0,
+            fuel: 0,
+        }
     }
 
     fn log_entries(&self, digest: Digest) -> Vec<LogEntry> {

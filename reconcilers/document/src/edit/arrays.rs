@@ -80,7 +80,7 @@ impl<'a> Names<'a> {
     /// Makes the new element at `index` a copy of what other attempts of this request insert for it.
     fn join_attempts(&mut self, index: usize, position: &Position, salt: u32) {
         let family = Family::of_attempt(position.origin(), salt);
-        // Only the request's first insertion into an array can be told from the others.
+        // Only the request's first insertion into an array can be distinguished from the others.
         if let Some(family) = family.filter(|family| self.in_use.insert(*family)) {
             self.inherited.insert(index, family);
         }

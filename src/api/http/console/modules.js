@@ -41,6 +41,31 @@ export function failureCount({ failures, refusals = 0 }) {
   return failures - refusals;
 }
 
+/** @param {import('./types.js').Violation} violation */
+function renderViolation(violation) {
+  const badge = violation.active
+    ? statusBadge('bad', `Not ${violation.law}: merged values may be wrong`)
+    : statusBadge('warn', `Not ${violation.law}, but no longer in use for this table`);
+  return h(
+    'div',
+    {},
+    h('div', { class: 'lead' }, badge),
+    definitionList([
+      ['Version', digest(violation.digest)],
+      ['Table', renderText(violation.table)],
+      ['Item', violation.item && renderText(violation.item)],
+      ['Found', renderTime(violation.at)],
+      ['Merges', formatNumber(violation.count)],
+      [
+        'Remedy',
+        violation.active &&
+          'Roll back, or push a fixed version. Then check the items that had conflicts.',
+      ],
+    ]),
+    violation.text && h('pre', {}, violation.text),
+  );
+}
+
 /** @param {Health} health */
 function renderHealth(health) {
   const failures = failureCount(health);
@@ -143,6 +168,7 @@ function versionsTable(module) {
 export function showModule({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
   const overview = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  const violations = h('div');
   const health = h('div');
   const versions = h('div');
   const logs = h('div');
@@ -153,7 +179,7 @@ export function showModule({ main, path, signal }) {
     h('a', { href: routeUrl(['modules']) }, 'Modules'),
     ' /',
   );
-  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, health, versions, logs);
+  replace(main, breadcrumbs, heading(renderText(name)), problem, overview, violations, health, versions, logs);
   let renderedFingerprint = '';
   void poll(signal, POLL_MS, async () => {
     try {
@@ -191,6 +217,11 @@ export function showModule({ main, path, signal }) {
               'Start a dry run',
             ),
           ),
+      );
+      const found = module.violations ?? [];
+      replaceIfChanged(
+        violations,
+        found.length > 0 ? section('Law violations', ...found.map(renderViolation)) : h('div'),
       );
       if (module.health)
         replaceIfChanged(health, section('Health on this node', renderHealth(module.health)));

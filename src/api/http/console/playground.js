@@ -28,7 +28,7 @@ import {
 /** @typedef {import('./ui.js').View} View */
 
 /** The maximum module size that a node accepts. */
-const MAX_MODULE_BYTES = 8 << 20;
+const MAX_MODULE_BYTES = 32 << 20;
 /** The default number of items in a dry run, small enough to finish within seconds. */
 const DEFAULT_ITEM_LIMIT = 1000;
 const MAX_ITEM_LIMIT = 100_000;
@@ -149,18 +149,24 @@ function openUploadDialog(file, tables, selectedTable, container) {
   });
 }
 
+/** @param {Module} module */
+function healthBadge({ health, violations }) {
+  const violation = violations?.find(({ active }) => active);
+  if (violation) return statusBadge('bad', `not ${violation.law}`);
+  if (health?.quarantined_since) return statusBadge('bad', 'quarantined');
+  if (health?.regressed_items)
+    return statusBadge('bad', `rejects ${pluralize(health.regressed_items, 'item')}`);
+  const failures = health ? failureCount(health) : 0;
+  if (failures > 0) return statusBadge('warn', pluralize(failures, 'failure'));
+  return statusBadge('good', 'healthy');
+}
+
 /** @param {Module[]} modules */
 function modulesTable(modules) {
   const rows = modules.map((module) => [
     h('a', { href: moduleUrl(module.name) }, renderText(module.name)),
     module.tables.join(', ') || '–',
-    module.health?.quarantined_since
-      ? statusBadge('bad', 'quarantined')
-      : module.health?.regressed_items
-        ? statusBadge('bad', `rejects ${pluralize(module.health.regressed_items, 'item')}`)
-        : module.health && failureCount(module.health) > 0
-          ? statusBadge('warn', pluralize(failureCount(module.health), 'failure'))
-          : statusBadge('good', 'healthy'),
+    healthBadge(module),
     renderLawStatus(module.laws),
     formatNumber(module.versions.length),
   ]);

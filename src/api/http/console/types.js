@@ -115,7 +115,13 @@
  *   uploaded_at?: string | null, uploaded_on?: string | null, strict_only?: boolean,
  * }} ModuleVersion
  *
+ * @typedef {{
+ *   at: string, digest: string, table: string, law: string, count: number, active: boolean,
+ *   item?: string, text?: string,
+ * }} Violation
+ *
  * @typedef {ModuleVersion & {
+ *   violations?: Violation[],
  *   name: string, tables: string[], versions: ModuleVersion[], previous: string | null,
  *   history: { at: string, deed: string, digest: string, node: string }[],
  *   migrations?: { table: string, state: string, items: number | null, failed: number | null }[],

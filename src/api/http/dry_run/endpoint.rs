@@ -25,6 +25,7 @@ impl Endpoint {
     "description": [
       "Merges the table's stored sibling sets with the candidate and with the current module,",
       "and reports what clients would get of each. For data types every stored state is tested.",
+      "The candidate's laws are checked on each sibling set.",
       "Name the candidate, or send it as the body, which is not stored. A node executes",
       "one dry run at a time."
     ],
@@ -41,6 +42,11 @@ impl Endpoint {
         "name": "examples", "in": "query",
         "description": "Maximum number of examples of each kind, if the body is a module.",
         "schema": {"type": "integer", "minimum": 1, "maximum": 1000, "default": 10}
+      },
+      {
+        "name": "options", "in": "query",
+        "description": "The candidate's `reconciler_options` as JSON, or `null`. By default, the table's.",
+        "schema": {"type": "string"}
       }
     ],
     "requestBody": {

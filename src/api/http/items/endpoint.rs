@@ -144,7 +144,7 @@ impl Endpoint {
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`method_not_allowed`: the table does not hold JSON documents",
-      "409": "`operation_refused`, `version_too_old`, `read_only`, `stored_before`, `outcome_forgotten`",
+      "409": "`operation_refused`, `version_too_old`, `read_only`, `outcome_forgotten`",
       "412": "Unmet", "413": "`too_large`", "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`, `value_refused`", "429": "Throttled",
       "500": "`reconcile_failed`", "503": "Unavailable", "504": "MaybeStored",

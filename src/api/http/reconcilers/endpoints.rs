@@ -74,6 +74,11 @@ impl Endpoint {
           "one."
         ],
         "schema": {"type": "string"}
+      },
+      {
+        "name": "siblings", "in": "query",
+        "description": "Include the counterexample of each violation.",
+        "schema": {"type": "boolean", "default": false}
       }
     ]
   },
@@ -157,6 +162,14 @@ impl Endpoint {
         "laws": {"$ref": "Laws"}, "folds": {"type": "integer"}, "failures": {"type": "integer"},
         "versions": {"type": "array", "items": {"$ref": "Module"}},
         "tables": {"type": "array", "items": {"type": "string"}}, "health": {"$ref": "Health"},
+        "violations": {
+          "type": "array", "items": {"$ref": "Violation"},
+          "description": "What the reachable nodes have found in real merges, newest first. Only in a GET."
+        },
+        "unreachable_nodes": {
+          "type": "array", "items": {"type": "string"},
+          "description": "The nodes whose violations are unknown. Only in a GET of one module."
+        },
         "migrations": {
           "type": "array",
           "description": "The latest background migration of each strict table. Only in a GET.",
@@ -186,6 +199,29 @@ impl Endpoint {
         }
       }
     },
+    "Violation": {
+      "type": "object",
+      "description": "A conflict whose result depends on the order, grouping or repetition of its siblings.",
+      "properties": {
+        "at": {"type": "string", "format": "date-time"}, "node": {"type": "string"},
+        "digest": {"$ref": "Digest"}, "table": {"type": "string"}, "law": {"type": "string"},
+        "count": {"type": "integer", "description": "The number of audited merges that violated a law."},
+        "active": {"type": "boolean", "description": "Whether the table still has this version and its options."},
+        "item": {"type": "string", "description": "The path of the item, if the caller may read it."},
+        "text": {"type": "string", "description": "The differing results, if the caller may read the item."},
+        "counterexample": {
+          "type": "object",
+          "description": "With `siblings=true`, if the caller may read the item, and it has at most 1 MiB.",
+          "properties": {
+            "key": {"type": "string", "description": "In base64."},
+            "sort_key": {"type": ["string", "null"], "description": "In base64."},
+            "options": {"type": ["object", "null"]},
+            "siblings": {"type": "array", "items": {"type": "object"}}
+          }
+        }
+      },
+      "required": ["at", "node", "digest", "table", "law", "count", "active"]
+    },
     "Module": {
       "type": "object",
       "properties": {
@@ -211,6 +247,7 @@ impl Endpoint {
       "properties": {
         "folds": {"type": "integer"}, "failures": {"type": "integer"},
         "fuel": {"type": "integer"},
+        "audits": {"type": "integer", "description": "Merges that were repeated to check the laws."},
         "validator_rejections": {
           "type": "integer",
           "description": "Writes and deletes that it rejected as a validator. Not in `failures`."

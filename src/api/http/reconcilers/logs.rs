@@ -112,7 +112,7 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 
-fn may_read(caller: &Caller<'_>, table: &str, key: &ItemKey) -> bool {
+pub(super) fn may_read(caller: &Caller<'_>, table: &str, key: &ItemKey) -> bool {
     caller.is_allowed(Action::Read, Scope::Items(table, &key.partition_key()))
 }
 

@@ -397,8 +397,9 @@ async fn invalid_modules_are_rejected_with_reason() {
     assert_eq!(reply.json()["counterexample"]["law"], "order-free");
     let reply = server.put(&format!("{path}?accept=anything"), &[], "\0asm").await;
     reply.assert_problem(400, "bad_request");
-    let reply = server.put(path, &[], vec![0; (8 << 20) + 1]).await;
+    let reply = server.put(path, &[], vec![0; (32 << 20) + 1]).await;
     reply.assert_problem(413, "too_large");
+    assert!(reply.json()["detail"].to_string().contains("import fewer libraries"));
     server.get(path).await.assert_problem(404, "no_such_reconciler");
 
     let reply = server.put(&format!("{path}?accept=unlawful"), &[], "\0asm unlawful").await;

@@ -14,6 +14,8 @@ use super::vendored::VendoredFile;
 pub const SDK: &[VendoredFile] = &[
     ("abi_wasip1.go", include_str!("sdk/abi_wasip1.go")),
     ("kinfold.go", include_str!("sdk/kinfold.go")),
+    ("options/abi_wasip1.go", include_str!("sdk/options/abi_wasip1.go")),
+    ("options/options.go", include_str!("sdk/options/options.go")),
 ];
 /// The file that the author edits.
 pub const SOURCE_PATH: &str = "merge.go";

@@ -50,6 +50,26 @@ impl<'de> Deserialize<'de> for ModuleOptions {
     }
 }
 
+/// Serializes optional options as JSON text, for the wire format, which cannot encode arbitrary JSON.
+pub mod options_as_text {
+    use super::{Deserialize, Deserializer, ModuleOptions, Serializer, de};
+
+    /// Writes the JSON, or `null`.
+    pub fn serialize<S: Serializer>(
+        options: &Option<ModuleOptions>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(options.as_ref().map_or("null", |options| &options.0))
+    }
+
+    /// Reads and validates the JSON.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<ModuleOptions>, D::Error> {
+        serde_json::from_str(&String::deserialize(deserializer)?).map_err(de::Error::custom)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

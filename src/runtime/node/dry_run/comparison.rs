@@ -19,6 +19,7 @@ use kinfold_protocol::machine::{merged_content_type, module_siblings};
 use kinfold_protocol::message::Response;
 use kinfold_protocol::render_with_module;
 use kinfold_reconcile::dry_run::DryRunSandbox;
+use kinfold_reconcile::laws::{StoredItem, Violation};
 
 use super::operations::{OperationComparator, OperationTrace};
 
@@ -258,6 +259,8 @@ pub struct DryRunResults {
     pub examples: Vec<DryRunExample>,
     /// The debug output that the candidate module printed, by item.
     pub module_output: Vec<(ItemKey, String)>,
+    /// The warnings of the candidate's law check.
+    pub law_notes: Vec<String>,
 }
 
 /// Runs a table's current module and a candidate module on the same items.
@@ -415,6 +418,18 @@ impl ModuleComparator {
         };
         candidate.definition.is_strict()
             && !self.current_table.operation_fallbacks.iter().all(is_retained)
+    }
+
+    /// Checks the candidate's laws on an item's conflict. Blocks the calling thread.
+    pub fn find_violation(&self, key: &ItemKey, set: &SiblingSet) -> Option<Violation> {
+        let table = &self.candidate_table;
+        let item = StoredItem {
+            table: table.name.clone(),
+            options: table.definition.reconciler_options.clone(),
+            key: key.clone(),
+            siblings: module_siblings(set),
+        };
+        self.sandbox.find_violation(table.module.as_ref()?.digest, &item)
     }
 
     /// Runs the current and the candidate module on one item, and records how their results

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::module_logs::LogEntry;
+use kinfold_protocol::module_violations::ModuleViolation;
 use kinfold_reconcile::dry_run::DryRunSandbox;
 
 use crate::{ModuleStats, UploadCheck, ValidatedUpload};
@@ -36,7 +37,8 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     /// commutative, associative and idempotent, unless `check` accepts that.
     fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError>;
     /// Like [`Self::inspect`], for a module that has passed it, and only for the items in `check`.
-    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<(), ModuleError>;
+    /// Returns the warnings.
+    fn inspect_use(&self, bytes: &Bytes, check: &UploadCheck) -> Result<Vec<String>, ModuleError>;
     /// Creates a WebAssembly sandbox for dry runs, isolated from the sandboxes that serve requests.
     fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError>;
     /// Returns a module's execution statistics for the selected tables.
@@ -45,4 +47,8 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     fn all_stats(&self) -> BTreeMap<Digest, ModuleStats>;
     /// Returns a module's recent log entries on this node. Does no I/O.
     fn log_entries(&self, digest: Digest) -> Vec<LogEntry>;
+    /// Returns the law violations that this node's audit has found. Does no I/O.
+    fn violations(&self) -> Vec<ModuleViolation> {
+        Vec::new()
+    }
 }

@@ -1,9 +1,9 @@
 //! The law check that a node runs before a module serves a table: first on the module's own samples,
-//! and then with the names, keys, options and values of its tables.
+//! and then with the names, keys, options, values and conflicts of its tables.
 //!
 //! Guarantees: a check that has ended by itself is not repeated for the same inputs while it is cached.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
@@ -12,9 +12,10 @@ use kinfold_base::simulated;
 use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleKind, ModuleOptions};
 use serde_json::{Value, json};
 
+use super::stored::{self, Rejections, StoredItem};
 use super::{
     Counterexample, DEFAULT_CASES, Item, Report, Samples, SandboxedModule, Settings, Verdict,
-    check_default,
+    check_default, environment,
 };
 use crate::cancellation;
 use crate::wasm::{LoadedModule, Sandbox};
@@ -39,14 +40,44 @@ pub struct ItemSamples {
     pub values: Vec<Vec<u8>>,
 }
 
+/// What the law check gets from the tables that use a module.
+#[derive(Clone, Debug, Default)]
+pub struct TableSamples {
+    /// The items from which cases are generated.
+    pub items: Vec<ItemSamples>,
+    /// The items that are checked as they are.
+    pub stored: Vec<StoredItem>,
+}
+
 /// A counterexample, and the item that it was found with, unless that was a generic one.
 #[derive(Clone, Debug)]
 pub struct Violation {
     counterexample: Box<Counterexample>,
     item: Option<Item>,
+    /// Whether the inputs are stored values, and not generated from them.
+    is_stored: bool,
 }
 
 impl Violation {
+    /// Creates the violation of a module on the stored values of `item`.
+    pub(crate) fn of_stored_item(counterexample: Box<Counterexample>, item: Item) -> Self {
+        Violation { counterexample, item: Some(item), is_stored: true }
+    }
+
+    /// Marks the inputs as a combination that no client may be able to write.
+    pub(super) fn into_mutated(mut self) -> Self {
+        (self.counterexample.is_mutated, self.is_stored) = (true, false);
+        self
+    }
+
+    /// Returns the violation as the catalog stores it. See [`Self::describe`] for `may_quote`.
+    pub fn to_result(&self, may_quote: bool) -> LawCheckResult {
+        LawCheckResult::Unlawful {
+            law: self.counterexample.law.name().into(),
+            counterexample: self.describe(may_quote).0.into(),
+        }
+    }
+
     /// Returns the description and the counterexample as JSON. Without `may_quote`, they have nothing
     /// that is derived from a table's items.
     pub fn describe(&self, may_quote: bool) -> (String, Value) {
@@ -62,9 +93,14 @@ impl Violation {
             return (text, json!({"law": law}));
         }
         json["replay"] = "kinfold reconciler push FILE".into();
+        let inputs = if self.is_stored {
+            "that item's stored values"
+        } else {
+            "inputs derived from its values or schema if it has any"
+        };
         let text = format!(
             "{}\n  the module was called for the key {:?} of the table {table}, with that table's \
-             options, and with inputs derived from its values or schema if it has any",
+             options, and with {inputs}",
             self.counterexample.report_case(),
             String::from_utf8_lossy(partition_key),
         );
@@ -81,17 +117,21 @@ pub struct Findings {
     /// Whether a limit ended the check before it had run its usual number of cases.
     pub is_cut_short: bool,
     /// Why the module is unchecked, and warnings. They quote only the module's own samples.
-    pub notes: Vec<String>,
+    notes: Vec<String>,
+    rejections: Option<Rejections>,
 }
 
 impl Findings {
+    /// Returns why the module is unchecked, and warnings. See [`Violation::describe`] for `may_quote`.
+    pub fn notes(&self, may_quote: bool) -> Vec<String> {
+        let rejections = self.rejections.iter().map(|rejections| rejections.describe(may_quote));
+        self.notes.iter().cloned().chain(rejections).collect()
+    }
+
     /// Returns the result as the catalog stores it. See [`Violation::describe`] for `may_quote`.
     pub fn to_result(&self, may_quote: bool) -> LawCheckResult {
         match (&self.violation, self.cases) {
-            (Some(violation), _) => LawCheckResult::Unlawful {
-                law: violation.counterexample.law.name().into(),
-                counterexample: violation.describe(may_quote).0.into(),
-            },
+            (Some(violation), _) => violation.to_result(may_quote),
             (None, 0) => LawCheckResult::Unchecked,
             (None, cases) => LawCheckResult::NoCounterexample { cases },
         }
@@ -102,7 +142,7 @@ impl Findings {
             Verdict::NoCounterexample { cases } => self.cases += cases,
             Verdict::Unchecked { .. } => {}
             Verdict::Violated(counterexample) => {
-                self.violation = Some(Violation { counterexample, item });
+                self.violation = Some(Violation { counterexample, item, is_stored: false });
             }
         }
     }
@@ -140,11 +180,11 @@ fn node_settings(seed: u64, cases: u64) -> Settings {
     Settings::new(seed, if simulated::is_active() { SIMULATED_CASES } else { cases })
 }
 
-/// Checks a new module on its own samples, and then for `items`. Blocks for seconds.
+/// Checks a new module on its own samples, and then for `tables`. Blocks for seconds.
 pub fn check_upload(
     sandbox: &Sandbox,
     module: &LoadedModule,
-    items: &[ItemSamples],
+    tables: &TableSamples,
     seed: u64,
 ) -> Findings {
     let report = sandbox.law_reports.get_or_run(module.digest(), (), || {
@@ -155,7 +195,7 @@ pub fn check_upload(
     let mut findings =
         Findings { is_cut_short: report.is_cut_short, notes: report.notes, ..Findings::default() };
     findings.add(report.verdict.clone(), None);
-    add_items(&mut findings, sandbox, module, items, seed);
+    add_tables(&mut findings, sandbox, module, tables, seed);
     if let Verdict::Unchecked { reason } = report.verdict
         && findings.to_result(false) == LawCheckResult::Unchecked
     {
@@ -164,16 +204,45 @@ pub fn check_upload(
     findings
 }
 
-/// Checks an uploaded module for `items` only. Blocks for seconds.
+/// Checks an uploaded module for `tables` only. Blocks for seconds.
 pub fn check_items(
     sandbox: &Sandbox,
     module: &LoadedModule,
-    items: &[ItemSamples],
+    tables: &TableSamples,
     seed: u64,
 ) -> Findings {
     let mut findings = Findings::default();
-    add_items(&mut findings, sandbox, module, items, seed);
+    add_tables(&mut findings, sandbox, module, tables, seed);
     findings
+}
+
+fn add_tables(
+    findings: &mut Findings,
+    sandbox: &Sandbox,
+    module: &LoadedModule,
+    tables: &TableSamples,
+    seed: u64,
+) {
+    let merges = !matches!(module.kind(), ModuleKind::Validator | ModuleKind::StrictType);
+    // A real conflict makes the best counterexample, so it comes first.
+    if merges && findings.violation.is_none() {
+        let mut items = stored::new_fields_first(&tables.stored);
+        let mut accepts_options = BTreeMap::new();
+        items.retain(|item| {
+            let is_accepted = || is_accepted(sandbox, module, item.options.as_ref());
+            *accepts_options.entry(&item.table).or_insert_with(is_accepted)
+        });
+        findings.violation = stored::find_violation(sandbox, module, &items);
+        if findings.violation.is_none() && module.kind() == ModuleKind::Reconciler {
+            findings.rejections = Rejections::find(sandbox, module, &items);
+        }
+    }
+    add_items(findings, sandbox, module, &tables.items, seed);
+}
+
+/// Returns whether the module accepts a table's options. If not, that is reported as such.
+fn is_accepted(sandbox: &Sandbox, module: &LoadedModule, options: Option<&ModuleOptions>) -> bool {
+    options.is_none_or(|options| sandbox.check_options(module, options).is_ok())
 }
 
 fn add_items(
@@ -187,9 +256,8 @@ fn add_items(
         if findings.violation.is_some() || module.kind() == ModuleKind::Validator {
             return;
         }
-        // Options that the module rejects are reported as such.
         let options = samples.options.as_ref();
-        if options.is_some_and(|options| sandbox.check_options(module, options).is_err()) {
+        if !is_accepted(sandbox, module, options) {
             continue;
         }
         let item = Item {
@@ -211,8 +279,16 @@ fn add_items(
             };
             let samples = Samples::from_stored_values(&subject, values).unwrap_or_default();
             let settings = node_settings(seed, ITEM_CASES / divisor);
-            kinfold_laws::check(&subject, &samples, settings, &mut |_| ControlFlow::Continue(()))
+            let mut on_progress = |_| ControlFlow::Continue(());
+            let report = kinfold_laws::check(&subject, &samples, settings, &mut on_progress);
+            // The other notes could quote stored values.
+            Report { notes: environment::warnings(&subject, &samples, seed), ..report }
         });
+        for note in report.notes {
+            if !findings.notes.contains(&note) {
+                findings.notes.push(note);
+            }
+        }
         findings.is_cut_short |= cancellation::is_cancelled();
         findings.add(report.verdict, Some(item));
     }

@@ -2,6 +2,7 @@
 //! ones.
 
 mod mistakes;
+mod real_data;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -124,7 +125,8 @@ fn check_uses_real_items_and_is_not_repeated() {
             values: Vec::new(),
         };
         let fuel_before = thread_fuel_consumed();
-        let findings = check_items(&sandbox, &loaded_module, &[item], seed);
+        let tables = TableSamples { items: vec![item], stored: Vec::new() };
+        let findings = check_items(&sandbox, &loaded_module, &tables, seed);
         (findings.violation, thread_fuel_consumed() - fuel_before)
     };
     assert!(matches!(check("stats", "peak:1", 1), (None, 1..)));

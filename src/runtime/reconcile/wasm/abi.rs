@@ -53,6 +53,8 @@ pub const LIMITS_INTERFACE: &str = "kinfold:reconciler/limits@1.0.0";
 pub const DOCUMENT_INTERFACE: &str = "kinfold:reconciler/document@1.0.0";
 /// The optional WIT interface for writes to a document that have details.
 pub const DOCUMENT_DETAILS_INTERFACE: &str = "kinfold:reconciler/document-details@1.0.0";
+/// The optional interface that disables a document type's rule.
+pub const RULE_INTERFACE: &str = "kinfold:reconciler/rule@1.0.0";
 
 /// The unique id of a write: an actor and its sequence number.
 #[derive(ComponentType, Lower, Clone, Copy)]

@@ -8,14 +8,15 @@ use wasmtime::{
 
 use super::limits::{MAX_WORKERS, SandboxLimits};
 use super::scheduler::MAX_SLOW_CALLS;
+use super::wasi::Variation;
 
 /// Maximum number of concurrent module calls outside the worker pool, such as merge property tests
 /// and dry runs. Further calls fail with [`CallError::Busy`](super::CallError::Busy).
 const MAX_NON_WORKER_CALLS: usize = 16;
 /// Maximum number of core WebAssembly instances per component. A wrapped core module needs up to
 /// three. A component that embeds an interpreter needs one per stubbed import interface (for
-/// example, 13 for QuickJS).
-pub(super) const MAX_CORE_INSTANCES: u32 = 16;
+/// example, 13 for QuickJS), or one per shared library (17 for Python).
+pub(super) const MAX_CORE_INSTANCES: u32 = 32;
 /// Maximum number of linear memories per component. An embedded interpreter needs extra empty
 /// memories for its import stubs (for example, QuickJS has 3 in total). All memories of a call
 /// share one size limit.
@@ -117,7 +118,7 @@ fn pool_config(limits: &SandboxLimits) -> PoolingAllocationConfig {
         .max_tables_per_component(MAX_TABLES)
         .max_memories_per_module(1)
         .max_tables_per_module(MAX_TABLES)
-        .table_elements(MAX_TABLE_ELEMENTS)
+        .table_elements(Variation::MAX_TABLE_SIZE)
         .table_keep_resident(RESIDENT_TABLE_BYTES)
         .max_memory_size(limits.for_call(usize::MAX, 0).memory_bytes);
     // Finding the dirty pages needs Linux 6.7. Without it, wasmtime would reset the start of the

@@ -14,8 +14,16 @@ pub const MAX_REASON_CHARS: usize = 300;
 /// The reason that a binary cannot be loaded as a reconciler module.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidModule {
-    #[error("the module has {size} bytes, more than the {limit} allowed")]
+    #[error(
+        "the module has {size} bytes, more than the {limit} allowed; strip its debug information, or \
+         import fewer libraries"
+    )]
     TooLarge { size: u64, limit: u64 },
+    #[error(
+        "compiling the module needs about {needed_mib} MiB, more than half of this node's memory; \
+         import fewer libraries, or give the nodes more memory"
+    )]
+    TooLargeToCompile { needed_mib: usize },
     #[error("this is neither a WebAssembly component nor a core module")]
     NotWasm,
     #[error("the core module cannot be converted to a component: {0}")]
@@ -26,14 +34,27 @@ pub enum InvalidModule {
     NotCompilable(String),
     #[error("the module imports {0}; a module may import only WASI, which is linked to stubs")]
     ForbiddenImport(String),
+    #[error("the module imports {import}, which no node provides; {remedy}")]
+    HostImport { import: String, remedy: &'static str },
     #[error("the module does not export {0}")]
     MissingExport(&'static str),
     #[error("the export {export} does not match wit/reconciler.wit: {reason}")]
     MistypedExport { export: String, reason: String },
-    #[error("the module cannot describe itself: {0}")]
+    #[error("the module cannot describe itself: {0}{remedy}", remedy = start_remedy(.0))]
     DescribeFailed(CallError),
     #[error("{limit} modules are loaded already, the limit per node; delete some reconcilers")]
     TooManyModules { limit: usize },
+}
+
+/// Returns what to do about a module that fails before it has seen a value.
+fn start_remedy(error: &CallError) -> &'static str {
+    match error {
+        CallError::OutOfMemory { .. } => {
+            "; its initial memory includes its stack, so link it with a smaller one (Zig: `--stack \
+             65536`; clang: `-Wl,-z,stack-size=65536`), or declare more with the WIT interface `limits`"
+        }
+        _ => "",
+    }
 }
 
 /// The reason that a module call failed.
@@ -69,6 +90,12 @@ pub enum CallError {
 pub(crate) const PANIC_PREFIX: &str = "panicked at";
 
 impl CallError {
+    /// Returns whether the module trapped or exceeded a limit that is the same on every node.
+    pub(super) fn is_crash(&self) -> bool {
+        use CallError::{OutOfFuel, OutOfMemory, OutOfStack, Trapped};
+        matches!(self, Trapped(_) | OutOfFuel { .. } | OutOfMemory { .. } | OutOfStack)
+    }
+
     /// Replaces a trap's description with the module's panic message, if `output` contains one.
     pub(super) fn with_panic_message(self, output: &[u8]) -> Self {
         let output = String::from_utf8_lossy(output);

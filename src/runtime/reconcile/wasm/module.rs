@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kinfold_cluster::catalog::{Digest, ModuleInterfaces, ModuleKind, ModuleOptions};
+use wasmparser::{Parser, Payload};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
 use wasmtime::component::{
     Component, ComponentExportIndex, ComponentNamedList, InstancePre, Lift, Linker, Lower,
@@ -20,14 +21,26 @@ use wit_component::ComponentEncoder;
 use super::abi::{self, ModuleDescription};
 use super::document_abi;
 use super::failure::{InvalidModule, to_single_line};
+use super::host_imports::reject_host_imports;
+use super::host_memory::host_memory_bytes;
 use super::sandbox::InstanceState;
+use super::wasi::Variation;
 use super::wit_metadata;
 use crate::ModuleStats;
 use crate::module_log::ModuleLog;
 
-/// Maximum module size. Each module is sent to every node and held in memory during the transfer.
-/// The built-ins are on the order of 100 kB.
-pub const MAX_MODULE_BYTES: u64 = 16 << 20;
+/// Maximum module size, which fits an interpreter such as Python. Each module is sent to every node in
+/// one message.
+pub const MAX_MODULE_BYTES: u64 = 32 << 20;
+/// The same for nodes before [`LARGE_MODULE_FORMAT_VERSION`].
+pub const LEGACY_MAX_MODULE_BYTES: u64 = 16 << 20;
+/// The first format version whose nodes accept [`MAX_MODULE_BYTES`].
+pub const LARGE_MODULE_FORMAT_VERSION: u32 = 10;
+
+/// The memory that the compiler needs for each byte of WebAssembly code. Go takes 30, and Python 53.
+const COMPILATION_BYTES_PER_CODE_BYTE: usize = 60;
+/// Compilations that need more memory than this run one at a time. No built-in module does.
+const LARGE_COMPILATION_BYTES: usize = 100 << 20;
 
 /// The number of tables that have their own statistics per module, equal to the catalog's limit on
 /// tables. Further names, which need dropped tables, share one entry.
@@ -62,6 +75,20 @@ pub struct LoadedModule {
 pub struct ConfiguredModule<'a> {
     module: &'a LoadedModule,
     pub(super) options: Option<&'a ModuleOptions>,
+    pub(super) variation: Option<Variation>,
+    pub(super) is_rule_disabled: bool,
+}
+
+impl ConfiguredModule<'_> {
+    /// Returns the module with other results of its WASI stubs.
+    pub(crate) fn with_variation(self, variation: Variation) -> Self {
+        ConfiguredModule { variation: Some(variation), ..self }
+    }
+
+    /// Returns a document type without its rule, if it has one that can be disabled.
+    pub(super) fn without_rule(self) -> Option<Self> {
+        self.exports.disable_rule.map(|_| ConfiguredModule { is_rule_disabled: true, ..self })
+    }
 }
 
 impl Deref for ConfiguredModule<'_> {
@@ -97,6 +124,7 @@ pub(super) struct ModuleExports {
     pub check_options: Option<ComponentExportIndex>,
     pub set_options: Option<ComponentExportIndex>,
     pub memory_bytes: Option<ComponentExportIndex>,
+    pub disable_rule: Option<ComponentExportIndex>,
     pub data_type: Option<DataTypeExports>,
 }
 
@@ -149,7 +177,7 @@ pub(super) struct ModuleCallCounters {
 impl LoadedModule {
     /// Returns the module as a table with these options calls it.
     pub fn with_options<'a>(&'a self, options: Option<&'a ModuleOptions>) -> ConfiguredModule<'a> {
-        ConfiguredModule { module: self, options }
+        ConfiguredModule { module: self, options, variation: None, is_rule_disabled: false }
     }
 
     /// Returns the SHA-256 digest of the uploaded binary.
@@ -224,7 +252,7 @@ impl LoadedModule {
     }
 
     /// Adds a request to the statistics.
-    pub(super) fn count(&self, table: &Arc<str>, request: ModuleStats) {
+    pub(crate) fn count(&self, table: &Arc<str>, request: ModuleStats) {
         let mut by_table = self.counters.by_table.lock().unwrap_or_else(PoisonError::into_inner);
         let has_entry = by_table.len() < MAX_COUNTED_TABLES || by_table.contains_key(table);
         let stats = by_table.entry(if has_entry { table.clone() } else { "".into() }).or_default();
@@ -243,6 +271,7 @@ pub(super) fn encode_component(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>,
     if !bytes.starts_with(CORE_PREAMBLE) {
         return Err(InvalidModule::NotWasm);
     }
+    reject_host_imports(bytes)?;
     // Validate the core module first, because the component encoder assumes valid input.
     Module::validate(engine, bytes)
         .map_err(|error| InvalidModule::NotCompilable(to_single_line(&format!("{error:#}"))))?;
@@ -254,8 +283,25 @@ pub(super) fn encode_component(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>,
         .map_err(|error| InvalidModule::NotEncodable(to_single_line(&format!("{error:#}"))))
 }
 
-/// Compiles a component.
+/// Estimates the memory for compiling a component. Data, such as an interpreter's heap, needs little.
+fn compilation_bytes(component: &[u8]) -> usize {
+    let payloads = Parser::new(0).parse_all(component).map_while(Result::ok);
+    let code_sizes = payloads.filter_map(|payload| match payload {
+        Payload::CodeSectionStart { size, .. } => Some(size as usize),
+        _ => None,
+    });
+    code_sizes.sum::<usize>() * COMPILATION_BYTES_PER_CODE_BYTE + 4 * component.len()
+}
+
+/// Compiles a component, unless that could exhaust the node's memory.
 pub(super) fn compile(engine: &Engine, component: &[u8]) -> Result<Component, InvalidModule> {
+    static LARGE_COMPILATION: Mutex<()> = Mutex::new(());
+    let needed_bytes = compilation_bytes(component);
+    let is_large = needed_bytes > LARGE_COMPILATION_BYTES;
+    if is_large && needed_bytes > host_memory_bytes() / 2 {
+        return Err(InvalidModule::TooLargeToCompile { needed_mib: needed_bytes >> 20 });
+    }
+    let _guard = is_large.then(|| LARGE_COMPILATION.lock());
     Component::from_binary(engine, component)
         .map_err(|error| InvalidModule::NotCompilable(to_single_line(&format!("{error:#}"))))
 }
@@ -306,6 +352,7 @@ pub(super) fn link(
             .optional_func::<abi::CheckParams, ()>(abi::OPTIONS_INTERFACE, "set")?,
         memory_bytes: interface
             .optional_func::<(), (u64,)>(abi::LIMITS_INTERFACE, "memory-bytes")?,
+        disable_rule: interface.optional_func::<(), ()>(abi::RULE_INTERFACE, "disable")?,
         data_type: None,
     };
     let interface = ExportedInterface { name: abi::DATA_TYPE_INTERFACE, ..interface };

@@ -21,13 +21,33 @@ use crate::{ModuleStats, extra_validation};
 /// Executes a request on the current thread and updates the module's statistics. Can be called
 /// without a worker pool.
 pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleResponse {
+    run_with_rule_failure(sandbox, request).0
+}
+
+/// Like [`run_blocking`], but also returns why a document type's rule has failed, if the request has
+/// succeeded only without it.
+pub(super) fn run_with_rule_failure(
+    sandbox: &Sandbox,
+    request: &ModuleRequest,
+) -> (ModuleResponse, Option<CallError>) {
     let Some(module) = sandbox.get_module(request.digest) else {
-        return ModuleResponse::Missing;
+        return (ModuleResponse::Missing, None);
     };
     let module = module.with_options(request.options.as_ref());
     let is_validation = matches!(request.task, ModuleTask::Validate(_));
     let fuel_before = thread_fuel_consumed();
-    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, module, request)));
+    let execute =
+        |module| catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, module, request)));
+    let (mut result, mut rule_failure) = (execute(module), None);
+    // A rule only chooses among conflicting values, so a document is usable without it.
+    if let Ok(Err(failure)) = &result
+        && failure.is_crash()
+        && let Some(module) = module.without_rule()
+    {
+        let failure = failure.clone();
+        result = execute(module);
+        rule_failure = matches!(result, Ok(Ok(_))).then_some(failure);
+    }
     let reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(CallError::Busy)) => ModuleResponse::Overloaded,
@@ -63,7 +83,7 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
     let mut stats = ModuleStats { fuel, ..ModuleStats::default() };
     // Failing on a state that another module version has written is not a fallback version's fault.
     if !request.is_fallback_module && !matches!(reply, ModuleResponse::Overloaded) {
-        stats.calls = 1;
+        (stats.calls, stats.failures) = (1, u64::from(rule_failure.is_some()));
         match &reply {
             ModuleResponse::Failed(reason, _) => {
                 stats.failures = 1;
@@ -76,7 +96,7 @@ pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleRespons
         }
     }
     module.count(&request.table, stats);
-    reply
+    (reply, rule_failure)
 }
 
 fn bad_operation_response(reason: String, fault: OperationFault) -> ModuleResponse {

@@ -37,7 +37,9 @@ use super::module::{
 };
 use super::shared_memory::{Reservation, SHARED_MEMORY};
 use super::simulated::SharedEngine;
+use super::wasi::Variation;
 use super::workers::on_time_slice_expired;
+use crate::audit::ViolationLog;
 use crate::laws::ReportCache;
 use crate::module_log::ModuleLog;
 use crate::registry::{LATEST_BUILT_INS, digest_of};
@@ -89,6 +91,8 @@ pub struct Sandbox {
     modules: RwLock<BTreeMap<Digest, Arc<LoadedModule>>>,
     pub(super) epoch_ticker: EpochTicker,
     pub(crate) law_reports: Arc<ReportCache>,
+    /// What the audit has found in the merges of this sandbox.
+    pub violations: ViolationLog,
 }
 
 /// Host-side state of one module call: memory accounting, the remaining time and captured output.
@@ -105,6 +109,7 @@ pub(super) struct InstanceState {
     is_aborted: bool,
     /// Debug output and panic messages from the module.
     output: DebugOutput,
+    variation: Option<Variation>,
 }
 
 /// Returns the number of wasmtime epochs until the next timeout check, and deducts them from the
@@ -171,7 +176,8 @@ impl ResourceLimiter for InstanceState {
         desired: usize,
         _maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        Ok(desired <= MAX_TABLE_ELEMENTS)
+        Ok(desired <= MAX_TABLE_ELEMENTS
+            || self.variation.map(Variation::table_size) == Some(desired))
     }
 
     fn instances(&self) -> usize {
@@ -221,6 +227,7 @@ impl Sandbox {
             modules,
             epoch_ticker,
             law_reports,
+            violations: ViolationLog::default(),
         })
     }
 
@@ -394,6 +401,7 @@ impl Sandbox {
             time_slice: TimeSlice::default(),
             is_aborted: false,
             output: DebugOutput::default(),
+            variation: module.variation,
         };
         let call_guard = self.epoch_ticker.begin_call();
         if call_guard.concurrent_calls > MAX_CONCURRENT_CALLS as u64 {
@@ -413,6 +421,9 @@ impl Sandbox {
                 let set =
                     instance.get_typed_func::<abi::CheckParams<'_>, ()>(&mut *store, &index)?;
                 set.call(&mut *store, (options.as_bytes(),))?;
+            }
+            if let Some(index) = module.exports.disable_rule.filter(|_| module.is_rule_disabled) {
+                instance.get_typed_func::<(), ()>(&mut *store, &index)?.call(&mut *store, ())?;
             }
             let func = instance.get_typed_func::<Params, Return>(&mut *store, &export_index)?;
             func.call(&mut *store, params)

@@ -2,7 +2,8 @@
 //!
 //! | import | stub |
 //! | --- | --- |
-//! | clocks | always [`NOW_SECONDS`] |
+//! | clocks | start at [`NOW_SECONDS`] in every call |
+//! | timers and sleeps | advance the clocks, and return at once |
 //! | random bytes | the same sequence in every call |
 //! | standard output and error | [debug output](super::debug_output) |
 //! | arguments, environment, standard input | empty |
@@ -22,11 +23,15 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use wasmparser::{Parser, Payload};
 
+use super::engine::MAX_TABLE_ELEMENTS;
 use super::failure::{InvalidModule, to_single_line};
+use super::host_imports::reject_host_imports;
 use super::module::MAX_MODULE_BYTES;
 
-/// The time of all clocks: the start of the year 2000. Go's runtime rejects 0.
+/// The time at which a call starts: the start of the year 2000. Go's runtime rejects 0.
 const NOW_SECONDS: u64 = 946_684_800;
+/// The same with [`Variation::LaterClock`]: the year 2100, which is after any time in real data.
+const LATER_SECONDS: u64 = 4_102_444_800;
 /// The functions that the stubs of both WASI versions call.
 const HELPERS: &str = include_str!("wasi/helpers.wat");
 /// The start of the name of every interface of WASI preview 2.
@@ -40,18 +45,35 @@ pub struct LinkedModule {
     pub stubbed_imports: BTreeSet<String>,
 }
 
-impl LinkedModule {
-    /// Returns a warning that lists the stubs, if there are any.
-    pub fn warning(&self) -> Option<String> {
-        let names = Vec::from_iter(self.stubbed_imports.iter().map(String::as_str));
-        (!names.is_empty()).then(|| {
-            format!(
-                "the module's WASI imports were linked to stubs ({}). Every call gets the same time \
-                 and the same random bytes, so ids made from them are not unique",
-                names.join(", ")
-            )
-        })
+/// A change of what the stubs return, with which the law check finds results that depend on them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Variation {
+    LaterClock,
+    OtherRandomBytes,
+}
+
+impl Variation {
+    /// The largest [`Self::table_size`].
+    pub(super) const MAX_TABLE_SIZE: usize = Variation::OtherRandomBytes.table_size();
+
+    /// Returns the size of the table that the stubs request, and get only with this variation.
+    pub(super) const fn table_size(self) -> usize {
+        MAX_TABLE_ELEMENTS + 1 + self as usize
     }
+}
+
+/// Returns [`HELPERS`] with the constants that they use.
+fn helpers() -> String {
+    let [now_ns, later_ns] = [NOW_SECONDS, LATER_SECONDS].map(|seconds| seconds * 1_000_000_000);
+    let [clock, random] =
+        [Variation::LaterClock, Variation::OtherRandomBytes].map(Variation::table_size);
+    format!(
+        "(global $now_ns i64 (i64.const {now_ns}))
+        (global $later_ns i64 (i64.const {later_ns}))
+        (global $later_clock i32 (i32.const {clock}))
+        (global $other_random_bytes i32 (i32.const {random}))
+        {HELPERS}"
+    )
 }
 
 /// Replaces a module's WASI imports. Can block for a tenth of a second.
@@ -62,6 +84,7 @@ pub fn link_wasi(bytes: Bytes) -> Result<LinkedModule, InvalidModule> {
         return Ok(LinkedModule { bytes, stubbed_imports });
     }
     let component = if Parser::is_core_wasm(&bytes) {
+        reject_host_imports(&bytes)?;
         preview1::link(&bytes, &mut stubbed_imports)?
     } else {
         bytes.to_vec()

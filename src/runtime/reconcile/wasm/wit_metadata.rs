@@ -21,7 +21,7 @@ use super::abi;
 const RECONCILER_WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// Each interface's export name prefix and its name in the WIT source.
-const INTERFACES: [(&str, &str); 16] = [
+const INTERFACES: [(&str, &str); 17] = [
     (abi::RECONCILE_INTERFACE, "reconcile"),
     (abi::SAMPLES_INTERFACE, "samples"),
     (abi::DATA_TYPE_INTERFACE, "data-type"),
@@ -38,6 +38,7 @@ const INTERFACES: [(&str, &str); 16] = [
     (abi::LIMITS_INTERFACE, "limits"),
     (abi::DOCUMENT_INTERFACE, "document"),
     (abi::DOCUMENT_DETAILS_INTERFACE, "document-details"),
+    (abi::RULE_INTERFACE, "rule"),
 ];
 
 /// The name prefix of custom sections that hold component type metadata.

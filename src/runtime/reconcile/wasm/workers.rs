@@ -17,7 +17,7 @@ use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
 use super::debug_output::take_debug_output;
 use super::inline::InlineLane;
 use super::limits::SMALL_INPUT_BYTES;
-use super::request::run_blocking;
+use super::request::run_with_rule_failure;
 use super::result_cache::ResultCache;
 use super::sandbox::{Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
@@ -231,14 +231,16 @@ impl PoolState {
         // Discard what other calls on this thread have printed, such as those of a dry run.
         take_debug_output();
         let fuel_before = thread_fuel_consumed();
-        let reply = run_blocking(&self.sandbox, request);
+        let (reply, rule_failure) = run_with_rule_failure(&self.sandbox, request);
         let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
         let output = take_debug_output();
         let has_output = !output.is_empty();
-        if (has_output || !matches!(reply, ModuleResponse::Done { .. }))
+        let rule_failure = rule_failure.map(ModuleResponse::from);
+        let logged_reply = rule_failure.as_ref().unwrap_or(&reply);
+        if (has_output || !matches!(logged_reply, ModuleResponse::Done { .. }))
             && let Some(module) = self.sandbox.get_module(request.digest)
         {
-            module.log.record(self.clock.now().wall_us, request, &reply, &output);
+            module.log.record(self.clock.now().wall_us, request, logged_reply, &output);
         }
         let execution = Execution { reply, fuel, has_output };
         self.results.insert(key, request, &execution, self.clock.now().monotonic_ms);

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use kinfold_causality::siblings::Version;
-use kinfold_cluster::catalog::ModuleKind;
+use kinfold_cluster::catalog::{ModuleKind, ModuleOptions};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
 use kinfold_reconcile::wasm::{
     CallContext, CallError, InvalidModule, LoadedModule, Sandbox, run_blocking,
@@ -82,11 +82,15 @@ pub enum ModuleSetupError {
 struct SandboxedModule {
     sandbox: Arc<Sandbox>,
     loaded_module: Arc<LoadedModule>,
+    options: Option<ModuleOptions>,
 }
 
 impl TestableModule for SandboxedModule {
     fn call(&self, request: &ModuleRequest) -> ModuleResponse {
-        run_blocking(&self.sandbox, request)
+        run_blocking(
+            &self.sandbox,
+            &ModuleRequest { options: self.options.clone(), ..request.clone() },
+        )
     }
 
     fn fuel_used(&self) -> u64 {
@@ -94,7 +98,8 @@ impl TestableModule for SandboxedModule {
     }
 
     fn considers_equal(&self, left: &[u8], right: &[u8]) -> bool {
-        matches!(self.sandbox.values_equal(&self.loaded_module, left, right), Ok(true))
+        let module = self.loaded_module.with_options(self.options.as_ref());
+        matches!(self.sandbox.values_equal(module, left, right), Ok(true))
     }
 }
 
@@ -103,6 +108,7 @@ impl TestableModule for SandboxedModule {
 pub fn load_module_under_test(
     sandbox: &Arc<Sandbox>,
     bytes: &[u8],
+    options: Option<ModuleOptions>,
     user_samples: Option<Vec<Vec<u8>>>,
     seed: u64,
 ) -> Result<ModuleUnderTest, ModuleSetupError> {
@@ -114,9 +120,10 @@ pub fn load_module_under_test(
     if kind == ModuleKind::Validator {
         return Err(ModuleSetupError::Validator);
     }
+    let module = loaded_module.with_options(options.as_ref());
     let module_samples = || match kind {
-        ModuleKind::Reconciler => sandbox.samples(&loaded_module, seed, SAMPLE_COUNT),
-        _ => sandbox.sample_operations(&loaded_module, seed, SAMPLE_COUNT),
+        ModuleKind::Reconciler => sandbox.samples(module, seed, SAMPLE_COUNT),
+        _ => sandbox.sample_operations(module, seed, SAMPLE_COUNT),
     };
     let (candidates, may_reject_samples) = match user_samples {
         Some(user_samples) => (user_samples, false),
@@ -136,9 +143,7 @@ pub fn load_module_under_test(
             version: Version::new(Some(sample.clone()), super::content_type(sample).into(), 1),
         };
         match kind {
-            ModuleKind::Reconciler => {
-                sandbox.fold(&loaded_module, &call_context, &[sibling]).is_ok()
-            }
+            ModuleKind::Reconciler => sandbox.fold(module, &call_context, &[sibling]).is_ok(),
             // Treat every sample of a data type as valid. These samples are operations, whose
             // validity can depend on earlier operations.
             _ => true,
@@ -158,6 +163,7 @@ pub fn load_module_under_test(
         module: Rc::new(SandboxedModule {
             sandbox: sandbox.clone(),
             loaded_module: loaded_module.clone(),
+            options,
         }),
     })
 }

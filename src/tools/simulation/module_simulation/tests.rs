@@ -1,14 +1,17 @@
 //! Tests of the module simulation: correct merge modules converge, and typical merge bugs are
 //! detected and reduced to a counterexample of a few writes.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_cluster::catalog::{Digest, ModuleKind};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, RenderedView};
+use kinfold_reconcile::laws::check_conflict;
 use kinfold_reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
-use kinfold_reconcile::wasm::{Sandbox, SandboxLimits};
+use kinfold_reconcile::registry::built_ins;
+use kinfold_reconcile::wasm::{Sandbox, SandboxLimits, run_blocking};
 
 use super::derivation::TestableModule;
 use super::module::load_module_under_test;
@@ -269,9 +272,49 @@ fn built_in_modules_converge_in_sandbox() {
     .into_iter()
     .enumerate()
     {
-        let module_under_test = load_module_under_test(&sandbox, bytes, None, 0).unwrap();
+        let module_under_test = load_module_under_test(&sandbox, bytes, None, None, 0).unwrap();
         let seed = seed as u64;
         assert_converges(&module_under_test, seed..seed + 1, ROUND_DURATION_MS / 2);
+    }
+}
+
+/// Audits every merge of each built-in module. Its version and options change every few calls, as if
+/// the nodes disagreed about them, so replicas need not converge.
+#[test]
+#[ignore = "full tier"]
+fn audit_reports_no_built_in_module() {
+    let cache = kinfold_reconcile::user_cache::open();
+    let sandbox = Arc::new(Sandbox::new(SandboxLimits::default(), cache).unwrap());
+    let json_options = [
+        "null",
+        r#"{"fields":{"/a":"sum","/b":"set","/c":"text"}}"#,
+        r#"{"on_delete":"delete-wins","fields":{"/a":"max","/b":"whole"}}"#,
+    ];
+    for (name, released) in built_ins().iter().filter(|(name, _)| *name != "counter") {
+        // With a custom section, a released binary runs itself, and not its latest build.
+        let versions = [released.to_vec(), [released, &b"\0\x02\x01v"[..]].concat()];
+        let versions = versions.map(|bytes| sandbox.load(&bytes).unwrap());
+        let options = if *name == "json" { &json_options[..] } else { &json_options[..1] };
+        let options = Vec::from_iter(options.iter().map(|it| serde_json::from_str(it).unwrap()));
+        let module_under_test = load_module_under_test(&sandbox, released, None, None, 0).unwrap();
+        let (sandbox, calls, audits) = (sandbox.clone(), Cell::new(0), Rc::new(Cell::new(0)));
+        let audit_count = audits.clone();
+        let call = move |request: &ModuleRequest| {
+            let period = calls.replace(calls.get() + 1) / 25;
+            let module = &versions[period % versions.len()];
+            let options = Option::clone(&options[period % options.len()]);
+            let request = ModuleRequest { digest: module.digest(), options, ..request.clone() };
+            if let Err(violation) = check_conflict(&sandbox, module, &(&request).into()) {
+                panic!("{name}, period {period}: {violation}");
+            }
+            audits.set(audits.get() + usize::from(request.siblings.len() > 1));
+            run_blocking(&sandbox, &request)
+        };
+        let audited = ModuleUnderTest { module: Rc::new(NativeModule(call)), ..module_under_test };
+        for seed in 0..2 {
+            run_round(&audited, ClusterPlan::from_seed(seed, 3, ROUND_DURATION_MS));
+        }
+        assert!(audit_count.get() >= 50, "{name} had {} conflicts", audit_count.get());
     }
 }
 
@@ -280,7 +323,8 @@ fn built_in_modules_converge_in_sandbox() {
 fn unlawful_module_diverges_in_sandbox() {
     let sandbox = Arc::new(Sandbox::new(SandboxLimits::default(), None).unwrap());
     let misbehave_wasm = include_bytes!("../../../../reconcilers/prebuilt/test/misbehave.wasm");
-    let module_under_test = load_module_under_test(&sandbox, misbehave_wasm, None, 0).unwrap();
+    let module_under_test =
+        load_module_under_test(&sandbox, misbehave_wasm, None, None, 0).unwrap();
     assert_diverges(&module_under_test, &["idempotent", "regroupable"], 3);
 }
 

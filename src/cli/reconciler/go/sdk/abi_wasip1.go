@@ -4,7 +4,11 @@
 package kinfold
 
 import (
+	"encoding/binary"
+	"encoding/hex"
+	"errors"
 	"structs"
+	"time"
 	"unsafe"
 )
 
@@ -26,8 +30,8 @@ type sibling struct {
 
 // The cases of the WIT types result and outcome.
 const (
-	resultOK, resultError         = 0, 1
-	outcomeMerged, outcomeDeleted = 0, 1
+	resultOK, resultError                            = 0, 1
+	outcomeMerged, outcomeDeleted, outcomeUnresolved = 0, 1, 2
 )
 
 // retained keeps the memory that the host reads or writes from being collected. An instance serves
@@ -61,31 +65,51 @@ func allocate(_, _, _, size uint32) uint32 {
 func describe() uint32 {
 	defer reportPanic()
 	if exported.fold == nil {
-		panic("call kinfold.Export from an init function")
+		panic("call kinfold.Export from an init function, with either Merge or Fold")
 	}
 	summary, version := toList([]byte(exported.summary)), toList([]byte(exported.version))
 	const isEager = 0
 	return result(summary.address, summary.length, version.address, version.length, isEager)
 }
 
-// The first seven arguments are the item's table and keys.
-//
+func toString(address, length uint32) string {
+	return string(toSlice[byte](list{address: address, length: length}))
+}
+
+func (raw sibling) convert() Sibling[[]byte] {
+	counter := binary.BigEndian.AppendUint64(nil, raw.counter)
+	converted := Sibling[[]byte]{
+		ContentType: string(toSlice[byte](raw.contentType)),
+		WrittenAt:   time.UnixMicro(int64(raw.writtenAt)).UTC(),
+		Dot:         hex.EncodeToString(toSlice[byte](raw.actor)) + ":" + hex.EncodeToString(counter),
+	}
+	if raw.hasValue != 0 {
+		value := toSlice[byte](raw.value)
+		converted.Value = &value
+	}
+	return converted
+}
+
 //go:wasmexport kinfold:reconciler/reconcile@1.0.0#fold
-func fold(_, _, _, _, _, _, _, address, count uint32) uint32 {
+func fold(table, tableLength, key, keyLength, hasSortKey, sortKey, sortKeyLength, address, count uint32) uint32 {
 	defer reportPanic()
-	var values [][]byte
-	for _, sibling := range toSlice[sibling](list{address: address, length: count}) {
-		if sibling.hasValue != 0 {
-			values = append(values, toSlice[byte](sibling.value))
-		}
+	item := Item{Table: toString(table, tableLength), PartitionKey: toString(key, keyLength)}
+	if hasSortKey != 0 {
+		item.SortKey = toString(sortKey, sortKeyLength)
 	}
-	if len(values) == 0 {
-		return result(resultOK, outcomeDeleted, 0, 0)
+	siblings := make([]Sibling[[]byte], count)
+	for index, raw := range toSlice[sibling](list{address: address, length: count}) {
+		siblings[index] = raw.convert()
 	}
-	merged, err := exported.fold(values)
-	if err != nil {
+	merged, err := exported.fold(siblings, item)
+	switch {
+	case errors.Is(err, ErrUnresolved):
+		return result(resultOK, outcomeUnresolved, 0, 0)
+	case err != nil:
 		message := toList([]byte(err.Error()))
 		return result(resultError, message.address, message.length, 0)
+	case merged == nil:
+		return result(resultOK, outcomeDeleted, 0, 0)
 	}
 	value := toList(merged)
 	return result(resultOK, outcomeMerged, value.address, value.length)

@@ -3,14 +3,17 @@ package kinfold
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"runtime"
 	"slices"
 	"strings"
+	"time"
 )
 
 // Module describes a merge of JSON values, which encoding/json converts to and from T.
@@ -20,6 +23,10 @@ type Module[T any] struct {
 	// Merge merges two concurrent values, and may modify them. It must be commutative, associative
 	// and idempotent. A value wins over a concurrent deletion.
 	Merge func(a, b T) T
+	// Fold replaces Merge in a module that needs keys, timestamps or deletions. It receives one or more
+	// siblings, oldest first, and returns the merged value, or nil to delete the item. With
+	// ErrUnresolved, clients get the siblings. Any other error rejects the values.
+	Fold func(siblings []Sibling[T], item Item) (*T, error)
 	// Samples are values for the law check. Good samples conflict with each other.
 	Samples []T
 	// DisableMutation stops the law check from deriving further values from the samples.
@@ -28,10 +35,32 @@ type Module[T any] struct {
 	MemoryMiB uint64
 }
 
+// Item names the item whose siblings are merged.
+type Item struct {
+	Table, PartitionKey string
+	// SortKey is empty in a table without sort keys.
+	SortKey string
+}
+
+// Sibling is one of the concurrent versions of an item. A result of a merge has the timestamp and dot
+// of its newest input.
+type Sibling[T any] struct {
+	// Value is nil for a deletion.
+	Value       *T
+	ContentType string
+	// WrittenAt is subject to clock skew.
+	WrittenAt time.Time
+	// Dot identifies the write, and breaks ties between timestamps.
+	Dot string
+}
+
+// ErrUnresolved is the error with which Fold leaves a conflict to the client.
+var ErrUnresolved = errors.New("unresolved")
+
 // exported is the module, without its value type.
 var exported struct {
 	summary, version string
-	fold             func(values [][]byte) ([]byte, error)
+	fold             func(encoded []Sibling[[]byte], item Item) ([]byte, error)
 	samples          func() [][]byte
 	allowsMutation   bool
 	memoryBytes      uint64
@@ -39,6 +68,9 @@ var exported struct {
 
 // Export makes module the one that kinfold calls. Call it from an init function.
 func Export[T any](module Module[T]) {
+	if (module.Merge == nil) == (module.Fold == nil) {
+		return
+	}
 	exported.summary, exported.version = module.Summary, module.Version
 	exported.fold = module.fold
 	exported.samples = module.encodeSamples
@@ -46,28 +78,55 @@ func Export[T any](module Module[T]) {
 	exported.memoryBytes = module.MemoryMiB << 20
 }
 
-// fold merges one or more encoded values.
-func (module Module[T]) fold(encoded [][]byte) ([]byte, error) {
-	// A merge may normalize its result. Merging a single value with a copy gives it the same form.
-	if len(encoded) == 1 {
-		encoded = append(encoded, encoded[0])
-	}
-	values := make([]T, len(encoded))
+// fold merges one or more encoded siblings. The result is nil for a deletion.
+func (module Module[T]) fold(encoded []Sibling[[]byte], item Item) ([]byte, error) {
+	siblings := make([]Sibling[T], len(encoded))
 	var failures []string
-	for index, value := range encoded {
-		if err := decode(value, &values[index]); err != nil {
-			failures = append(failures, "invalid value: "+err.Error())
+	for index, sibling := range encoded {
+		siblings[index] = Sibling[T]{nil, sibling.ContentType, sibling.WrittenAt, sibling.Dot}
+		if sibling.Value != nil {
+			siblings[index].Value = new(T)
+			if err := decode(*sibling.Value, siblings[index].Value); err != nil {
+				failures = append(failures, "invalid value: "+err.Error())
+			}
 		}
 	}
 	// The error must not depend on the order of the siblings.
 	if len(failures) > 0 {
 		return nil, errors.New(slices.Min(failures))
 	}
-	merged := values[0]
-	for _, value := range values[1:] {
-		merged = module.Merge(merged, value)
+	fold := module.mergePairs
+	if module.Fold != nil {
+		fold = module.Fold
+		slices.SortStableFunc(siblings, func(a, b Sibling[T]) int {
+			return cmp.Or(a.WrittenAt.Compare(b.WrittenAt), strings.Compare(a.Dot, b.Dot))
+		})
+	}
+	merged, err := fold(siblings, item)
+	if merged == nil || err != nil {
+		return nil, err
 	}
 	return encode(merged), nil
+}
+
+// mergePairs implements Fold with Merge.
+func (module Module[T]) mergePairs(siblings []Sibling[T], _ Item) (*T, error) {
+	siblings = slices.DeleteFunc(siblings, func(sibling Sibling[T]) bool { return sibling.Value == nil })
+	if len(siblings) == 0 {
+		return nil, nil
+	}
+	// A merge may normalize its result. Merging a single value with a copy gives it the same form.
+	if len(siblings) == 1 {
+		siblings = append(siblings, Sibling[T]{Value: new(T)})
+		if err := decode(encode(siblings[0].Value), siblings[1].Value); err != nil {
+			return nil, err
+		}
+	}
+	merged := *siblings[0].Value
+	for _, sibling := range siblings[1:] {
+		merged = module.Merge(merged, *sibling.Value)
+	}
+	return &merged, nil
 }
 
 func (module Module[T]) encodeSamples() [][]byte {
@@ -89,7 +148,73 @@ func decode(encoded []byte, value any) error {
 	if _, err := decoder.Token(); err != io.EOF {
 		return errors.New("there is more text after the JSON value")
 	}
+	return checkFieldNames(encoded, encode(value))
+}
+
+// checkFieldNames fails if a field has changed its case, which encoding/json ignores when it decodes.
+func checkFieldNames(before, after []byte) error {
+	if bytes.Equal(before, after) {
+		return nil
+	}
+	oldNames, newNames := fieldNames(before), fieldNames(after)
+	slices.Sort(oldNames)
+	slices.Sort(newNames)
+	if slices.Equal(oldNames, newNames) {
+		return nil
+	}
+	var oldValue, newValue any
+	if json.Unmarshal(before, &oldValue) != nil || json.Unmarshal(after, &newValue) != nil {
+		return nil
+	}
+	return findRenamedField(oldValue, newValue)
+}
+
+// findRenamedField compares two generic values. A field that merely vanishes is an omitted default.
+func findRenamedField(before, after any) error {
+	oldList, _ := before.([]any)
+	newList, _ := after.([]any)
+	for index := range min(len(oldList), len(newList)) {
+		if err := findRenamedField(oldList[index], newList[index]); err != nil {
+			return err
+		}
+	}
+	oldObject, _ := before.(map[string]any)
+	newObject, _ := after.(map[string]any)
+	for _, name := range slices.Sorted(maps.Keys(oldObject)) {
+		if value, isKept := newObject[name]; isKept {
+			if err := findRenamedField(oldObject[name], value); err != nil {
+				return err
+			}
+			continue
+		}
+		for newName := range newObject {
+			if strings.EqualFold(name, newName) {
+				const format = "a merge would rename the field %q to %q; give it the tag `json:%[1]q`"
+				return fmt.Errorf(format, name, newName)
+			}
+		}
+	}
 	return nil
+}
+
+// fieldNames returns the keys of all objects in valid JSON, without decoding their escapes.
+func fieldNames(encoded []byte) (names []string) {
+	start, end := 0, 0
+	for index := 0; index < len(encoded); index++ {
+		switch encoded[index] {
+		case ':':
+			names = append(names, string(encoded[start:end]))
+		case '"':
+			start = index + 1
+			for index++; encoded[index] != '"'; index++ {
+				if encoded[index] == '\\' {
+					index++
+				}
+			}
+			end = index
+		}
+	}
+	return names
 }
 
 // encode returns compact JSON, with the keys of maps sorted.

@@ -1,7 +1,7 @@
 //! Collects the real tables, keys, options and values for a module's law check.
 //!
 //! A module may choose its merge by the start of a key, so items are grouped by their leading letters,
-//! and one item of each of the largest groups is tested.
+//! and cases are generated for one item of each of the largest groups.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use kinfold_causality::random::Rng;
 use kinfold_cluster::catalog::{CatalogChange, LawCheckResult, Table};
+use kinfold_protocol::machine::module_siblings;
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
-use kinfold_reconcile::laws::ItemSamples;
+use kinfold_reconcile::laws::{ItemSamples, StoredItem, TableSamples};
 
-use super::sampling::{ItemSample, SampleRequest, SampledRow, round_robin};
+use super::sampling::{ItemSample, SampleRequest, SampledRow, in_test_order, round_robin};
 use crate::admin::error::map_join_error;
 use crate::dry_run::Preflight;
 use crate::{AdminError, UploadCheck, host};
@@ -29,7 +30,7 @@ const MAX_VALUE_BYTES: usize = 16 << 10;
 
 impl Preflight {
     /// Returns items of `tables`, with values that they could have. A table need not exist yet.
-    pub(crate) async fn sample_for_law_check(&self, tables: &[Arc<Table>]) -> Vec<ItemSamples> {
+    pub(crate) async fn sample_for_law_check(&self, tables: &[Arc<Table>]) -> TableSamples {
         let existing = self.cluster.tables();
         let exists = |table: &&Arc<Table>| existing.contains_key(&table.name);
         let (stored, new): (Vec<_>, Vec<_>) = tables.iter().partition(exists);
@@ -44,23 +45,33 @@ impl Preflight {
             tables.iter().take(MAX_ITEMS).map(|(table, sample)| table_items(table, sample)),
         );
         let items = round_robin(by_table.iter().map(Vec::as_slice));
-        items.take(MAX_ITEMS).map(|(_, item)| item.clone()).collect()
+        let items = items.take(MAX_ITEMS).map(|(_, item)| item.clone()).collect();
+        let (tables, samples): (Vec<_>, Vec<_>) = tables.into_iter().unzip();
+        let stored = in_test_order(&samples).map(|(index, (_, key, set))| StoredItem {
+            table: tables[index].name.clone(),
+            options: tables[index].definition.reconciler_options.clone(),
+            key: key.clone(),
+            siblings: module_siblings(set),
+        });
+        TableSamples { items, stored: stored.collect() }
     }
 
-    /// Runs the law check for a table that gets another uploaded module, or other options. Returns a
-    /// warning if that is impossible. A confirmation does not skip this check.
+    /// Runs the law check for a table that gets another uploaded module, or other options, and returns
+    /// its warnings. A confirmation does not skip this check.
     pub(crate) async fn check_first_use(
         &self,
         change: &CatalogChange,
         may_quote_items: bool,
-    ) -> Result<Option<String>, AdminError> {
+    ) -> Result<Vec<String>, AdminError> {
         let catalog = self.cluster.catalog();
-        let CatalogChange::SetTable { name, definition, .. } = change else { return Ok(None) };
+        let CatalogChange::SetTable { name, definition, .. } = change else {
+            return Ok(Vec::new());
+        };
         let reconciler = definition.reconciler.as_ref().and_then(|name| catalog.reconciler(name));
         let module = reconciler.and_then(|reconciler| {
             reconciler.module(definition.reconciler_digest.unwrap_or(reconciler.current))
         });
-        let Some(module) = module else { return Ok(None) };
+        let Some(module) = module else { return Ok(Vec::new()) };
         let is_unchanged = self.cluster.tables().get(name).is_some_and(|table| {
             table.module.as_ref().is_some_and(|current| current.digest == module.digest)
                 && table.definition.reconciler_options == definition.reconciler_options
@@ -71,7 +82,7 @@ impl Preflight {
             || definition.restoring.is_some()
             || matches!(module.law_check, LawCheckResult::Unlawful { .. })
         {
-            return Ok(None);
+            return Ok(Vec::new());
         }
 
         let mut after = (*catalog).clone();
@@ -81,15 +92,14 @@ impl Preflight {
         let (modules, digest) = (self.registry.clone(), module.digest);
         let task = host::spawn_compilation(&self.runtime, move || {
             let Some(bytes) = modules.bytes(digest)? else {
-                return Ok(Some(
+                return Ok(vec![
                     "the module has not arrived on this node, so the law check was not run with this \
                      table; `kinfold reconciler dry-run` runs it on a module file"
                         .to_owned(),
-                ));
+                ]);
             };
             let inspect = || modules.inspect_use(&bytes, &check);
-            cancellation::run_cancellable(LAW_CHECK_TIMEOUT, || true, inspect)?;
-            Ok(None)
+            Ok(cancellation::run_cancellable(LAW_CHECK_TIMEOUT, || true, inspect)?)
         });
         map_join_error(task.await)?
     }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use wasm_encoder::Encode;
 use wasmparser::types::EntityType;
-use wasmparser::{FuncType, Validator};
+use wasmparser::{FuncType, Parser, Payload, Validator};
 use wit_component::ComponentEncoder;
 
-use super::{HELPERS, NOW_SECONDS, link_error};
+use super::{helpers, link_error};
 use crate::wasm::failure::InvalidModule;
 use crate::wasm::wit_metadata::embed_wit_types;
 
@@ -15,6 +16,8 @@ pub(super) const MODULE: &str = "wasi_snapshot_preview1";
 const STUBS: &str = include_str!("preview1.wat");
 /// The result of all other functions, `EBADF`. To a runtime, it also means that no directory is open.
 const BAD_DESCRIPTOR: u32 = 8;
+/// `EINVAL`.
+const INVALID_ARGUMENT: u32 = 28;
 
 /// Converts a core module to a component, and adds the functions that it has stubbed to `stubbed`.
 pub(super) fn link(
@@ -32,23 +35,53 @@ pub(super) fn link(
     encode(module, &functions).map_err(link_error)
 }
 
+/// The encoder rejects an adapter that has a table. So it gets a placeholder with the same imports and
+/// exports, which is then replaced.
 fn encode(module: &[u8], functions: &BTreeMap<&str, &FuncType>) -> anyhow::Result<Vec<u8>> {
-    let now_ns = NOW_SECONDS * 1_000_000_000;
+    const MEMORY: &str = r#"(import "env" "memory" (memory 0))"#;
+    let (mut placeholder, helpers) = (MEMORY.to_owned(), helpers());
     let mut adapter = format!(
-        r#"(import "env" "memory" (memory 0))
-        (global $now_ns i64 (i64.const {now_ns}))
+        "{MEMORY}
+        (global $invalid_argument i32 (i32.const {INVALID_ARGUMENT}))
         (global $bad_descriptor i32 (i32.const {BAD_DESCRIPTOR}))
-        {HELPERS} {STUBS}"#
+        {helpers} {STUBS}"
     );
     for (name, signature) in functions {
         let export = format!("(export {name:?})");
+        let [params, results] = [signature.params(), signature.results()]
+            .map(|types| String::from_iter(types.iter().map(|ty| format!(" {ty}"))));
+        let start = format!("func {export} (param{params})");
+        placeholder += &format!("({start} (result{results}) (memory.size) unreachable)");
         if !STUBS.contains(&export) {
-            let params = String::from_iter(signature.params().iter().map(|ty| format!(" {ty}")));
-            adapter += &format!(
-                "(func {export} (param{params}) (result i32) (global.get $bad_descriptor))"
-            );
+            adapter += &format!("({start} (result i32) (global.get $bad_descriptor))");
         }
     }
     let encoder = ComponentEncoder::default().module(&embed_wit_types(module)?)?;
-    encoder.adapter(MODULE, &wat::parse_str(adapter)?)?.validate(true).encode()
+    let component = encoder.adapter(MODULE, &wat::parse_str(placeholder)?)?.encode()?;
+    let component = replace_adapter(&component, &wat::parse_str(adapter)?)?;
+    Validator::new().validate_all(&component)?;
+    Ok(component)
+}
+
+/// Replaces the core module that imports `env.memory`, which the main module of a component cannot do.
+fn replace_adapter(component: &[u8], adapter: &[u8]) -> anyhow::Result<Vec<u8>> {
+    let mut module_range = 0..0;
+    for payload in Parser::new(0).parse_all(component) {
+        match payload? {
+            Payload::ModuleSection { unchecked_range, .. } => module_range = unchecked_range,
+            Payload::ImportSection(imports) => {
+                let mut imports = imports.into_imports().flatten();
+                if imports.any(|import| (import.module, import.name) == ("env", "memory")) {
+                    let (mut old_section, mut new_section) = (Vec::new(), Vec::new());
+                    component[module_range.clone()].encode(&mut old_section);
+                    adapter.encode(&mut new_section);
+                    let before = &component[..module_range.end - old_section.len()];
+                    return Ok([before, &new_section, &component[module_range.end..]].concat());
+                }
+            }
+            _ => {}
+        }
+    }
+    // A module that imports no WASI function gets no adapter.
+    Ok(component.to_vec())
 }

@@ -12,7 +12,7 @@ use wit_component::{ComponentEncoder, DecodedWasm, StringEncoding, embed_compone
 use wit_parser::abi::{AbiVariant, WasmType};
 use wit_parser::{Function, Handle, Resolve, Type, TypeDefKind, TypeId, WorldId, WorldItem};
 
-use super::{HELPERS, INTERFACE_PREFIX, NOW_SECONDS, link_error};
+use super::{INTERFACE_PREFIX, helpers, link_error};
 use crate::wasm::failure::{InvalidModule, to_single_line};
 
 const MEMORY: &str = include_str!("preview2.wat");
@@ -101,7 +101,8 @@ fn generate_stubs(resolve: &Resolve, world: WorldId) -> anyhow::Result<Vec<u8>> 
             functions += &stub(resolve, &name, function);
         }
     }
-    let mut module = wat::parse_str(format!("{constructors} {MEMORY} {HELPERS} {functions}"))?;
+    let helpers = helpers();
+    let mut module = wat::parse_str(format!("{constructors} {MEMORY} {helpers} {functions}"))?;
     embed_component_metadata(&mut module, resolve, world, StringEncoding::UTF8)?;
     ComponentEncoder::default().module(&module)?.validate(true).encode()
 }
@@ -118,8 +119,18 @@ fn stub(resolve: &Resolve, interface: &str, function: &Function) -> String {
     let unversioned = interface.split('@').next().unwrap_or_default();
     let body = match (unversioned, function.name.as_str(), result) {
         ("wasi:cli/exit", ..) => "unreachable".to_owned(),
-        ("wasi:clocks/wall-clock", "now", _) => {
-            format!("(call $datetime (i64.const {NOW_SECONDS}))")
+        ("wasi:clocks/wall-clock", "now", _) => "(call $datetime (call $wall_time_ns))".to_owned(),
+        ("wasi:clocks/wall-clock", "resolution", _) => "(call $datetime (i64.const 1))".to_owned(),
+        ("wasi:clocks/monotonic-clock", "now", _) => "(global.get $elapsed_ns)".to_owned(),
+        ("wasi:clocks/monotonic-clock", "resolution", _) => "(i64.const 1)".to_owned(),
+        ("wasi:io/poll", "poll", _) => "(call $poll (local.get 0) (local.get 1))".to_owned(),
+        (_, "[method]pollable.ready", _) => "(call $is_ready (local.get 0))".to_owned(),
+        (_, "[method]pollable.block", _) => {
+            "(call $sleep_until (call $deadline_ns (local.get 0)))".to_owned()
+        }
+        (_, "insecure-seed", _) => {
+            "(call $fill_random (global.get $scratch) (i32.const 16)) (global.get $scratch)"
+                .to_owned()
         }
         (_, "get-random-u64" | "get-insecure-random-u64", _) => "(call $random)".to_owned(),
         (_, "get-random-bytes" | "get-insecure-random-bytes", _) => {
@@ -137,8 +148,15 @@ fn stub(resolve: &Resolve, interface: &str, function: &Function) -> String {
         ("wasi:io/streams", _, Some(TypeDefKind::Result(_))) => "(global.get $closed)".to_owned(),
         (.., Some(TypeDefKind::Result(_))) if signature.retptr => "(global.get $failed)".to_owned(),
         (.., Some(TypeDefKind::Result(_))) => "(i32.const 1)".to_owned(),
-        (.., Some(TypeDefKind::Handle(Handle::Own(resource)))) => {
-            format!("(call $new{} (i32.const 0))", original_type(resolve, *resource).index())
+        (_, name, Some(TypeDefKind::Handle(Handle::Own(resource)))) => {
+            let representation = match name {
+                "subscribe-instant" => "(call $to_pollable (local.get 0))",
+                "subscribe-duration" => {
+                    "(call $to_pollable (i64.add (global.get $elapsed_ns) (call $limit (local.get 0))))"
+                }
+                _ => "(i32.const 0)",
+            };
+            format!("(call $new{} {representation})", original_type(resolve, *resource).index())
         }
         _ if results.is_empty() => String::new(),
         // As an address, this is `$empty`.
