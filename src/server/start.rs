@@ -166,7 +166,7 @@ fn build_module_runner(
 ) -> anyhow::Result<Arc<dyn ModuleRunner>> {
     let sandbox = workers.sandbox().clone();
     let audit_runner = AuditRunner::start(workers, sandbox, clock.clone())
-        .context("failed to start the thread that audits merges")?;
+        .context("failed to start the audit of merges")?;
     let quarantine_runner = Arc::new(QuarantineRunner::new(Arc::new(audit_runner), clock.clone()));
     let fallback_runner = Arc::new(VersionFallbackRunner::new(quarantine_runner, clock.clone()));
     Ok(Arc::new(SingleFlightRunner::new(fallback_runner)))

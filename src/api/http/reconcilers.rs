@@ -257,6 +257,7 @@ async fn list(node: &Arc<Node>, request: &ApiRequest<'_>) -> ApiResult {
                 describe_reconciler(node, &catalog, request.caller, name, definition);
             document["migrations"] = migrations_to_json(node, &migrations, name);
             document["violations"] = violations.to_json(node, request.caller, name);
+            document["unreachable_nodes"] = json!(violations.unreachable_nodes);
             document
         })
         .collect();

@@ -97,7 +97,7 @@ mod tests {
     use crate::rpc::{PeerRequest, PeerResponse};
 
     #[test]
-    fn messages_round_trip_and_require_format_10() {
+    fn messages_round_trip_and_the_request_requires_format_10() {
         let dot = Dot { actor: Actor::from_bytes([1; 16]), counter: 2 };
         let violation = ModuleViolation {
             at_us: 9,
@@ -116,7 +116,8 @@ mod tests {
             Message::PeerResponse { id, response: PeerResponse::Violations(Ok(vec![violation])) },
         ] {
             let result = encode(&message, 9, &mut bytes::BytesMut::new());
-            assert!(matches!(result, Err(FrameError::TooNew(_))), "{result:?}");
+            let is_request = matches!(message, Message::PeerRequest { .. });
+            assert_eq!(matches!(result, Err(FrameError::TooNew(_))), is_request, "{result:?}");
             let mut frame = bytes::BytesMut::new();
             encode(&message, 10, &mut frame).expect("0.8 supports it");
             assert_eq!(decode_one(&frame, 10), Ok(Some(message)));

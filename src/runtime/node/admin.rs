@@ -17,8 +17,9 @@ use kinfold_cluster::catalog::{
 use kinfold_protocol::effect::{Effect, StoreError};
 use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::Rejection;
-use kinfold_reconcile::registry::{LinkedModule, link_wasi};
-use kinfold_reconcile::wasm::{LARGE_MODULE_FORMAT_VERSION, LEGACY_MAX_MODULE_BYTES};
+use kinfold_reconcile::registry::{
+    LARGE_MODULE_FORMAT_VERSION, LEGACY_MAX_MODULE_BYTES, LinkedModule, link_wasi,
+};
 use tokio::runtime::Handle;
 
 use crate::dry_run::{Coverage, Preflight};

@@ -168,7 +168,7 @@ impl Endpoint {
         },
         "unreachable_nodes": {
           "type": "array", "items": {"type": "string"},
-          "description": "The nodes whose violations are unknown. Only in a GET of one module."
+          "description": "The nodes whose violations are unknown. Only in a GET."
         },
         "migrations": {
           "type": "array",

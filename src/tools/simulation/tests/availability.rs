@@ -2,6 +2,7 @@
 
 use kinfold_causality::planted_bugs::{PlantedBug as CausalityBug, assert_detects};
 use kinfold_protocol::editing::documents::WriteWarning;
+use kinfold_protocol::effect::Input;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 use kinfold_protocol::planted_bugs::PlantedBug;
 use serde_json::json;
@@ -247,6 +248,12 @@ fn retry_on_the_other_side_of_a_partition_counts_once_in_counters_carts_and_arra
         if reconciler == "json" {
             let create = operation(r#"{"log":[]}"#);
             text(execute(&mut sim, (0, "items"), (0, create), |it| ItemRequest { w: 3, ..it }));
+        }
+        // A real node learns this when it loads the module.
+        let cart = item_cluster::MODULES.iter().filter(|(name, _)| *name == "or-cart");
+        let digests = Vec::from_iter(cart.map(|(_, module)| module.digest));
+        for node in 0..5 {
+            sim.step(node, Input::DeduplicatingModules { digests: digests.clone() });
         }
         split(&mut sim, &[nodes[0], nodes[3]]);
         for (rank, number) in [(0, 1), (0, 4), (1, 2), (1, 4)] {
