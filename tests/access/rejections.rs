@@ -61,7 +61,6 @@ fn dry_run_reports_require_read_permission() {
 #[test]
 fn counterexample_of_the_audit_requires_read_permission() {
     let cluster = start_secured_node();
-    cluster.expect_errors(&["violates a merge law"]);
     let (admin, _) = create_key(&cluster, "read,write,define,operate,observe:*");
     let (observer, _) = create_key(&cluster, "observe:*");
     let upload =

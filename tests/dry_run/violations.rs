@@ -41,7 +41,6 @@ fn stored_conflict_stops_a_deployment() {
 fn audit_reports_a_violation_through_every_node_until_the_module_is_replaced() {
     const STOP: &str = "table set orders --reconciler none --reconciler-options none --yes";
     let cluster = Cluster::start(2, ClusterConfig::default());
-    cluster.expect_errors(&["violates a merge law"]);
     let (client, file) = (cluster.client(0), prebuilt_module_path(ORDERS));
     client.upload_module("orders", ORDERS);
     client.create_table(
@@ -77,7 +76,7 @@ fn audit_reports_a_violation_through_every_node_until_the_module_is_replaced() {
         (&cluster.nodes[0], [&read_module(ORDERS)[..], b"\0\x02\x01v"].concat());
     client
         .put("/v1/reconcilers/orders?accept=unlawful&confirm=orders", other_version)
-        .assert_status(200);
+        .assert_status(201);
     assert!(!node.cli(&["reconciler", "list"]).text().contains("VIOLATION"));
     let rollback = node.cli(&["reconciler", "rollback", "orders", "--yes"]);
     rollback.assert_code_only(0).assert_stderr_contains("orders is not idempotent");

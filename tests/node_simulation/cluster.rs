@@ -81,9 +81,6 @@ pub fn simulate(seed: u64, scenario: impl AsyncFnOnce(Cluster)) -> u64 {
     if let Some(message) = output::first_panic() {
         resume_unwind(Box::new(message));
     }
-    // The nodes audit their merges, and every module of the scenarios is lawful.
-    let violations = cluster.error_logs().into_iter().filter(|line| line.contains(" law="));
-    assert_eq!(Vec::from_iter(violations), [""; 0]);
     trace.finish()
 }
 

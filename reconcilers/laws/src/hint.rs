@@ -196,12 +196,13 @@ fn numbers_of(value: &[u8]) -> Vec<f64> {
 fn detect_sum(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static str> {
     values.iter().find_map(|value| {
         let times = |count| Some(numbers_of(&runner.merge_values(&vec![*value; count])?));
-        let (one, two, three) = (times(1)?, times(2)?, times(3)?);
-        let grows = one.iter().zip(&two).zip(&three).any(|((one, two), three)| {
-            let step = two - one;
-            step != 0.0 && (three - two - step).abs() <= step.abs() * 1e-9
+        // The SDKs merge a single value with a copy, so one copy counts like two.
+        let (two, three, four) = (times(2)?, times(3)?, times(4)?);
+        let grows = two.iter().zip(&three).zip(&four).any(|((two, three), four)| {
+            let step = three - two;
+            step != 0.0 && (four - three - step).abs() <= step.abs() * 1e-9
         });
-        (grows && one.len() == three.len()).then_some(SUM_HINT)
+        (grows && two.len() == four.len()).then_some(SUM_HINT)
     })
 }
 

@@ -61,7 +61,7 @@ impl ViolationLog {
             return;
         }
         let law = found.law.name();
-        tracing::error!(
+        tracing::warn!(
             %digest, table = %item.table, law,
             "a module violates a merge law on real data; see `kinfold reconciler failures`"
         );

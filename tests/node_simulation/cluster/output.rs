@@ -13,6 +13,9 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 /// 1 prints the scenario's events and the nodes' logs, 2 adds debug logs, and 3 adds packets.
 pub static TRACE_LEVEL: LazyLock<u64> = LazyLock::new(|| env_number("KINFOLD_TRACE").unwrap_or(0));
 
+/// The module that logs what the audit of merges finds. Every module of the scenarios is lawful.
+const AUDIT_TARGET: &str = "kinfold_reconcile::audit";
+
 thread_local! {
     static NOW_MS: Cell<u64> = const { Cell::new(0) };
     static LOGS: RefCell<Vec<(Level, String)>> = const { RefCell::new(Vec::new()) };
@@ -81,7 +84,8 @@ impl Subscriber for Collector {
             1 => Level::INFO,
             _ => Level::DEBUG,
         };
-        metadata.is_event() && *metadata.level() <= max_level.max(KEPT_LEVEL.get())
+        let is_audit = metadata.target() == AUDIT_TARGET;
+        metadata.is_event() && (is_audit || *metadata.level() <= max_level.max(KEPT_LEVEL.get()))
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -100,6 +104,7 @@ impl Subscriber for Collector {
         // The directory's name differs between runs.
         let line = line.replace(&*host.disk.path().to_string_lossy(), "");
         trace(format_args!("{line}"));
+        assert!(event.metadata().target() != AUDIT_TARGET, "a lawful module was reported: {line}");
         if level <= KEPT_LEVEL.get() {
             LOGS.with_borrow_mut(|logs| logs.push((level, line)));
         }
