@@ -325,8 +325,10 @@ impl<'s> RetryState<'s> {
                 self.was_sent_this_round = true;
                 let is_failure = self.profile.is_write && reply.status.as_u16() >= 400;
                 self.may_be_stored |= is_failure && reply.problem().is_outcome_unknown();
+                let has_other_node =
+                    !self.untried_endpoints.is_empty() || self.has_request_in_flight();
                 let is_transient = (self.profile.retry_transient && is_transient(reply.status))
-                    || (is_from_starting_node(&reply) && !self.untried_endpoints.is_empty());
+                    || (is_from_starting_node(&reply) && has_other_node);
                 let is_latency_sample = !is_transient && self.profile.long_poll.is_zero();
                 let latency = is_latency_sample.then_some((self.profile.kind, now - started_at));
                 self.health.record_response(endpoint_index, now, latency);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, StatusCode};
 use tokio::time::Instant;
 
 use crate::Reply;
@@ -168,4 +168,21 @@ fn slow_write_to_live_node_is_not_hedged() {
         cluster.hung_nodes.insert(0);
         assert!(cluster.send(write, BASE_LATENCY, 200) < Duration::from_secs(2));
     }
+}
+
+#[test]
+fn late_response_of_a_starting_node_does_not_end_its_hedge() {
+    let (health, now) = (EndpointHealth::new(2), Instant::now());
+    let profile = RequestProfile { retry_transient: false, ..READ_PROFILE };
+    let mut retry_state = RetryState::new(&health, profile, now, || 1.0);
+    let hedge_at = retry_state.next_step(now, || vec![0, 1]).expect("an attempt").wait_until;
+    let hedge = retry_state.next_step(hedge_at, Vec::new).and_then(|step| step.send);
+    assert!(matches!(hedge, Some((1, AttemptKind::Request))));
+
+    let reply = |status, headers| Ok(Reply { status, headers, body: "".into() });
+    let mut starting = HeaderMap::new();
+    starting.insert("kinfold-starting", "true".parse().expect("a header"));
+    assert!(!retry_state.on_result(0, reply(StatusCode::SERVICE_UNAVAILABLE, starting), hedge_at));
+    assert!(retry_state.next_step(hedge_at, Vec::new).is_some());
+    assert!(retry_state.on_result(1, reply(StatusCode::OK, HeaderMap::new()), hedge_at));
 }
