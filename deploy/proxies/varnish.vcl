@@ -6,7 +6,7 @@
 vcl 4.1;
 backend kinfold {
     .host = "10.0.0.1:8101";
-    .first_byte_timeout = 65s;
+    .first_byte_timeout = 180s;
 }
 sub vcl_recv {
     if (req.http.upgrade ~ "(?i)^websocket$") {
