@@ -23,7 +23,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 use std::{io, thread};
 
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
@@ -322,6 +322,9 @@ pub async fn serve_connection<S>(
         let ctx = service_ctx.clone();
         let state = &ctx.state;
         state.has_active_request.store(true, Ordering::Relaxed);
+        let body_bytes =
+            request.body().size_hint().exact().and_then(|bytes| i64::try_from(bytes).ok());
+        state.head_bytes.store(-body_bytes.unwrap_or(i64::MAX), Ordering::Relaxed);
         let is_stale =
             state.request_is_stale.swap(false, Ordering::Relaxed) && !request.method().is_safe();
         async move {

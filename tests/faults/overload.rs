@@ -10,13 +10,13 @@ use kinfold_base::clock::{Clock, SystemClock};
 use super::startup::{assert_dynamodb_error, read_until_closed, send_dynamodb_request};
 use super::workload::WORKLOAD_TABLES;
 use crate::common::{
-    Cluster, ClusterConfig, LaunchOptions, Request, ResponseExt, concurrently, eventually,
-    item_url, wait_for_response, wait_until,
+    Cluster, ClusterConfig, LaunchOptions, ResponseExt, concurrently, eventually, item_url,
+    wait_for_response, wait_until,
 };
 
 /// File descriptor limit of the overloaded node.
 const OPEN_FILE_LIMIT: usize = 600;
-/// The node's admission limit on the total size of in-flight request bodies.
+/// The node's limit on the total size of large request bodies.
 const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
 /// A PUT request whose body has only been partially sent.
@@ -61,29 +61,50 @@ fn wait_in_flight(cluster: &Cluster, count: usize) {
     });
 }
 
-/// Sends a request that the overloaded node must reject.
-#[track_caller]
-fn assert_overloaded(cluster: &Cluster, request: Request) {
-    let response = cluster.client(0).send(request);
-    assert_eq!(response.header("retry-after"), Some("1"));
-    assert!(response.header("x-request-id").is_some());
-    let detail = response.assert_error(503, "overloaded");
-    assert!(detail.contains("nothing was done"), "{detail}");
+#[test]
+fn stalled_uploads_do_not_delay_other_requests() {
+    // More than the concurrent requests of six cores, within the usual limit of 1,024 open files.
+    const UPLOAD_COUNT: usize = 800;
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let uploads: Vec<StalledUpload> = (0..UPLOAD_COUNT)
+        .map(|number| StalledUpload::begin(&cluster, &format!("slow-{number}"), 10, 9))
+        .collect();
+    wait_in_flight(&cluster, UPLOAD_COUNT);
+    cluster.client(0).put(&item_url("raw", "one-more"), "v").assert_status(204);
+    cluster.client(0).get(&item_url("raw", "slow-1")).assert_status(404);
+    let response = uploads.into_iter().next().expect("an upload").finish();
+    assert!(response.starts_with("HTTP/1.1 204"), "{response}");
 }
 
 #[test]
-fn excess_requests_are_rejected_before_reading_body() {
+fn body_exceeding_memory_budget_is_rejected_before_upload() {
+    const VALUE_BYTES: usize = 1_000_000;
     let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let request_limit = (128 * cores).clamp(256, 1024);
-    let uploads: Vec<StalledUpload> = (0..request_limit)
-        .map(|number| StalledUpload::begin(&cluster, &format!("slow-{number}"), 10, 9))
-        .collect();
-    wait_in_flight(&cluster, request_limit);
-    assert_overloaded(&cluster, Request::put(item_url("raw", "one-more"), "v"));
-    assert_overloaded(&cluster, Request::get(item_url("raw", "slow-1")));
-    // Other nodes, and the health and admin endpoints, are unaffected.
-    cluster.client(1).put(&item_url("raw", "elsewhere"), "v").assert_status(204);
+    let upload = |number| {
+        StalledUpload::begin(&cluster, &format!("large-{number}"), VALUE_BYTES, VALUE_BYTES - 1)
+    };
+    let uploads = Vec::from_iter((0..MAX_BUFFERED_BODY_BYTES / VALUE_BYTES).map(upload));
+    // With `Expect: 100-continue`, the request is rejected before its body is sent.
+    let path = item_url("raw", "one-more");
+    eventually("the uploads have arrived", || {
+        let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
+        write!(
+            stream,
+            "PUT {path} HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: {VALUE_BYTES}\r\n\r\n"
+        )
+        .expect("write to socket");
+        let response = read_response_head(&mut stream);
+        let is_rejected =
+            response.starts_with("HTTP/1.1 503") && response.contains("retry-after: 1");
+        is_rejected.then_some(()).ok_or(response)
+    });
+    // Other nodes, smaller requests, and the health and admin endpoints are unaffected.
+    cluster
+        .client(1)
+        .put(&item_url("raw", "elsewhere"), "x".repeat(VALUE_BYTES))
+        .assert_status(204);
+    cluster.client(0).put(&item_url("raw", "small"), "v").assert_status(204);
+    assert_eq!(cluster.client(0).get_text(&item_url("raw", "small")), "v");
     for path in ["/healthz", "/readyz", "/v1/cluster", "/v1/tables"] {
         cluster.client(0).get(path).assert_status(200);
     }
@@ -91,45 +112,10 @@ fn excess_requests_are_rejected_before_reading_body() {
         let response = client.finish();
         assert!(response.starts_with("HTTP/1.1 204"), "{response}");
     }
-    cluster.client(0).put(&item_url("raw", "one-more"), "v").assert_status(204);
-    let metrics = cluster.client(0).get("/metrics").text();
-    assert!(
-        metrics.contains(r#"kinfold_requests_total{kind="put",status="503",code="overloaded"} 1"#),
-        "{metrics}"
-    );
+    cluster.client(0).put(&path, "x".repeat(VALUE_BYTES)).assert_status(204);
+    let series = r#"kinfold_requests_total{kind="put",status="503",code="overloaded"}"#;
+    assert_eq!(cluster.nodes[0].metric(series), 1.0);
     cluster.nodes[0].wait_for_log("overloaded: requests were rejected");
-}
-
-#[test]
-fn body_exceeding_memory_budget_is_rejected_before_upload() {
-    const VALUE_BYTES: usize = 1_000_000;
-    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
-    let count = MAX_BUFFERED_BODY_BYTES / VALUE_BYTES;
-    let uploads: Vec<StalledUpload> = (0..count)
-        .map(|number| StalledUpload::begin(&cluster, &format!("large-{number}"), VALUE_BYTES, 1))
-        .collect();
-    wait_in_flight(&cluster, count);
-    let free_bytes = MAX_BUFFERED_BODY_BYTES - count * VALUE_BYTES;
-    // With `Expect: 100-continue`, the request is rejected before its body is sent.
-    let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
-    let path = item_url("raw", "one-more");
-    write!(
-        stream,
-        "PUT {path} HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
-        free_bytes + 1
-    )
-    .expect("write to socket");
-    let response = read_response_head(&mut stream);
-    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
-    // Reads, and writes that fit in the remaining budget, still succeed.
-    cluster.client(0).put(&item_url("raw", "small"), "v").assert_status(204);
-    assert_eq!(cluster.client(0).get_text(&item_url("raw", "small")), "v");
-    for client in uploads {
-        let response = client.finish();
-        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
-    }
-    let value = "x".repeat(free_bytes + 1);
-    cluster.client(0).put(&path, value).assert_status(204);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use flate2::Compression;
 use flate2::bufread::{GzEncoder, MultiGzDecoder, ZlibDecoder, ZlibEncoder};
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderName};
-use kinfold_api::limiter::RequestPermit;
+use kinfold_api::held_bytes::Hold;
 use kinfold_node::host;
 use tokio::runtime::Handle;
 
@@ -88,12 +88,7 @@ impl Encoding {
     }
 
     /// Decompresses a request body. Fails if the result exceeds `limit_bytes`.
-    pub async fn decompress(
-        self,
-        body: Bytes,
-        limit_bytes: u64,
-        permit: &mut RequestPermit<'_>,
-    ) -> Result<Bytes> {
+    pub async fn decompress(self, body: Bytes, limit_bytes: u64, hold: &mut Hold) -> Result<Bytes> {
         let mut decoder: Box<dyn Read + Send> = match self {
             Encoding::Gzip => Box::new(MultiGzDecoder::new(body.reader())),
             Encoding::Deflate => Box::new(ZlibDecoder::new(body.reader())),
@@ -107,8 +102,8 @@ impl Encoding {
             }
             let step_bytes =
                 reserved_bytes.max(FIRST_STEP_BYTES).min(limit_bytes + 1 - reserved_bytes);
-            permit.reserve_body(step_bytes)?;
             reserved_bytes += step_bytes;
+            hold.resize(reserved_bytes)?;
             let step = host::spawn_blocking(&Handle::current(), move || {
                 output.reserve_exact(step_bytes as usize);
                 decoder.by_ref().take(step_bytes).read_to_end(&mut output)?;

@@ -7,7 +7,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use kinfold_api::access::rate_limits::RateLimitScope;
+use kinfold_api::limiter::RequestPermit;
 use kinfold_api::{ApiRequest, write_checks};
+use kinfold_attributes::MAX_ITEM_BYTES;
 use kinfold_attributes::schema::{ItemSchema, Schema};
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::sha256::hash_parts;
@@ -17,6 +19,7 @@ use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{RequestAttempt, RequestKind, Response, StrictRequestId};
+use tokio::sync::SemaphorePermit;
 
 use crate::error::{self, Error, Result};
 use crate::wire::header;
@@ -32,6 +35,16 @@ pub struct RequestContext<'a> {
     pub node: &'a Node,
     pub call: &'a ApiRequest<'a>,
     pub body: &'a [u8],
+    pub permit: &'a RequestPermit<'a>,
+}
+
+impl<'a> RequestContext<'a> {
+    /// Waits until the request may read this many items at once. Drop the result when they are rendered.
+    pub async fn reserve_reads(&self, item_count: usize) -> Result<SemaphorePermit<'a>> {
+        let mib = (item_count * MAX_ITEM_BYTES).div_ceil(1 << 20);
+        let reservation = self.permit.reserve_reads(mib, &mut { REQUEST_TIMEOUT_MS }).await;
+        reservation.map_err(|problem| Error::from(problem).before_execution())
+    }
 }
 
 /// A table that has a DynamoDB schema.

@@ -9,6 +9,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use kinfold_attributes::MAX_ITEM_BYTES;
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::schema::Index;
 use kinfold_attributes::{Attributes, json, size_of_item};
@@ -21,6 +22,7 @@ use kinfold_strict::derived::index::{self as stored_index, IndexEntry};
 use kinfold_strict::request::{Item, RequestKind, ScanProjection, Version};
 use tokio::time::Instant;
 
+use crate::context::RequestContext;
 use crate::context::{DynamoTable, REQUEST_TIMEOUT_MS, strict_request};
 use crate::error::{self, Result};
 use crate::key_condition::KeyCondition;
@@ -235,7 +237,15 @@ impl Paginator<'_> {
     }
 
     /// Reads the next page and advances the paginator.
-    pub async fn next_page(&mut self, node: &Node) -> Result<Page> {
+    pub async fn next_page(&mut self, context: &RequestContext<'_>) -> Result<Page> {
+        // The rows of an index are small, and its items are reserved when they are fetched.
+        let scanned_bytes = if self.target.index.is_some() {
+            0
+        } else {
+            MAX_PAGE_BYTES + MAX_BYTES_PER_ROUND as usize
+        };
+        let max_items = (scanned_bytes / MAX_ITEM_BYTES).min(self.limit);
+        let (node, _reads) = (context.node, context.reserve_reads(max_items).await?);
         let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
         let groups = self.partitions.clone().map(Partition);
         let mut pager = Pager::new(self.target.table.id, self.range.clone(), groups)
@@ -257,6 +267,8 @@ impl Paginator<'_> {
                 while !rows.is_empty() {
                     let count =
                         rows.len().min(ITEM_FETCH_BATCH_SIZE).min(self.limit - page.items.len());
+                    let fetch_count = if self.target.index.is_some() { count } else { 0 };
+                    let _reads = context.reserve_reads(fetch_count).await?;
                     self.fill_page(node, &rows[..count], &mut page).await?;
                     rows = &rows[count..];
                     page.has_more |=

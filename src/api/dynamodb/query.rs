@@ -161,7 +161,7 @@ impl ScanParams {
         paginator.limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
         paginator.fetch_all_attributes = self.needs_table_fetch(target);
         context.check_rate_limits(table, usage::SINGLE_READ)?;
-        let page = paginator.next_page(context.node).await?;
+        let page = paginator.next_page(context).await?;
         context.charge_rate_limits(table, usage::for_page(page.items.len(), page.bytes));
         let is_consistent = self.read_options.is_consistent;
         match target.index() {

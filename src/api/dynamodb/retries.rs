@@ -56,8 +56,13 @@ pub fn attempt_number(headers: &HeaderMap) -> Option<u32> {
 
 /// Returns true for an SDK's retry of an operation that can write items.
 pub fn is_write_retry(call: &ApiRequest<'_>) -> bool {
+    is_retry(call) && is_write(call)
+}
+
+/// Returns true for an operation that can write items.
+pub fn is_write(call: &ApiRequest<'_>) -> bool {
     let target = header(call, "x-amz-target").and_then(|target| target.split_once('.'));
-    is_retry(call) && target.is_some_and(|(_, name)| WRITE_OPERATIONS.contains(&name))
+    target.is_some_and(|(_, name)| WRITE_OPERATIONS.contains(&name))
 }
 
 /// Adds a warning to the rejection of a retry whose earlier attempts may have passed the same check.

@@ -13,12 +13,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hyper::body::Body as _;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use hyper::{Method, Response, StatusCode};
+use kinfold_api::NoEffect;
 use kinfold_api::access::Caller;
 use kinfold_api::access::signing_secrets::SignerIdentity;
 use kinfold_api::body::RequestBody;
 use kinfold_api::dynamodb::{BEARER_AUTH_PATH, DynamoDbFuture, DynamoDbHandler};
+use kinfold_api::held_bytes::{Purpose, SMALL_BYTES};
 use kinfold_api::limiter::ConcurrencyLimiter;
 use kinfold_api::problem::{Problem, ProblemCode};
 use kinfold_api::{ApiRequest, Body};
@@ -85,7 +88,12 @@ impl DynamoDbHandler for DynamoDbService {
     }
 
     fn reject(&self, problem: Problem) -> Response<Body> {
-        error_response(self, CONTENT_TYPES[0], Error::from(problem).before_execution())
+        let error = if problem.may_be_stored() {
+            error::outcome_unknown()
+        } else {
+            Error::from(problem).before_execution()
+        };
+        error_response(self, CONTENT_TYPES[0], error)
     }
 }
 
@@ -122,7 +130,8 @@ async fn handle_request(
         Ok(reply) => {
             let body = Bytes::from(reply.into_json());
             if let Some(encoding) = Encoding::for_response(&call.parts.headers, body.len())
-                && let Some(compressed) = encoding.compress(limiter.track_bytes(body.clone())).await
+                && let Ok(held) = limiter.held_bytes.attach(body.clone(), Purpose::Other)
+                && let Some(compressed) = encoding.compress(held).await
             {
                 let mut response =
                     build_response(service, StatusCode::OK, content_type, compressed);
@@ -145,6 +154,9 @@ async fn handle_request(
     if let Some(metric_kind) = metric_kind {
         response.extensions_mut().insert(metric_kind);
     }
+    if response.body().size_hint().lower() > SMALL_BYTES && !retries::is_write(call) {
+        response.extensions_mut().insert(NoEffect);
+    }
     response
 }
 
@@ -157,9 +169,8 @@ async fn execute_request(
     identity: &mut Option<SignerIdentity>,
 ) -> Result<JsonObject> {
     let node = &*service.node;
-    let mut permit = limiter.try_acquire()?;
-    permit.reserve_body(call.body.expected_bytes(MAX_BODY_BYTES))?;
-    let body = call.body.read(MAX_BODY_BYTES).await?;
+    let permit = limiter.try_acquire()?;
+    let body = permit.read_body(&mut call.body, MAX_BODY_BYTES).await?;
     let (signer, verification) = match call.parts.uri.path() {
         BEARER_AUTH_PATH => (None, Ok(())),
         _ => signature::authenticate(service, call, &body),
@@ -185,8 +196,9 @@ async fn execute_request(
     call.caller
         .require_authenticated()
         .map_err(|problem| Error::from(problem).before_execution())?;
+    let mut decompressed = limiter.held_bytes.hold(Purpose::Body);
     let body = match encoding? {
-        Some(encoding) => encoding.decompress(body, MAX_BODY_BYTES, &mut permit).await?,
+        Some(encoding) => encoding.decompress(body, MAX_BODY_BYTES, &mut decompressed).await?,
         None => body,
     };
     let params = Params::parse(&body)?;
@@ -195,7 +207,7 @@ async fn execute_request(
         wait_until_ready(node).await?;
         service.is_started.store(true, Ordering::Relaxed);
     }
-    let context = RequestContext { service, node, call: &call, body: &body };
+    let context = RequestContext { service, node, call: &call, body: &body, permit: &permit };
     (operation.handler)(&context, &params).await
 }
 

@@ -17,7 +17,6 @@ mod by_key;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hyper::{Method, Response};
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::merkle::MerkleHash;
@@ -40,10 +39,10 @@ use kinfold_protocol::scan::{BucketFilter, KeyRange};
 use crate::access::RequiredPermission;
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::cursor::CursorScope;
-use crate::dispatch::track_response_bytes;
+use crate::dispatch::{NoEffect, with_reservation};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::items::prefers_return;
-use crate::limiter::{MAX_IN_FLIGHT_BYTES, RequestPermit};
+use crate::limiter::RequestPermit;
 use crate::lookup_errors::no_such_table;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
@@ -58,6 +57,8 @@ const MAX_ITEMS: u32 = 10_000;
 const MAX_ITEMS_WITH_VALUES: u32 = 512;
 /// The number of items encoded before yielding to other tasks.
 const YIELD_INTERVAL_ITEMS: usize = 32;
+/// Maximum body size of any other request with records.
+const MAX_KEY_LIST_BYTES: u64 = 64 << 20;
 /// Maximum body size of a restore, equal to the largest peer message.
 const MAX_BODY_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// Number of items restored concurrently, so that their writes share storage commits. Kept small:
@@ -87,8 +88,11 @@ impl Endpoint {
             buffered(async move {
                 let mut permit = api.background_limiter.try_acquire()?;
                 let response = handle(&api.node, path_params[0], request, &mut permit).await?;
-                let reservation = std::mem::take(&mut permit.reservation);
-                Ok(track_response_bytes(&api.background_limiter, response, reservation).await)
+                let mut response = with_reservation(response, &mut permit);
+                if request.parts.method != Method::PUT {
+                    response.extensions_mut().insert(NoEffect);
+                }
+                Ok(response)
             })
         }),
         paths: &[(
@@ -484,16 +488,8 @@ async fn read_records(
 ) -> Result<Vec<BackupRecord>, Problem> {
     headers::require_content_type(&request.parts.headers, &[MEDIA_TYPE])?;
     let is_restore = request.parts.method == Method::PUT;
-    let max_bytes = if is_restore { MAX_BODY_BYTES } else { MAX_IN_FLIGHT_BYTES };
-    let expected_bytes = request.body.expected_bytes(max_bytes);
-    if expected_bytes > MAX_IN_FLIGHT_BYTES {
-        // The limit on bodies would admit this one only while no other request is in flight.
-        let mut timeout_ms = DEFAULT_TIMEOUT_MS;
-        permit.reserve_large_item(expected_bytes, &mut timeout_ms).await?;
-    } else {
-        permit.reserve_body(expected_bytes)?;
-    }
-    let body: Bytes = request.body.read(max_bytes).await?;
+    let max_bytes = if is_restore { MAX_BODY_BYTES } else { MAX_KEY_LIST_BYTES };
+    let body = permit.read_body(&mut request.body, max_bytes).await?;
     let mut rest = &body[..];
     let mut records = Vec::new();
     while let Some(record) = backup_stream::read(&mut rest).map_err(|error| {

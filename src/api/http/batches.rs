@@ -9,6 +9,7 @@ pub(super) mod request;
 pub(super) mod response;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -28,19 +29,18 @@ use self::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry
 use self::response::{EntryResponse, EntryResult};
 use crate::access::rate_limits::{self, RateLimitScope, usage};
 use crate::access::{Caller, RequiredPermission};
-use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
+use crate::held_bytes::{HeldBytes, Hold, Purpose};
 use crate::items::keep_expiry;
 use crate::items::removal_warning::{self, Removal};
-use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
 use crate::response_body::ok_response;
 use crate::strict::attempt::RetryInfo;
 use crate::strict::without_view as strict_without_view;
-use crate::{ApiRequest, Body, index_warnings, items, json_body};
+use crate::{ApiRequest, Body, NoEffect, index_warnings, items, json_body};
 
 /// Maximum number of requests in a batch, equal to the maximum page size.
 pub const MAX_BATCH_REQUESTS: usize = 1_000;
@@ -67,8 +67,7 @@ impl Endpoint {
         handler: Handler::Function(|api, _, request| {
             buffered(async move {
                 let mut permit = api.limiter.try_acquire()?;
-                let response = handle(&api.node, request, &mut permit).await?;
-                Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
+                handle(&api.node, request, &mut permit, &api.limiter.held_bytes).await
             })
         }),
         paths: &[(
@@ -227,8 +226,7 @@ async fn read_body(
              idempotency_key of its own",
         ));
     }
-    permit.reserve_body(request.body.expected_bytes(MAX_BATCH_BYTES))?;
-    request.body.read(MAX_BATCH_BYTES).await
+    permit.read_body(&mut request.body, MAX_BATCH_BYTES).await
 }
 
 /// Handles `POST /v1/batch`: validates all requests, then executes them in chunks.
@@ -236,6 +234,7 @@ async fn handle(
     node: &Node,
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
+    held_bytes: &Arc<HeldBytes>,
 ) -> crate::ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
@@ -251,7 +250,7 @@ async fn handle(
     cost.admit(node)?;
     let permit_count = entries.len().min(CHUNK_SIZE).div_ceil(REQUESTS_PER_PERMIT);
     permit.acquire_more(permit_count as u64 - 1).await?;
-    let mut responses = BatchResponseBuilder::default();
+    let mut responses = BatchResponseBuilder::new(held_bytes.hold(Purpose::Other));
     let mut remaining = &entries[..];
     while !remaining.is_empty() {
         let (chunk, large_bytes) = next_chunk(node, &mut remaining);
@@ -262,11 +261,22 @@ async fn handle(
             continue;
         }
         let mut remaining_ms = remaining_ms;
-        let has_memory = permit.reserve_large_item(large_bytes, &mut remaining_ms).await.is_ok();
-        let has_memory = |entry: &ValidatedEntry| has_memory || large_item_size(node, entry) == 0;
-        let has_memory: Vec<bool> = chunk.iter().map(has_memory).collect();
         // Skip reads once the response has reached its size limit.
         let allow_reads = !responses.is_full;
+        let has_large_items =
+            permit.reserve_large_item(large_bytes, &mut remaining_ms).await.is_ok();
+        let returns_value = |entry: &ValidatedEntry| {
+            entry.kind == EntryKind::Operation || entry.kind == EntryKind::Get && allow_reads
+        };
+        // An item that is not known to be large has at most 1 MiB.
+        let value_count = chunk.iter().filter(|entry| returns_value(entry)).count();
+        let reads = permit.reserve_reads(value_count, &mut remaining_ms).await;
+        let has_memory = |entry: &ValidatedEntry| {
+            let can_return = reads.is_ok() && !responses.is_out_of_memory;
+            (has_large_items || large_item_size(node, entry) == 0)
+                && (can_return || !returns_value(entry))
+        };
+        let has_memory: Vec<bool> = chunk.iter().map(has_memory).collect();
         let to_execute: Vec<&ValidatedEntry> = chunk
             .iter()
             .zip(&has_memory)
@@ -511,8 +521,10 @@ impl BatchUsage {
 }
 
 /// Accumulates the per-request responses of a batch as JSON.
-#[derive(Default)]
 struct BatchResponseBuilder {
+    hold: Hold,
+    /// Whether the node has had no memory for a value.
+    is_out_of_memory: bool,
     /// The serialized responses, separated by commas.
     text: Vec<u8>,
     failed_count: usize,
@@ -525,6 +537,18 @@ struct BatchResponseBuilder {
 }
 
 impl BatchResponseBuilder {
+    fn new(hold: Hold) -> Self {
+        BatchResponseBuilder {
+            hold,
+            is_out_of_memory: false,
+            text: Vec::new(),
+            failed_count: 0,
+            may_have_written: false,
+            is_full: false,
+            warning: None,
+        }
+    }
+
     fn push(&mut self, response: &EntryResponse<'_>) {
         self.push_text(response, &response.to_json());
     }
@@ -549,12 +573,18 @@ impl BatchResponseBuilder {
         let response =
             EntryResponse::new(entry, result, timed_out).with_warning(warning.map(Into::into));
         let text = response.to_json();
-        if (self.text.len() + text.len()) as u64 <= MAX_BATCH_BYTES {
+        let total_bytes = (self.text.len() + text.len()) as u64;
+        let omission = if total_bytes > MAX_BATCH_BYTES {
+            self.is_full = true;
+            EntryResponse::too_large(entry)
+        } else if self.hold.resize(total_bytes).is_err() {
+            self.is_out_of_memory = true;
+            EntryResponse::overloaded(entry)
+        } else {
             return self.push_text(&response, &text);
-        }
-        self.is_full = true;
+        };
         if entry.kind == EntryKind::Get {
-            return self.push(&EntryResponse::too_large(entry));
+            return self.push(&omission);
         }
         // A write has already been executed, so report its outcome even beyond the size limit.
         match result.without_value() {
@@ -564,6 +594,15 @@ impl BatchResponseBuilder {
     }
 
     fn into_response(self, request_count: usize) -> Response<Body> {
+        let may_have_written = self.may_have_written;
+        let mut response = self.serialize(request_count);
+        if !may_have_written {
+            response.extensions_mut().insert(NoEffect);
+        }
+        response
+    }
+
+    fn serialize(self, request_count: usize) -> Response<Body> {
         let responses = [b"\"answers\":[", &self.text[..], b"]"].concat();
         if self.failed_count > 0 {
             let detail = format_args!(

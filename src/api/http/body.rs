@@ -1,12 +1,13 @@
 //! Reads request bodies with a size limit and a timeout, or discards them.
 //!
-//! Guarantees: a body whose `Content-Length` exceeds the limit is rejected before it is read,
+//! Guarantees: a body counts in [`HeldBytes`] as it arrives, until its request ends. One whose `Content-Length` exceeds the limit is rejected before it is read,
 //! without sending `100 Continue`. A body of unknown length is rejected as soon as it exceeds the
 //! limit. Unread bytes are drained for a bounded time while the response is sent, because closing a
 //! socket with unread data resets it and many clients then lose the response.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 
 use crate::headers::HeaderFlags;
+use crate::held_bytes::{HeldBytes, Hold, Purpose};
 use crate::problem::{ErrorCode, Problem};
 use crate::stale_requests::ProcessPaused;
 
@@ -32,6 +34,7 @@ pub struct RequestBody {
     incoming: Option<Incoming>,
     /// Whether the client waits for `100 Continue` and sends nothing until then.
     expects_continue: bool,
+    hold: Option<Hold>,
 }
 
 impl RequestBody {
@@ -40,7 +43,13 @@ impl RequestBody {
         RequestBody {
             incoming: (!incoming.is_end_stream()).then_some(incoming),
             expects_continue: header_flags.has(HeaderFlags::EXPECTATION),
+            hold: None,
         }
+    }
+
+    /// Counts the bytes that will be read.
+    pub fn counted_in(self, held_bytes: &Arc<HeldBytes>) -> Self {
+        RequestBody { hold: self.incoming.as_ref().map(|_| held_bytes.hold(Purpose::Body)), ..self }
     }
 
     /// Returns the `Content-Length`, or `None` for an empty or chunked body.
@@ -48,20 +57,7 @@ impl RequestBody {
         self.incoming.as_ref()?.size_hint().exact()
     }
 
-    /// Returns the number of bytes to reserve before [`RequestBody::read`]: the declared length, or
-    /// the limit if there is none. Returns 0 for an oversized body, which will be rejected.
-    pub fn expected_bytes(&self, limit_bytes: u64) -> u64 {
-        let Some(incoming) = &self.incoming else {
-            return 0;
-        };
-        match incoming.size_hint().exact() {
-            Some(bytes) if bytes > limit_bytes => 0,
-            Some(bytes) => bytes,
-            None => limit_bytes,
-        }
-    }
-
-    /// Reads the entire body. Fails with 413 if it exceeds `limit_bytes`.
+    /// Reads the entire body. Fails with 413 if it exceeds `limit_bytes`, and with 503 if there is no memory.
     pub async fn read(&mut self, limit_bytes: u64) -> Result<Bytes, Problem> {
         let too_large = || {
             Problem::body_too_large(format_args!(
@@ -74,6 +70,8 @@ impl RequestBody {
         if incoming.size_hint().lower() > limit_bytes {
             return Err(too_large());
         }
+        let hold = &mut self.hold;
+        hold.iter().try_for_each(|hold| hold.check_room(incoming.size_hint().lower()))?;
         self.expects_continue = false;
         let read_all = async {
             let mut first_chunk = Bytes::new();
@@ -93,6 +91,7 @@ impl RequestBody {
                 if total_bytes as u64 > limit_bytes {
                     return Err(too_large());
                 }
+                hold.iter_mut().try_for_each(|hold| hold.resize(total_bytes as u64))?;
                 if first_chunk.is_empty() && buffer.is_empty() {
                     // Keep the first chunk without copying it: most bodies arrive in a single
                     // chunk.

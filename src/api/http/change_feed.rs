@@ -22,7 +22,7 @@ use kinfold_protocol::changes::{
     ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart, MAX_PAGE_ITEMS,
 };
 use kinfold_protocol::format;
-use kinfold_protocol::message::Rejection;
+use kinfold_protocol::message::{Rejection, Response as NodeResponse};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::history::HistoryDefinition;
 use tokio::sync::mpsc;
@@ -31,10 +31,11 @@ use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::access::{Caller, RequiredPermission};
 use crate::cursor::{self, CursorScope};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use crate::held_bytes::Purpose;
 use crate::item_json::ItemJson;
 use crate::limiter::ConcurrencyLimiter;
 use crate::lookup_errors::or_not_ready;
-use crate::pagination::{self, PageStream};
+use crate::pagination::{self, PageStream, StreamPage};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{Query, parse_u64};
 use crate::response_body::ResponseBody;
@@ -66,6 +67,17 @@ struct ChangeFeedReader {
 struct ChangePage {
     changes: Vec<HistoryEvent>,
     cursor: ChangeFeedCursor,
+}
+
+impl ChangePage {
+    /// Readers can share one fetch, so far more pages can be ready than fit into memory as JSON.
+    fn check_room(&self, limiter: &ConcurrencyLimiter) -> Result<(), Problem> {
+        let sizes = self.changes.iter().map(|change| match &change.new_item.response {
+            NodeResponse::Value(value) => value.value.len() as u64,
+            _ => 0,
+        });
+        limiter.held_bytes.hold(Purpose::Other).check_room(sizes.sum())
+    }
 }
 
 impl Endpoint {
@@ -171,7 +183,7 @@ async fn handle(
     let table = items::resolve_table(node, table)?;
     let rate_limits = RateLimitScope::new(caller, &table);
     let reader = ChangeFeedReader::new(node, table, parts, is_streaming, rate_limits);
-    let reader = reader.map_err(|problem| or_not_ready(node, problem))?;
+    let mut reader = reader.map_err(|problem| or_not_ready(node, problem))?;
     reader.rate_limits.admit(node, usage::SINGLE_READ)?;
     // Fail if the node is overloaded, but release the concurrency permit at once: a waiting long
     // poll buffers no data.
@@ -181,6 +193,7 @@ async fn handle(
     // Recheck authorization, because the long poll may have taken a minute.
     authorization.check(node)?;
     let body = if is_streaming {
+        let page = reader.advance(page, limiter)?;
         let (line_sender, rx) = mpsc::channel(1);
         let page_stream = PageStream {
             node: node.clone(),
@@ -193,11 +206,12 @@ async fn handle(
         tokio::spawn(stream_changes(page_stream, reader, page));
         ResponseBody::Streaming(rx)
     } else {
+        page.check_room(limiter)?;
         let text =
             pagination::to_json_page(reader.items(&page), reader.encode_cursor(&page.cursor));
         let cost = usage::for_page(page.changes.len(), text.len());
         reader.rate_limits.charge(node, cost);
-        ResponseBody::Buffered(limiter.track_bytes(text).into())
+        ResponseBody::Buffered(text.into())
     };
     Ok(pagination::page_response(body))
 }
@@ -267,6 +281,20 @@ impl ChangeFeedReader {
         let (changes, cursor) =
             node.feeds.history(&self.table, history.key_prefix, feed_request).await?;
         Ok(ChangePage { changes, cursor })
+    }
+
+    /// Serializes a page of a stream, and moves the reader past it. Changes nothing if there is no memory.
+    fn advance(
+        &mut self,
+        page: ChangePage,
+        limiter: &ConcurrencyLimiter,
+    ) -> Result<StreamPage, Problem> {
+        page.check_room(limiter)?;
+        let lines = pagination::to_ndjson(self.items(&page), self.encode_cursor(&page.cursor));
+        let stream_page = StreamPage::new(limiter, lines, page.changes.len())?;
+        self.feed_request.start = ChangeFeedStart::After(page.cursor);
+        self.feed_request.wait_ms = HEARTBEAT_MS;
+        Ok(stream_page)
     }
 
     fn items<'a>(&'a self, page: &'a ChangePage) -> impl Iterator<Item = ItemJson<'a>> {
@@ -379,31 +407,27 @@ pub fn parse_wait_ms(query: &Query) -> Result<u64, Problem> {
 
 /// Streams changes until the client disconnects or a read fails. The last line contains the cursor
 /// at which to resume.
-async fn stream_changes(
-    page_stream: PageStream,
-    mut reader: ChangeFeedReader,
-    mut page: ChangePage,
-) {
-    loop {
-        let lines = pagination::to_ndjson(reader.items(&page), reader.encode_cursor(&page.cursor));
-        if !page_stream.send(lines, page.changes.len()).await {
-            return;
-        }
-        reader.feed_request.start = ChangeFeedStart::After(page.cursor);
-        reader.feed_request.wait_ms = HEARTBEAT_MS;
-        // Wait until the next read is admitted, then release the concurrency permit: a waiting long
-        // poll buffers no data.
-        if page_stream.wait_for_admission().await.is_none() {
-            return;
-        }
-        let next = tokio::select! {
-            biased;
-            () = page_stream.sender.closed() => return,
-            next = reader.next_page(&page_stream.node) => next,
-        };
-        page = match next {
-            Ok(page) => page,
-            Err(rejection) => return page_stream.log_early_end(rejection),
+async fn stream_changes(stream: PageStream, mut reader: ChangeFeedReader, mut page: StreamPage) {
+    while stream.send(page).await {
+        let mut failures = 0;
+        page = loop {
+            // Release the permit at once, because a waiting long poll buffers no data.
+            if stream.wait_for_admission().await.is_none() {
+                return;
+            }
+            let fetched = tokio::select! {
+                biased;
+                () = stream.sender.closed() => return,
+                fetched = reader.next_page(&stream.node) => fetched.map_err(Problem::from),
+            };
+            let problem = match fetched.and_then(|page| reader.advance(page, &stream.limiter)) {
+                Ok(page) => break page,
+                Err(problem) => problem,
+            };
+            failures += 1;
+            if !stream.should_retry(&problem, failures).await {
+                return;
+            }
         };
     }
 }

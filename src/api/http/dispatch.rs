@@ -1,19 +1,21 @@
-//! Dispatches requests to their handlers. Item requests first pass the concurrency limiter, which
-//! also counts their response bytes until they are sent.
+//! Dispatches requests to their handlers. Item requests first pass the concurrency limiter.
 
+use std::mem;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use kinfold_node::metrics::EndpointKind;
 
 use crate::access::{Caller, RequiredPermission};
 use crate::body::RequestBody;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler};
 use crate::headers::HeaderFlags;
-use crate::large_items::MemoryReservation;
+use crate::held_bytes::Purpose;
 use crate::limiter::{ConcurrencyLimiter, RequestPermit};
 use crate::path::PathSegments;
 use crate::problem::{ErrorCode, Problem};
@@ -70,7 +72,7 @@ impl Api {
             }
             Handler::Function(handler) => handler,
         };
-        let body = RequestBody::new(header_flags, body);
+        let body = RequestBody::new(header_flags, body).counted_in(&self.limiter.held_bytes);
         let mut api_request = ApiRequest { parts, header_flags, body, caller };
         // Check again afterwards, because a replicated table may be replaced during a long poll.
         let check_identity = || description::check_identity(&self.node, parts);
@@ -114,7 +116,7 @@ impl Api {
         let [table, _, keys @ ..] = path_params else {
             unreachable!("an item does not capture {path_params:?}: see Endpoint::find")
         };
-        let body = RequestBody::new(header_flags, body);
+        let body = RequestBody::new(header_flags, body).counted_in(&self.limiter.held_bytes);
         let mut api_request = ApiRequest { parts, header_flags, body, caller };
         let response = match self.limiter.try_acquire() {
             Ok(mut permit) => {
@@ -145,7 +147,7 @@ impl Api {
             let key = Some(*partition_key);
             let scan_future = scans::handle_scan(
                 &self.node,
-                self.scan_limiter(api_request.parts),
+                (self.scan_limiter(api_request.parts), permit),
                 table,
                 key,
                 api_request.parts,
@@ -161,32 +163,43 @@ impl Api {
         if let Some(table) = written_table {
             write_checks::ensure_still_writable(&self.node, &table)?;
         }
-        let response = if needs_tracking(&response) {
-            track_response_bytes(&self.limiter, response, std::mem::take(&mut permit.reservation))
-                .await
-        } else {
-            response
+        Ok(with_reservation(response, permit).map(ResponseBody::from))
+    }
+
+    /// Counts a buffered response until it is sent, or replaces it with an error if there is no memory.
+    pub(crate) fn hold_response(&self, parts: &Parts, response: &mut Response<ResponseBody>) {
+        let has_no_effect = parts.method.is_safe()
+            || response.extensions().get::<NoEffect>().is_some()
+            || response.status().is_client_error() && response.status() != StatusCode::CONFLICT;
+        let ResponseBody::Buffered(body) = response.body_mut() else { return };
+        let purpose = if has_no_effect { Purpose::Other } else { Purpose::WriteResponse };
+        let problem = match self.limiter.held_bytes.attach(take_bytes(body), purpose) {
+            Ok(bytes) => return *body = Full::new(bytes),
+            Err(problem) if has_no_effect => problem,
+            Err(problem) => problem.with_prefix("the response was dropped").with_unknown_outcome(),
         };
-        Ok(response.map(ResponseBody::from))
+        self.limiter.count_rejected();
+        *response = self.rejection_response(parts, problem).map(ResponseBody::from);
     }
 }
 
-/// Counts a response's bytes against the node's memory limit until the response is sent.
-/// `reservation`, the memory reserved for a large item, is also held until then.
-pub(crate) async fn track_response_bytes(
-    limiter: &ConcurrencyLimiter,
-    response: Response<Body>,
-    reservation: MemoryReservation,
+/// In the extensions of a response, says that its request has changed nothing, whatever its method.
+#[derive(Clone, Copy)]
+pub struct NoEffect;
+
+/// Keeps the memory that a request has reserved for a large item until its response is sent.
+pub(crate) fn with_reservation(
+    mut response: Response<Body>,
+    permit: &mut RequestPermit<'_>,
 ) -> Response<Body> {
-    let (parts, body) = response.into_parts();
-    let bytes = match body.collect().await {
-        Ok(collected) => collected.to_bytes(),
-        Err(never) => match never {},
-    };
-    Response::from_parts(parts, Full::new(limiter.track_with_reservation(bytes, reservation)))
+    if !permit.reservation.is_empty() {
+        let bytes = take_bytes(response.body_mut());
+        *response.body_mut() = Full::new(mem::take(&mut permit.reservation).attach_to(bytes));
+    }
+    response
 }
 
-/// Returns true if a response is large enough to count against the memory limit.
-fn needs_tracking(response: &Response<Body>) -> bool {
-    response.body().size_hint().exact().is_none_or(ConcurrencyLimiter::is_tracked_size)
+fn take_bytes(body: &mut Body) -> Bytes {
+    let frame = body.frame().now_or_never().flatten();
+    frame.and_then(|frame| frame.ok()?.into_data().ok()).unwrap_or_default()
 }

@@ -8,9 +8,7 @@ use hyper::Response;
 use hyper::http::request::Parts;
 
 use crate::access::RequiredPermission;
-use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, HandlerFuture, buffered};
-use crate::large_items::MemoryReservation;
 use crate::limiter::ConcurrencyLimiter;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, Body};
@@ -60,9 +58,7 @@ fn handle<'a>(
     buffered(async move {
         let no_handler_error =
             || Problem::new(ErrorCode::NoSuchPath, "this node lacks the DynamoDB API");
-        let response =
-            api.dynamodb.as_ref().ok_or_else(no_handler_error)?.handle(&api.limiter, request).await;
-        Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
+        Ok(api.dynamodb.as_ref().ok_or_else(no_handler_error)?.handle(&api.limiter, request).await)
     })
 }
 

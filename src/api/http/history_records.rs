@@ -14,9 +14,7 @@ use kinfold_strict::request::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::access::RequiredPermission;
-use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use crate::large_items::MemoryReservation;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, ApiResult, Body, items};
 
@@ -64,12 +62,13 @@ impl Endpoint {
 }
 
 async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
-    let (node, _permit) = (&api.node, api.background_limiter.try_acquire()?);
+    let (node, permit) = (&api.node, api.background_limiter.try_acquire()?);
     let table = items::resolve_table(node, name)?;
     let history = derivations::history_definition(&table);
     let history = history
         .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, "the table keeps no history"))?;
-    let (key_prefix, body) = (history.key_prefix, request.body.read(MAX_BODY_BYTES).await?);
+    let (key_prefix, body) =
+        (history.key_prefix, permit.read_body(&mut request.body, MAX_BODY_BYTES).await?);
     let bytes = match serde_json::from_slice::<Vec<Option<Version>>>(&body) {
         Ok(positions) => format::encode(
             &node.strict().read_history_records(&table, key_prefix, &positions).await?,
@@ -84,5 +83,5 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
         Err(error) => return Err(Problem::bad_request(error)),
     };
     let response = Response::new(Body::from(bytes.expect("history records are serializable")));
-    Ok(track_response_bytes(&api.background_limiter, response, MemoryReservation::default()).await)
+    Ok(response)
 }

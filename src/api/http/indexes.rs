@@ -104,7 +104,7 @@ async fn handle(
     path_params: &[&str],
     request: &ApiRequest<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let _permit = limiter.try_acquire()?;
+    let mut permit = limiter.try_acquire()?;
     let table = items::resolve_table(node, path_params[0])?;
     let is_streaming = scans::wants_stream(request.parts)?;
     let parse_request = || {
@@ -133,7 +133,7 @@ async fn handle(
         return Err(problem.with_header(RETRY_AFTER, HeaderValue::from_static("1")));
     }
     let authorization = request.caller.read_authorization(&table.name, None);
-    scan.respond(node, limiter, (request.caller, authorization), is_streaming).await
+    scan.respond(node, (limiter, &mut permit), (request.caller, authorization), is_streaming).await
 }
 
 fn find_index(table: &Table, segment: &str) -> Result<SecondaryIndex, Problem> {

@@ -361,9 +361,8 @@ async fn put(
             max_bytes = bytes;
         }
     }
-    permit.reserve_body(request.body.expected_bytes(max_bytes))?;
     // Box the body read, so that it does not enlarge the future of GET requests.
-    let value = Box::pin(request.body.read(max_bytes)).await?;
+    let value = Box::pin(permit.read_body(&mut request.body, max_bytes)).await?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(value.len()))?;
     let (expires_text, expires_at_us) = expires.unzip();
@@ -473,8 +472,7 @@ async fn apply_operation(
     reject_conditional_write(header_flags, &parts.headers)?;
     let format = documents::check_operation(&target.table, request)?;
     reject_partial_content(header_flags, &parts.headers)?;
-    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
-    let operation = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    let operation = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
     let operation = documents::to_operation(format, operation);
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;

@@ -3,7 +3,7 @@
 //! Blind writes accumulate siblings, so an item can be many times the maximum value size, and its
 //! response needs as much memory again. Requests for such items reserve memory before reading them.
 //!
-//! Guarantees: large items and their responses use at most [`MAX_IN_FLIGHT_BYTES`] in total, unless
+//! Guarantees: large items and their responses use at most [`BUDGET_BYTES`] in total, unless
 //! a single item takes the entire budget. Reservations are granted in FIFO order, and a waiting
 //! request holds no item data. Requests for small items never wait here or behind those that do.
 //!
@@ -19,15 +19,16 @@ use kinfold_protocol::message::Response as NodeResponse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::limiter::MAX_IN_FLIGHT_BYTES;
 use crate::problem::{ErrorCode, Problem};
 
+/// The size of the budget: four values of the maximum size.
+const BUDGET_BYTES: u64 = 64 << 20;
 /// A response whose sibling values total at least this many bytes needs a memory reservation.
 const LARGE_ITEM_THRESHOLD_BYTES: u64 = 1 << 20;
 /// The number of bytes that one semaphore permit represents.
 const BYTES_PER_PERMIT: u64 = 1 << 10;
 /// The size of the memory budget, in semaphore permits.
-const TOTAL_PERMITS: u32 = (MAX_IN_FLIGHT_BYTES / BYTES_PER_PERMIT) as u32;
+const TOTAL_PERMITS: u32 = (BUDGET_BYTES / BYTES_PER_PERMIT) as u32;
 
 /// The memory budget shared by requests for large items.
 #[derive(Clone)]
@@ -60,15 +61,13 @@ fn permits_for(bytes: u64) -> u32 {
     bytes.div_ceil(BYTES_PER_PERMIT).min(TOTAL_PERMITS.into()) as u32
 }
 
-impl LargeItemBudget {
-    /// Reserves the entire budget. Returns `None` if any of it is in use.
-    pub fn try_reserve_all(&self) -> Option<MemoryReservation> {
-        let permits = self.0.clone().try_acquire_many_owned(TOTAL_PERMITS).ok()?;
-        Some(MemoryReservation(Some(permits)))
-    }
+/// Returns how long a request waits for memory. The rest of its timeout is left for the request itself.
+pub fn max_memory_wait(timeout_ms: u64) -> Duration {
+    Duration::from_millis(timeout_ms - timeout_ms / 4)
+}
 
-    /// Waits to reserve memory for an item, and deducts the wait from `timeout_ms`. Gives up after
-    /// three quarters of the timeout, to leave time for the request itself.
+impl LargeItemBudget {
+    /// Waits to reserve memory for an item, and deducts the wait from `timeout_ms`.
     pub async fn reserve(
         &self,
         size_bytes: u64,
@@ -80,8 +79,7 @@ impl LargeItemBudget {
         let stopwatch = Stopwatch::start();
         // Reserve 2.5 times the size: once for the siblings, plus their base64 JSON encoding (4/3).
         let acquire = self.0.clone().acquire_many_owned(permits_for(size_bytes * 5 / 2));
-        let max_wait = Duration::from_millis(*timeout_ms - *timeout_ms / 4);
-        let Ok(Ok(reservation)) = timeout(max_wait, acquire).await else {
+        let Ok(Ok(reservation)) = timeout(max_memory_wait(*timeout_ms), acquire).await else {
             return Err(Problem::new(
                 ErrorCode::Overloaded,
                 format_args!(
@@ -118,11 +116,10 @@ impl MemoryReservation {
     /// Shrinks the reservation to the size of a response body and holds it until the body is
     /// dropped.
     pub fn attach_to(mut self, bytes: Bytes) -> Bytes {
-        if let Some(reservation) = &mut self.0 {
-            let excess_permits =
-                reservation.num_permits().saturating_sub(permits_for(bytes.len() as u64) as usize);
-            drop(reservation.split(excess_permits));
-        }
+        let Some(reservation) = &mut self.0 else { return bytes };
+        let excess_permits =
+            reservation.num_permits().saturating_sub(permits_for(bytes.len() as u64) as usize);
+        drop(reservation.split(excess_permits));
         Bytes::from_owner(ReservedBytes { bytes, _reservation: self })
     }
 }

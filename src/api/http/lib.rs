@@ -51,6 +51,7 @@ pub mod expires;
 mod explain;
 pub mod headers;
 pub mod health;
+pub mod held_bytes;
 pub mod history_records;
 mod hot_keys;
 pub mod idempotency;
@@ -94,7 +95,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS,
 };
@@ -111,6 +112,7 @@ use tracing::Instrument;
 use self::access::{AccessControl, Caller, cors};
 use self::body::RequestBody;
 use self::connection_timer::ConnectionTimer;
+pub use self::dispatch::NoEffect;
 use self::endpoint::{Endpoint, EndpointCategory};
 use self::headers::HeaderFlags;
 use self::limiter::ConcurrencyLimiter;
@@ -311,6 +313,7 @@ impl Api {
         let id_prefix = format!("{}-{:x}-", node.name(), clock.now().wall_us);
         let overloaded_responses = [Method::GET, Method::PUT]
             .map(|method| overloaded_problem().for_method(&method).into_response());
+        let limiter = ConcurrencyLimiter::new(kinfold_node::host::available_cores());
         Api {
             replicator: Replicator::new(
                 &node,
@@ -325,8 +328,8 @@ impl Api {
             yjs: None,
             is_starting: false,
             request_ids: RequestIdGenerator::new(id_prefix),
-            limiter: Arc::new(ConcurrencyLimiter::new(kinfold_node::host::available_cores())),
-            background_limiter: Arc::new(ConcurrencyLimiter::for_background()),
+            background_limiter: Arc::new(limiter.for_background()),
+            limiter: Arc::new(limiter),
             access_control: AccessControl::default(),
             idle_timeout: IDLE_TIMEOUT,
             overloaded_responses,
@@ -433,6 +436,12 @@ impl Api {
                 Box::pin(reply.instrument(span.clone())).await
             }
         };
+        // Probes and metrics must work on an overloaded node.
+        if response.body().size_hint().lower() > held_bytes::SMALL_BYTES
+            && !has_category(EndpointCategory::Health)
+        {
+            self.hold_response(&parts, &mut response);
+        }
         let status = response.status();
         let code = response.extensions().get::<ProblemCode>().map_or("", |code| code.0);
         metrics_guard.outcome = Some((status.as_u16(), code));

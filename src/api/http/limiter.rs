@@ -1,4 +1,4 @@
-//! Admission control: limits the number of in-flight item requests and the bytes that they hold.
+//! Admission control: limits the number of item requests that a node works on, and what they read.
 //!
 //! At the limit, connections stop reading, so requests wait cheaply in kernel buffers. After
 //! [`MAX_ADMISSION_WAIT`], a request is read anyway and rejected as overloaded. Waiters are woken
@@ -9,11 +9,11 @@
 //!
 //! - At most [`ITEM_REQUESTS_PER_CORE`] item requests run per core, clamped to between
 //!   [`MIN_CONCURRENCY_LIMIT`] and [`MAX_CONCURRENCY_LIMIT`] in total.
-//! - Request bodies and unsent responses hold at most [`MAX_IN_FLIGHT_BYTES`], plus the responses
-//!   to requests admitted before that limit was reached. An otherwise idle node admits one request
-//!   of any size.
-//! - A request is rejected before its body is read and before it has any effect.
-//! - Large items with many siblings also wait for a separate memory budget.
+//! - A request has no slot while it waits for its client, for a change or for memory. What it keeps
+//!   meanwhile counts in [`HeldBytes`].
+//! - A request is rejected before it has any effect.
+//! - A slot covers the read of one value. Requests that read more [reserve](RequestPermit::reserve_reads)
+//!   their worst case first, and known large items wait for a separate budget.
 //! - Backups, restores and background scans have their own limiter
 //!   ([`ConcurrencyLimiter::for_background`]), so they do not compete with clients for permits.
 //!
@@ -24,16 +24,23 @@
 //! An admitted request may still time out. Requests forwarded by peers are limited separately by
 //! the protocol state machine, which also rejects them before they start.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
+use futures_util::TryFutureExt;
+use kinfold_base::clock::Stopwatch;
 use tokio::sync::futures::OwnedNotified;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use crate::large_items::{LargeItemBudget, MemoryReservation};
+use crate::body::RequestBody;
+use crate::held_bytes::HeldBytes;
+use crate::large_items::{LargeItemBudget, MemoryReservation, max_memory_wait};
 use crate::problem::{ErrorCode, Problem};
 
 /// Maximum concurrent item requests per CPU core. A core serves a few thousand requests per second,
@@ -48,26 +55,27 @@ pub const MAX_CONCURRENCY_LIMIT: u64 = 1024;
 /// Maximum concurrent background requests: enough for several backups, at two requests per node
 /// each, plus searches in the console.
 const MAX_BACKGROUND_REQUESTS: u64 = 32;
-/// Memory limit for in-flight request and response bodies: 4 values of the maximum size, or 64 at
-/// the default size limit.
-pub const MAX_IN_FLIGHT_BYTES: u64 = 64 << 20;
-/// Responses up to this size do not count against the in-flight byte limit, because they are
-/// smaller than the connection's own buffers.
-const SMALL_RESPONSE_BYTES: u64 = 4 << 10;
+/// The memory for the values that batches, transactions and pages are reading, in MiB. It fits two full
+/// chunks of a batch.
+const MAX_READ_MIB: usize = 200;
+/// The most that a page reads, in MiB.
+pub const PAGE_MIB: usize = 4;
 
 /// How long a connection defers reading its next request during overload. A rejection costs a
 /// quarter as much as serving a request, so rejecting immediately would consume most of the node's
 /// capacity. Most client timeouts are longer than this.
 pub const MAX_ADMISSION_WAIT: Duration = Duration::from_secs(1);
 
-/// Limits the number of in-flight requests on a node and the bytes that they hold.
+/// Limits the number of in-flight requests on a node, and the memory for what they read.
 pub struct ConcurrencyLimiter {
     /// The separate memory budget for admitted requests that read large items.
-    pub large_item_budget: LargeItemBudget,
+    large_item_budget: LargeItemBudget,
+    /// The memory that clients keep occupied. All limiters of a node share it.
+    pub held_bytes: Arc<HeldBytes>,
+    read_budget: Semaphore,
     capacity_freed: Arc<Notify>,
     max_requests: u64,
     in_flight_requests: AtomicU64,
-    in_flight_bytes: Arc<AtomicU64>,
     rejected_count: AtomicU64,
 }
 
@@ -75,37 +83,14 @@ pub struct ConcurrencyLimiter {
 /// disconnects.
 pub struct RequestPermit<'a> {
     limiter: &'a ConcurrencyLimiter,
-    request_slots: u64,
-    bytes: u64,
+    request_slots: AtomicU64,
     /// The memory that the request has reserved for a large item.
     pub reservation: MemoryReservation,
 }
 
 impl Drop for RequestPermit<'_> {
     fn drop(&mut self) {
-        self.limiter.in_flight_requests.fetch_sub(self.request_slots, Ordering::Relaxed);
-        self.limiter.in_flight_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.limiter.wake_waiter();
-    }
-}
-
-/// A response body that counts against the byte limit until hyper drops it.
-struct TrackedBytes {
-    bytes: Bytes,
-    in_flight_bytes: Arc<AtomicU64>,
-    capacity_freed: Arc<Notify>,
-}
-
-impl AsRef<[u8]> for TrackedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for TrackedBytes {
-    fn drop(&mut self) {
-        self.in_flight_bytes.fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
-        self.capacity_freed.notify_last();
+        self.suspend();
     }
 }
 
@@ -114,24 +99,25 @@ impl ConcurrencyLimiter {
     pub fn new(cores: usize) -> Self {
         ConcurrencyLimiter {
             large_item_budget: LargeItemBudget::default(),
+            held_bytes: Arc::default(),
+            read_budget: Semaphore::new(MAX_READ_MIB),
             capacity_freed: Arc::default(),
             max_requests: (ITEM_REQUESTS_PER_CORE * cores as u64)
                 .clamp(MIN_CONCURRENCY_LIMIT, MAX_CONCURRENCY_LIMIT),
             in_flight_requests: AtomicU64::new(0),
-            in_flight_bytes: Arc::default(),
             rejected_count: AtomicU64::new(0),
         }
     }
 
-    /// Creates the limiter for backups, restores and background scans.
-    pub fn for_background() -> Self {
-        ConcurrencyLimiter { max_requests: MAX_BACKGROUND_REQUESTS, ..ConcurrencyLimiter::new(1) }
+    /// Creates the same node's limiter for backups, restores and background scans.
+    pub fn for_background(&self) -> Self {
+        let (max_requests, held_bytes) = (MAX_BACKGROUND_REQUESTS, self.held_bytes.clone());
+        ConcurrencyLimiter { max_requests, held_bytes, ..ConcurrencyLimiter::new(1) }
     }
 
     /// Returns true if a new request would probably be rejected.
     pub fn is_full(&self) -> bool {
         self.in_flight_requests.load(Ordering::Relaxed) >= self.max_requests
-            || self.in_flight_bytes.load(Ordering::Relaxed) >= MAX_IN_FLIGHT_BYTES
     }
 
     /// Returns a future that completes when capacity may be available. Waiters are woken in LIFO
@@ -151,8 +137,7 @@ impl ConcurrencyLimiter {
         let in_flight = self.in_flight_requests.fetch_add(1, Ordering::Relaxed);
         let permit = RequestPermit {
             limiter: self,
-            request_slots: 1,
-            bytes: 0,
+            request_slots: AtomicU64::new(1),
             reservation: MemoryReservation::default(),
         };
         if in_flight >= self.max_requests {
@@ -160,9 +145,6 @@ impl ConcurrencyLimiter {
                 "this node is at its limit of concurrent requests; retry shortly or on another \
                  node",
             ));
-        }
-        if self.in_flight_bytes.load(Ordering::Relaxed) >= MAX_IN_FLIGHT_BYTES {
-            return Err(self.reject_over_byte_limit());
         }
         Ok(permit)
     }
@@ -178,50 +160,66 @@ impl ConcurrencyLimiter {
         Problem::new(ErrorCode::Overloaded, detail)
     }
 
-    fn reject_over_byte_limit(&self) -> Problem {
-        self.reject(
-            "this node is at its memory limit for in-flight values; nothing was done; retry \
-             shortly or on another node",
-        )
-    }
-
     /// Returns and resets the number of overload rejections.
     pub fn take_rejected(&self) -> u64 {
         self.rejected_count.swap(0, Ordering::Relaxed)
     }
-
-    /// Returns true if a response of this size counts against the byte limit.
-    pub fn is_tracked_size(bytes: u64) -> bool {
-        bytes > SMALL_RESPONSE_BYTES
-    }
-
-    /// Attaches `reservation` to a response body, or counts the body against the byte limit if the
-    /// reservation is empty.
-    pub fn track_with_reservation(&self, bytes: Bytes, reservation: MemoryReservation) -> Bytes {
-        if reservation.is_empty() { self.track_bytes(bytes) } else { reservation.attach_to(bytes) }
-    }
-
-    /// Counts a response body against the byte limit until it is dropped.
-    pub fn track_bytes(&self, bytes: Bytes) -> Bytes {
-        if !Self::is_tracked_size(bytes.len() as u64) {
-            return bytes;
-        }
-        // One very large item must not block all other requests while its response is sent.
-        if bytes.len() as u64 > MAX_IN_FLIGHT_BYTES
-            && let Some(reservation) = self.large_item_budget.try_reserve_all()
-        {
-            return reservation.attach_to(bytes);
-        }
-        self.in_flight_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        Bytes::from_owner(TrackedBytes {
-            bytes,
-            in_flight_bytes: self.in_flight_bytes.clone(),
-            capacity_freed: self.capacity_freed.clone(),
-        })
-    }
 }
 
-impl RequestPermit<'_> {
+impl<'a> RequestPermit<'a> {
+    /// Reads a request's body, without a slot unless it has already arrived.
+    pub async fn read_body(
+        &self,
+        body: &mut RequestBody,
+        limit_bytes: u64,
+    ) -> Result<Bytes, Problem> {
+        let mut read = pin!(body.read(limit_bytes).inspect_err(|problem| {
+            if problem.code() == ErrorCode::Overloaded {
+                self.limiter.count_rejected();
+            }
+        }));
+        if let Poll::Ready(result) =
+            poll_fn(|context| Poll::Ready(read.as_mut().poll(context))).await
+        {
+            return result;
+        }
+        let slots = self.suspend();
+        let bytes = read.await?;
+        self.acquire_more(slots).await.map(|()| bytes)
+    }
+
+    /// Waits until the request may read values of up to `mib` MiB in total, and deducts the wait from
+    /// `timeout_ms`. Drop the result once they are serialized, and before reserving more.
+    pub async fn reserve_reads(
+        &self,
+        mib: usize,
+        timeout_ms: &mut u64,
+    ) -> Result<SemaphorePermit<'a>, Problem> {
+        let (budget, permits) = (&self.limiter.read_budget, mib.min(MAX_READ_MIB) as u32);
+        if let Ok(reservation) = budget.try_acquire_many(permits) {
+            return Ok(reservation);
+        }
+        let (stopwatch, max_wait) = (Stopwatch::start(), max_memory_wait(*timeout_ms));
+        let Ok(Ok(reservation)) = self.wait(timeout(max_wait, budget.acquire_many(permits))).await
+        else {
+            return Err(self.limiter.reject(
+                "this node is at its limit of concurrent batches and pages; nothing was done; retry \
+                 shortly or on another node",
+            ));
+        };
+        *timeout_ms = timeout_ms.saturating_sub(stopwatch.elapsed_ms());
+        Ok(reservation)
+    }
+
+    /// Waits for memory without a slot. That memory bounds how many requests resume.
+    async fn wait<T>(&self, reservation: impl Future<Output = T>) -> T {
+        let slots = self.suspend();
+        let result = reservation.await;
+        self.limiter.in_flight_requests.fetch_add(slots, Ordering::Relaxed);
+        self.request_slots.fetch_add(slots, Ordering::Relaxed);
+        result
+    }
+
     /// Waits to reserve memory for a large item before it is read.
     pub async fn reserve_large_item(
         &mut self,
@@ -230,7 +228,11 @@ impl RequestPermit<'_> {
     ) -> Result<(), Problem> {
         // Release any previous reservation first, to avoid deadlock between waiting requests.
         self.reservation = MemoryReservation::default();
-        let reservation = self.limiter.large_item_budget.reserve(size_bytes, timeout_ms).await;
+        if size_bytes == 0 {
+            return Ok(());
+        }
+        let reservation =
+            self.wait(self.limiter.large_item_budget.reserve(size_bytes, timeout_ms)).await;
         if reservation.is_err() {
             self.limiter.count_rejected();
         }
@@ -240,7 +242,7 @@ impl RequestPermit<'_> {
 
     /// Acquires permits for `additional` sub-requests, such as those of a batch. Succeeds while any
     /// capacity is left, and otherwise waits for up to [`MAX_ADMISSION_WAIT`].
-    pub async fn acquire_more(&mut self, additional: u64) -> Result<(), Problem> {
+    pub async fn acquire_more(&self, additional: u64) -> Result<(), Problem> {
         let limiter = self.limiter;
         let try_reserve = || {
             let in_flight = limiter.in_flight_requests.fetch_add(additional, Ordering::Relaxed);
@@ -265,32 +267,16 @@ impl RequestPermit<'_> {
                  shortly or on another node",
             ));
         }
-        self.request_slots += additional;
+        self.request_slots.fetch_add(additional, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Releases the request's concurrency slots while it is idle, such as during a long poll.
-    pub fn suspend(&mut self) {
-        self.limiter.in_flight_requests.fetch_sub(self.request_slots, Ordering::Relaxed);
-        self.request_slots = 0;
+    /// Releases the request's slots while it is idle, such as during a long poll, and returns their number.
+    pub fn suspend(&self) -> u64 {
+        let slots = self.request_slots.swap(0, Ordering::Relaxed);
+        self.limiter.in_flight_requests.fetch_sub(slots, Ordering::Relaxed);
         self.limiter.wake_waiter();
-    }
-
-    /// Reacquires a slot after [`Self::suspend`]. Ignores the limit, because the request was
-    /// already admitted.
-    pub fn resume(&mut self) {
-        self.limiter.in_flight_requests.fetch_add(1, Ordering::Relaxed);
-        self.request_slots += 1;
-    }
-
-    /// Reserves memory for a request body before it is read.
-    pub fn reserve_body(&mut self, bytes: u64) -> Result<(), Problem> {
-        let in_flight = self.limiter.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.bytes += bytes;
-        if in_flight > 0 && in_flight + bytes > MAX_IN_FLIGHT_BYTES {
-            return Err(self.limiter.reject_over_byte_limit());
-        }
-        Ok(())
+        slots
     }
 }
 
@@ -319,14 +305,13 @@ mod tests {
     #[tokio::test]
     async fn batch_sub_requests_wait_for_capacity() {
         let limiter = ConcurrencyLimiter::new(1);
-        let mut first = limiter.try_acquire().expect("admitted");
+        let first = limiter.try_acquire().expect("admitted");
         let additional = first.acquire_more(MIN_CONCURRENCY_LIMIT).await;
         additional.expect("sub-requests admitted");
         assert!(limiter.is_full());
-        let mut second = RequestPermit {
+        let second = RequestPermit {
             limiter: &limiter,
-            request_slots: 0,
-            bytes: 0,
+            request_slots: AtomicU64::new(0),
             reservation: MemoryReservation::default(),
         };
         let mut acquire_future = std::pin::pin!(second.acquire_more(5));
@@ -347,45 +332,19 @@ mod tests {
         assert_eq!(ConcurrencyLimiter::new(1000).max_requests, MAX_CONCURRENCY_LIMIT);
     }
 
-    #[test]
-    fn byte_limit_is_enforced_and_released() {
-        let limiter = ConcurrencyLimiter::new(3);
-        let mut first = limiter.try_acquire().expect("admitted");
-        first.reserve_body(MAX_IN_FLIGHT_BYTES - 10).expect("admitted");
-        let mut second = limiter.try_acquire().expect("admitted");
-        assert!(second.reserve_body(11).is_err());
-        drop(second);
-        let mut third = limiter.try_acquire().expect("admitted");
-        third.reserve_body(10).expect("fits exactly");
-        assert!(limiter.try_acquire().is_err(), "no byte is left");
-        drop((first, third));
-        assert_eq!(limiter.in_flight_bytes.load(Ordering::Relaxed), 0);
-        // An idle limiter admits an oversized body, which could otherwise never be served.
-        let mut only_request = limiter.try_acquire().expect("admitted");
-        only_request.reserve_body(2 * MAX_IN_FLIGHT_BYTES).expect("it is alone");
-    }
+    #[tokio::test(start_paused = true)]
+    async fn request_waits_for_reads_without_a_slot_and_not_past_its_timeout() {
+        let limiter = ConcurrencyLimiter::new(1);
+        let [first, second] = [(); 2].map(|()| limiter.try_acquire().expect("admitted"));
+        let reads = first.reserve_reads(usize::MAX, &mut 100).await.expect("any amount fits alone");
+        let rejection = second.reserve_reads(1, &mut 100).await.expect_err("the budget is in use");
+        assert_eq!(rejection.code(), ErrorCode::Overloaded);
 
-    #[test]
-    fn one_oversized_response_does_not_block_other_requests() {
-        let limiter = ConcurrencyLimiter::new(3);
-        let body = Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize + 1]);
-        let _first = limiter.track_bytes(body.clone());
-        assert!(!limiter.is_full());
-        let _second = limiter.track_bytes(body);
-        assert!(limiter.is_full());
-    }
-
-    #[test]
-    fn response_bytes_are_tracked_until_dropped() {
-        let limiter = ConcurrencyLimiter::new(3);
-        let small = limiter.track_bytes(Bytes::from(vec![1; SMALL_RESPONSE_BYTES as usize]));
-        assert_eq!(limiter.in_flight_bytes.load(Ordering::Relaxed), 0);
-        let large = limiter.track_bytes(Bytes::from(vec![2; MAX_IN_FLIGHT_BYTES as usize]));
-        assert_eq!((small[0], large[0]), (1, 2));
-        let copy = large.slice(1..2);
-        drop(large);
-        assert!(limiter.try_acquire().is_err());
-        drop(copy);
-        assert!(limiter.try_acquire().is_ok());
+        let slots = || limiter.in_flight_requests.load(Ordering::Relaxed);
+        let (mut timeout_ms, release) = (100, async { (slots(), drop(reads)) });
+        let (result, (waiting_slots, ())) =
+            tokio::join!(second.reserve_reads(1, &mut timeout_ms), release);
+        assert!(result.is_ok());
+        assert_eq!((waiting_slots, slots()), (1, 2));
     }
 }

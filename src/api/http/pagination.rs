@@ -19,8 +19,8 @@ use crate::accept;
 use crate::access::ReadAuthorization;
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::headers::JSON;
+use crate::held_bytes::Purpose;
 use crate::item_json::{self, ItemJson};
-use crate::large_items::MemoryReservation;
 use crate::limiter::{ConcurrencyLimiter, MAX_ADMISSION_WAIT, RequestPermit};
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::ResponseBody;
@@ -30,8 +30,8 @@ pub const NDJSON: &str = "application/x-ndjson";
 /// How long a client may stop reading a streamed response before the server ends the stream. The
 /// client can resume from its last cursor.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of times a streamed response waits for the rate limiter or concurrency limiter to
-/// admit its next page before the stream ends.
+/// Maximum number of times a streamed response waits for the rate limiter, the concurrency limiter or
+/// memory before the stream ends.
 const MAX_ADMISSION_ATTEMPTS: usize = 30;
 
 #[derive(Serialize)]
@@ -90,6 +90,23 @@ pub fn page_response(body: ResponseBody) -> Response<ResponseBody> {
     response
 }
 
+/// One page of a stream, which counts against the node's memory until it is sent.
+pub struct StreamPage {
+    lines: Bytes,
+    item_count: usize,
+}
+
+impl StreamPage {
+    /// Fails with `overloaded` if the node has no memory for `lines`.
+    pub fn new(
+        limiter: &ConcurrencyLimiter,
+        lines: Bytes,
+        item_count: usize,
+    ) -> Result<Self, Problem> {
+        Ok(StreamPage { lines: limiter.held_bytes.attach(lines, Purpose::Other)?, item_count })
+    }
+}
+
 /// The sending side of an NDJSON response, which enforces authorization and limits for each page.
 pub struct PageStream {
     pub node: Arc<Node>,
@@ -102,19 +119,9 @@ pub struct PageStream {
 }
 
 impl PageStream {
-    /// Sends one NDJSON page with `item_count` items. Returns false if the client has disconnected,
-    /// stalled or lost authorization.
-    pub async fn send(&self, lines: Bytes, item_count: usize) -> bool {
-        self.send_with_reservation(lines, item_count, MemoryReservation::default()).await
-    }
-
-    /// Works like [`Self::send`], and holds a large-item memory reservation until the page is sent.
-    pub async fn send_with_reservation(
-        &self,
-        lines: Bytes,
-        item_count: usize,
-        reservation: MemoryReservation,
-    ) -> bool {
+    /// Sends a page, and waits until the client has started to read it. Returns false if the client has
+    /// disconnected, stalled or lost authorization.
+    pub async fn send(&self, StreamPage { lines, item_count }: StreamPage) -> bool {
         if let Err(problem) = self.authorization.check(&self.node) {
             self.log_early_end(format_args!(
                 "the access key is no longer valid: {:?}",
@@ -122,18 +129,27 @@ impl PageStream {
             ));
             return false;
         }
-        let cost = usage::for_page(item_count, lines.len());
-        self.rate_limits.charge(&self.node, cost);
-        let lines = self.limiter.track_with_reservation(lines, reservation);
-        match tokio::time::timeout(CLIENT_STALL_TIMEOUT, self.sender.send(lines)).await {
-            Ok(Ok(())) => return true,
-            Ok(Err(_)) => tracing::debug!(what = self.description, "client disconnected"),
+        self.rate_limits.charge(&self.node, usage::for_page(item_count, lines.len()));
+        let send =
+            async { self.sender.send(lines).await.is_ok() && self.sender.reserve().await.is_ok() };
+        match tokio::time::timeout(CLIENT_STALL_TIMEOUT, send).await {
+            Ok(true) => return true,
+            Ok(false) => tracing::debug!(what = self.description, "client disconnected"),
             Err(_) => {
                 let seconds = CLIENT_STALL_TIMEOUT.as_secs();
                 self.log_early_end(format_args!("the client stopped reading for {seconds} s"));
             }
         }
         false
+    }
+
+    /// Returns whether to read a page again that has failed `failures` times, after a delay.
+    pub async fn should_retry(&self, problem: &Problem, failures: usize) -> bool {
+        if problem.code() != ErrorCode::Overloaded || failures >= MAX_ADMISSION_ATTEMPTS {
+            self.log_early_end(format_args!("{:?}", problem.code()));
+            return false;
+        }
+        tokio::time::timeout(MAX_ADMISSION_WAIT, self.sender.closed()).await.is_err()
     }
 
     /// Waits until the rate limits and the concurrency limiter admit another page. Returns `None`

@@ -6,6 +6,7 @@
 //! NDJSON response streams all pages, and its last line is always the cursor at which to resume.
 
 use std::borrow::Cow;
+use std::mem;
 use std::sync::Arc;
 
 use hyper::Response;
@@ -25,10 +26,9 @@ use crate::access::{Caller, ReadAuthorization, RequiredPermission};
 use crate::cursor::CursorScope;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::item_json::ItemJson;
-use crate::large_items::MemoryReservation;
-use crate::limiter::ConcurrencyLimiter;
+use crate::limiter::{ConcurrencyLimiter, PAGE_MIB, RequestPermit};
 use crate::lookup_errors::or_not_ready;
-use crate::pagination::{self, NDJSON, PageStream};
+use crate::pagination::{self, NDJSON, PageStream, StreamPage};
 use crate::problem::Problem;
 use crate::query::{Query, QuorumOptions, parse_u64};
 use crate::response_body::ResponseBody;
@@ -167,9 +167,9 @@ async fn handle_table_scan(
     parts: &Parts,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let _permit = limiter.try_acquire()?;
+    let mut permit = limiter.try_acquire()?;
     let table = items::resolve_table(node, table)?;
-    handle_scan(node, limiter, table, None, parts, caller).await
+    handle_scan(node, (limiter, &mut permit), table, None, parts, caller).await
 }
 
 /// Returns true if a query string has parameters that only scans accept.
@@ -188,7 +188,7 @@ pub fn is_background_scan(query: Option<&str>) -> bool {
 /// Handles a scan of a table, or of one partition key if given.
 pub async fn handle_scan(
     node: &Arc<Node>,
-    limiter: &Arc<ConcurrencyLimiter>,
+    admission: (&Arc<ConcurrencyLimiter>, &mut RequestPermit<'_>),
     table: Arc<Table>,
     partition_key: Option<&str>,
     parts: &Parts,
@@ -202,7 +202,7 @@ pub async fn handle_scan(
     let authorization = caller.read_authorization(&table.name, partition_key.as_deref());
     let scan = Scan::new(node, table, partition_key, parts, is_streaming);
     let scan = scan.map_err(|problem| or_not_ready(node, problem))?;
-    scan.respond(node, limiter, (caller, authorization), is_streaming).await
+    scan.respond(node, admission, (caller, authorization), is_streaming).await
 }
 
 /// Returns true if the client accepts an NDJSON stream in preference to one JSON page.
@@ -353,7 +353,7 @@ impl Scan {
     pub async fn respond(
         mut self,
         node: &Arc<Node>,
-        limiter: &Arc<ConcurrencyLimiter>,
+        (limiter, permit): (&Arc<ConcurrencyLimiter>, &mut RequestPermit<'_>),
         (caller, authorization): (&Caller<'_>, ReadAuthorization),
         is_streaming: bool,
     ) -> Result<Response<ResponseBody>, Problem> {
@@ -364,9 +364,9 @@ impl Scan {
             RateLimitScope::new(caller, &self.table)
         };
         self.rate_limits.admit(node, usage::SINGLE_READ)?;
-        let (page, reservation) =
-            self.fetch_page(node, limiter, self.page_request.timeout_ms).await?;
+        let page = self.fetch_page(node, permit, self.page_request.timeout_ms).await?;
         let body = if is_streaming {
+            let page = self.advance(page, limiter, permit)?;
             let (line_sender, rx) = mpsc::channel(MAX_BUFFERED_PAGES);
             let page_stream = PageStream {
                 node: node.clone(),
@@ -376,7 +376,7 @@ impl Scan {
                 description: format!("a list of {}", self.table.name),
                 sender: line_sender,
             };
-            tokio::spawn(stream_pages(page_stream, self, page, reservation));
+            tokio::spawn(stream_pages(page_stream, self, page));
             ResponseBody::Streaming(rx)
         } else {
             let text = pagination::to_json_page(
@@ -385,7 +385,7 @@ impl Scan {
             );
             let cost = usage::for_page(page.items.len(), text.len());
             self.rate_limits.charge(node, cost);
-            ResponseBody::Buffered(limiter.track_with_reservation(text, reservation).into())
+            ResponseBody::Buffered(mem::take(&mut permit.reservation).attach_to(text).into())
         };
         Ok(pagination::page_response(body))
     }
@@ -395,13 +395,13 @@ impl Scan {
     async fn fetch_page(
         &self,
         node: &Node,
-        limiter: &ConcurrencyLimiter,
+        permit: &mut RequestPermit<'_>,
         mut timeout_ms: u64,
-    ) -> Result<(ScanPage, MemoryReservation), Problem> {
+    ) -> Result<ScanPage, Problem> {
         let mut page_request = self.page_request.clone();
         let largest_item_bytes = node.storage.max_large_item_bytes(page_request.table);
-        let reservation =
-            limiter.large_item_budget.reserve(largest_item_bytes, &mut timeout_ms).await?;
+        permit.reserve_large_item(largest_item_bytes, &mut timeout_ms).await?;
+        let _reads = permit.reserve_reads(PAGE_MIB, &mut timeout_ms).await?;
         page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
         let page = match &self.index {
             Some(index) => {
@@ -409,7 +409,29 @@ impl Scan {
             }
             None => node.scans.scan_page(page_request).await,
         };
-        Ok((page?, reservation))
+        Ok(page?)
+    }
+
+    /// Serializes a page of a stream, and moves the scan past it. Changes nothing if there is no memory.
+    fn advance(
+        &mut self,
+        page: ScanPage,
+        limiter: &ConcurrencyLimiter,
+        permit: &mut RequestPermit<'_>,
+    ) -> Result<StreamPage, Problem> {
+        let cursor = self.encode_cursor(page.next_position.as_ref());
+        let lines = pagination::to_ndjson(self.items(&page), cursor);
+        let lines = mem::take(&mut permit.reservation).attach_to(lines);
+        let stream_page = StreamPage::new(limiter, lines, page.items.len())?;
+        if let Some(remaining_items) = &mut self.remaining_items {
+            *remaining_items = remaining_items.saturating_sub(page.items.len() as u64);
+            self.page_request.limit = (*remaining_items).min(MAX_LIMIT.into()) as u32;
+        }
+        match page.next_position {
+            Some(position) => self.page_request.position = position,
+            None => self.remaining_items = Some(0),
+        }
+        Ok(stream_page)
     }
 
     fn with_scope<T>(&self, f: impl FnOnce(CursorScope<'_>) -> T) -> T {
@@ -501,40 +523,22 @@ fn parse_limit(query: &Query, is_streaming: bool) -> Result<(u32, Option<u64>), 
 
 /// Streams pages until the scan or its limit is exhausted, the client disconnects, or a read fails.
 /// The last line contains the cursor at which to resume.
-async fn stream_pages(
-    page_stream: PageStream,
-    mut scan: Scan,
-    mut page: ScanPage,
-    mut reservation: MemoryReservation,
-) {
-    loop {
-        let lines = pagination::to_ndjson(
-            scan.items(&page),
-            scan.encode_cursor(page.next_position.as_ref()),
-        );
-        if !page_stream.send_with_reservation(lines, page.items.len(), reservation).await {
-            return;
-        }
-        if let Some(remaining_items) = &mut scan.remaining_items {
-            *remaining_items -= (page.items.len() as u64).min(*remaining_items);
-            if *remaining_items == 0 {
+async fn stream_pages(stream: PageStream, mut scan: Scan, mut page: StreamPage) {
+    while stream.send(page).await && scan.remaining_items != Some(0) {
+        let mut failures = 0;
+        page = loop {
+            let Some(mut permit) = stream.wait_for_admission().await else { return };
+            let fetched = scan.fetch_page(&stream.node, &mut permit, STREAM_MEMORY_WAIT_MS).await;
+            let problem =
+                match fetched.and_then(|it| scan.advance(it, &stream.limiter, &mut permit)) {
+                    Ok(page) => break page,
+                    Err(problem) => problem,
+                };
+            drop(permit);
+            failures += 1;
+            if !stream.should_retry(&problem, failures).await {
                 return;
             }
-            scan.page_request.limit = (*remaining_items).min(MAX_LIMIT.into()) as u32;
-        }
-        let Some(next) = page.next_position else {
-            return;
-        };
-        scan.page_request.position = next;
-        let Some(_permit) = page_stream.wait_for_admission().await else {
-            return;
-        };
-        (page, reservation) = match scan
-            .fetch_page(&page_stream.node, &page_stream.limiter, STREAM_MEMORY_WAIT_MS)
-            .await
-        {
-            Ok(fetched) => fetched,
-            Err(problem) => return page_stream.log_early_end(format_args!("{:?}", problem.code())),
         };
     }
 }

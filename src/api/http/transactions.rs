@@ -16,10 +16,8 @@ use crate::access::RequiredPermission;
 use crate::batches::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
 use crate::batches::response::{EntryResponse, EntryResult};
 use crate::batches::{self, BatchUsage};
-use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
-use crate::large_items::MemoryReservation;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query};
@@ -46,8 +44,7 @@ impl Endpoint {
         handler: Handler::Function(|api, _, request| {
             buffered(async move {
                 let mut permit = api.limiter.try_acquire()?;
-                let response = handle(&api.node, request, &mut permit).await?;
-                Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
+                handle(&api.node, request, &mut permit).await
             })
         }),
         paths: &[(
@@ -130,8 +127,7 @@ async fn handle(
     let retry_info = RetryInfo::from_request(node, request)?;
     let idempotency_key =
         idempotency::key_from_headers(request.header_flags, &request.parts.headers)?;
-    permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
-    let body = request.body.read(MAX_BODY_BYTES).await?;
+    let body = permit.read_body(&mut request.body, MAX_BODY_BYTES).await?;
     let body = json_body::as_text(&body)?;
     let idempotency_key_text = idempotency_key.map(String::from_utf8_lossy);
     let mode = BatchMode::Transaction(idempotency_key_text.as_deref());
@@ -145,6 +141,8 @@ async fn handle(
     let mut remaining_ms = timeout_ms;
     let large_item_sizes = entries.iter().map(|entry| batches::large_item_size(node, entry));
     permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
+    let get_count = entries.iter().filter(|entry| entry.kind == EntryKind::Get).count();
+    let _reads = permit.reserve_reads(get_count, &mut remaining_ms).await?;
     let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
     let result =
         node.requests.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, HandlerFuture};
+use crate::held_bytes::HeldBytes;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest};
 
@@ -18,6 +19,7 @@ pub trait YjsHandler: Send + Sync {
         &'a self,
         table: &'a str,
         room: &'a str,
+        held_bytes: &'a Arc<HeldBytes>,
         request: &'a mut ApiRequest<'_>,
     ) -> HandlerFuture<'a>;
 
@@ -45,7 +47,7 @@ impl Endpoint {
                 }
                 // A room's name may contain any number of slashes.
                 let room = parts.uri.path().splitn(6, '/').last().unwrap_or_default();
-                api.yjs()?.open_room(path_params[0], room, request).await
+                api.yjs()?.open_room(path_params[0], room, &api.limiter.held_bytes, request).await
             })
         }),
         paths: &[(

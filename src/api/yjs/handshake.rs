@@ -1,5 +1,7 @@
 //! Authorizes a request for a room, and upgrades it to a WebSocket.
 
+use std::sync::Arc;
+
 use hyper::header::{
     CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -9,6 +11,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Response, StatusCode};
 use kinfold_api::access::rate_limits::{RateLimitScope, usage};
 use kinfold_api::access::{Caller, ReadAuthorization};
+use kinfold_api::held_bytes::HeldBytes;
 use kinfold_api::problem::{ErrorCode, Problem};
 use kinfold_api::query::Query;
 use kinfold_api::{ApiRequest, ApiResult, Body, items, path};
@@ -18,6 +21,7 @@ use kinfold_protocol::effect::SyncCall;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use crate::document::Document;
+use crate::outbox::Outbox;
 use crate::token::{Access, Claims};
 use crate::{YjsApi, socket};
 
@@ -90,6 +94,7 @@ pub async fn open_room(
     api: &YjsApi,
     table: &str,
     room: &str,
+    held_bytes: &Arc<HeldBytes>,
     request: &ApiRequest<'_>,
 ) -> ApiResult {
     let node = &api.node;
@@ -122,8 +127,13 @@ pub async fn open_room(
     }
     let (response, upgrade) = accept_upgrade(request.parts)?;
     node.readiness.check().map_err(|reason| Problem::new(ErrorCode::NotReady, reason))?;
-    let membership = api.rooms.join(document, grant)?;
-    tokio::spawn(socket::serve(upgrade, membership, table.definition.max_value_bytes));
+    let membership = api.rooms.join(document, grant, Outbox::new(held_bytes))?;
+    tokio::spawn(socket::serve(
+        upgrade,
+        membership,
+        held_bytes.clone(),
+        table.definition.max_value_bytes,
+    ));
     Ok(response)
 }
 

@@ -12,6 +12,7 @@
 //!
 //! The table's module interprets updates; `keystroke` recognizes the most frequent ones without it.
 
+mod counted_reads;
 mod document;
 mod driver;
 mod frames;
@@ -32,6 +33,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kinfold_api::ApiRequest;
 use kinfold_api::endpoint::{HandlerFuture, buffered};
+use kinfold_api::held_bytes::HeldBytes;
 use kinfold_api::yjs::YjsHandler;
 use kinfold_base::secret::SharedSecrets;
 use kinfold_node::Node;
@@ -70,9 +72,10 @@ impl YjsHandler for YjsApi {
         &'a self,
         table: &'a str,
         room: &'a str,
+        held_bytes: &'a Arc<HeldBytes>,
         request: &'a mut ApiRequest<'_>,
     ) -> HandlerFuture<'a> {
-        buffered(handshake::open_room(self, table, room, request))
+        buffered(handshake::open_room(self, table, room, held_bytes, request))
     }
 
     fn issue_token<'a>(

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use kinfold_api::held_bytes::{HeldBytes, Purpose};
 use kinfold_api::problem::{ErrorCode, Problem};
 use tokio::sync::{Notify, watch};
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
@@ -112,22 +113,31 @@ struct Queue {
 /// The sending side of a socket. No method waits for the client.
 #[derive(Default)]
 pub struct Outbox {
+    held_bytes: Arc<HeldBytes>,
     queue: Mutex<Queue>,
     has_messages: Notify,
     close: watch::Sender<Option<Close>>,
 }
 
 impl Outbox {
-    /// Queues a message, or disconnects the client if it has fallen too far behind.
+    pub fn new(held_bytes: &Arc<HeldBytes>) -> Self {
+        Outbox { held_bytes: held_bytes.clone(), ..Outbox::default() }
+    }
+
+    /// Queues a message, or disconnects the client if it has fallen too far behind, or the node has no memory.
     pub fn send(&self, message: &Bytes) {
         let Queue { messages, bytes, largest_bytes } = &mut *lock(&self.queue);
         if *bytes > MAX_QUEUED_BYTES + MAX_LARGE_MESSAGES * *largest_bytes {
             return self
                 .close(Close::new(CloseCause::TooSlow, "the client does not read fast enough"));
         }
+        let message = match self.held_bytes.attach(message.clone(), Purpose::Other) {
+            Ok(message) => message,
+            Err(problem) => return self.close(problem.into()),
+        };
         *bytes += MESSAGE_BYTES + message.len();
         *largest_bytes = message.len().max(*largest_bytes);
-        messages.push_back(message.clone());
+        messages.push_back(message);
         self.has_messages.notify_one();
     }
 

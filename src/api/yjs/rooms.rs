@@ -184,7 +184,12 @@ impl Rooms {
     }
 
     /// Adds a client to a room, which is opened if needed. Fails if a bound has been reached.
-    pub fn join(self: &Arc<Self>, document: Document, grant: Grant) -> Result<Membership, Problem> {
+    pub fn join(
+        self: &Arc<Self>,
+        document: Document,
+        grant: Grant,
+        outbox: Outbox,
+    ) -> Result<Membership, Problem> {
         let mut rooms = lock(&self.rooms);
         if self.is_shutting_down.load(Ordering::Relaxed) {
             return Err(Problem::new(
@@ -210,7 +215,7 @@ impl Rooms {
             room
         });
         let id = self.next_client_id.fetch_add(1, Ordering::Relaxed);
-        let client = Arc::new(Client { id, grant, outbox: Outbox::default(), _permit });
+        let client = Arc::new(Client { id, grant, outbox, _permit });
         room.join(client.clone());
         self.metrics.sockets.fetch_add(1, Ordering::Relaxed);
         Ok(Membership { room, client })

@@ -1,6 +1,8 @@
 //! Serves one WebSocket: handles the client's messages in order, and sends those of its outbox.
 
 use std::future::pending;
+use std::io::ErrorKind;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +10,7 @@ use futures_util::stream::SplitStream;
 use futures_util::{Sink, SinkExt, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use kinfold_api::held_bytes::{HeldBytes, Purpose};
 use tokio::time::{Instant, interval_at, sleep, timeout_at};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
@@ -15,6 +18,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
+use crate::counted_reads::{CountedReads, PartialMessage};
 use crate::frames::{self, ClientMessage, SyncKind};
 use crate::keystroke::is_keystroke;
 use crate::outbox::{Close, CloseCause, Outbox};
@@ -42,10 +46,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a client whose updates are still accepted. It leaves time to store them at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Socket = WebSocketStream<TokioIo<Upgraded>>;
+type Socket = WebSocketStream<CountedReads<TokioIo<Upgraded>>>;
 
 /// Serves a client until either side closes the connection.
-pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_document_bytes: u64) {
+pub async fn serve(
+    upgrade: OnUpgrade,
+    membership: Membership,
+    held_bytes: Arc<HeldBytes>,
+    max_document_bytes: u64,
+) {
     let Ok(connection) = upgrade.await else { return };
     let max_bytes = max_document_bytes as usize + MAX_DELETED_BYTES;
     let config = WebSocketConfig::default()
@@ -53,11 +62,12 @@ pub async fn serve(upgrade: OnUpgrade, membership: Membership, max_document_byte
         .write_buffer_size(BUFFER_BYTES)
         .max_frame_size(Some(max_bytes))
         .max_message_size(Some(max_bytes));
-    let socket = Socket::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config));
+    let (connection, partial_message) = CountedReads::new(TokioIo::new(connection), &held_bytes);
+    let socket = Socket::from_raw_socket(connection, Role::Server, Some(config));
     let (mut sink, mut stream) = socket.await.split();
     let outbox = &membership.client.outbox;
     let read = async {
-        read_messages(&mut stream, &membership).await;
+        read_messages(&mut stream, &membership, (&held_bytes, &partial_message)).await;
         Err::<(), _>(ConnectionEnded)
     };
     let write = async {
@@ -121,7 +131,11 @@ fn fragments(message: Bytes) -> impl Iterator<Item = Frame> {
 }
 
 /// Handles messages until the connection ends.
-async fn read_messages(stream: &mut SplitStream<Socket>, membership: &Membership) {
+async fn read_messages(
+    stream: &mut SplitStream<Socket>,
+    membership: &Membership,
+    (held_bytes, partial_message): (&Arc<HeldBytes>, &PartialMessage),
+) {
     let outbox = &membership.client.outbox;
     let mut sync_deadline = Some(Instant::now() + FIRST_SYNC_TIMEOUT);
     loop {
@@ -137,9 +151,12 @@ async fn read_messages(stream: &mut SplitStream<Socket>, membership: &Membership
         };
         sync_deadline
             .take_if(|_| matches!(&message, Ok(Message::Binary(bytes)) if frames::is_sync(bytes)));
+        if let Ok(Message::Binary(_)) = &message {
+            partial_message.complete();
+        }
         let result = match message {
             Ok(_) if outbox.close_cause().is_some_and(|cause| !cause.accepts_updates()) => Ok(()),
-            Ok(Message::Binary(message)) => handle_message(membership, &message).await,
+            Ok(Message::Binary(message)) => handle_message(membership, &message, held_bytes).await,
             Ok(Message::Text(_)) => {
                 Err(Close::new(CloseCause::Malformed, "messages must be binary"))
             }
@@ -150,6 +167,11 @@ async fn read_messages(stream: &mut SplitStream<Socket>, membership: &Membership
                 // Nothing more can be read, so give the close frame time to arrive.
                 pending().await
             }
+            Err(Error::Io(error)) if error.kind() == ErrorKind::OutOfMemory => {
+                let reason =
+                    "overloaded: the node has no memory for a message of this size; reconnect";
+                return outbox.close(Close::new(CloseCause::Unavailable, reason));
+            }
             Err(_) => return,
         };
         if let Err(close) = result {
@@ -158,7 +180,11 @@ async fn read_messages(stream: &mut SplitStream<Socket>, membership: &Membership
     }
 }
 
-async fn handle_message(membership: &Membership, message: &[u8]) -> Result<(), Close> {
+async fn handle_message(
+    membership: &Membership,
+    message: &[u8],
+    held_bytes: &Arc<HeldBytes>,
+) -> Result<(), Close> {
     let Membership { room, client } = membership;
     match frames::decode(message) {
         None => {
@@ -181,9 +207,11 @@ async fn handle_message(membership: &Membership, message: &[u8]) -> Result<(), C
             room.update_without_poll(|room, _| room.send_presence(client.id));
         }
         Some(ClientMessage::Sync(SyncKind::Request, state_vector)) => {
+            let state_vector = held_bytes.attach(state_vector, Purpose::Other)?;
             room.update(|room, _| room.request_sync(client.id, state_vector));
         }
         Some(ClientMessage::Sync(kind, update)) => {
+            let update = held_bytes.attach(update, Purpose::Other)?;
             let (is_valid, write_limit) = (is_keystroke(&update), room.document.write_limit());
             room.update(|room, now| {
                 room.write_limit = write_limit;

@@ -31,7 +31,7 @@ use kinfold_strict::request::{
     Response as StrictResponse, Version,
 };
 use kinfold_strict::storage::StrictStoreRequest;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use self::history::tail::HistoryTails;
 use self::item_watch::ItemWatchers;
@@ -49,6 +49,9 @@ const LOCAL_POLL_INTERVAL_MS: u64 = 10_000;
 /// Delay between a change notification and the next poll, so that a burst of changes is returned
 /// together.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
+
+/// The number of pages that are read at once, each of about 4 MiB. Further readers wait.
+const MAX_CONCURRENT_POLLS: usize = 32;
 
 /// Builds the request sent to each Raft group: a change feed read or a history read.
 type FeedRequestBuilder<'a> = &'a (dyn Fn(ChangeQuery) -> RequestKind + Sync);
@@ -176,6 +179,7 @@ pub struct Feeds {
     feed_subscribers: FeedSubscribers,
     item_watchers: ItemWatchers,
     history_tails: HistoryTails,
+    poll_slots: Semaphore,
 }
 
 impl Feeds {
@@ -193,6 +197,7 @@ impl Feeds {
             feed_subscribers: FeedSubscribers::default(),
             item_watchers: ItemWatchers::default(),
             history_tails: HistoryTails::default(),
+            poll_slots: Semaphore::new(MAX_CONCURRENT_POLLS),
         })
     }
 
@@ -301,6 +306,7 @@ impl Feeds {
         notifier: &ChangeNotifier,
         limit: u32,
     ) -> Result<(Vec<ChangedItem>, bool), Rejection> {
+        let _slot = self.poll_slots.acquire().await;
         let polled_at_ms = self.cluster.now_ms();
         for group in &mut groups {
             (group.seen_change_count, group.polled_at_ms) =

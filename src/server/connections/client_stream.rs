@@ -3,21 +3,23 @@
 //! Guarantees: while the node is at its request limit, the next request stays unread, for at most
 //! [`limiter::MAX_ADMISSION_WAIT`]. If the client reads none of its response for
 //! [`MAX_WRITE_STALL`], the write fails and the connection closes. Requests that were queued during
-//! a [process pause](super::pause_detector) are flagged as stale.
+//! a [process pause](super::pause_detector) are flagged as stale. The connection's read buffer stays
+//! small, or else counts against the node's memory.
 
 use std::cell::RefCell;
 use std::future::Future;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use kinfold_api::held_bytes::{Hold, Purpose};
 use kinfold_api::limiter::{self, ConcurrencyLimiter};
 use kinfold_api::stale_requests::ProcessPaused;
 use kinfold_net::ReceiveAge;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::{Instant, Sleep};
 
@@ -30,6 +32,10 @@ pub const MAX_WRITE_STALL: Duration = Duration::from_secs(20);
 /// Responses up to this size are copied into one buffer, because that is cheaper than a vectored
 /// write.
 const MAX_COALESCED_BYTES: usize = 2048;
+
+/// The most that one read returns. hyper doubles its buffer whenever a read fills it, and keeps that
+/// size while the connection is idle. This stops it at 16 KiB.
+const MAX_READ_BYTES: usize = (16 << 10) - 1;
 
 thread_local! {
     /// Scratch buffer for coalescing the slices of a small response.
@@ -57,6 +63,9 @@ fn coalesce<T>(slices: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option
 pub(super) struct ConnectionState {
     /// Whether a request is being handled. Bytes read during that time belong to its body.
     pub(super) has_active_request: AtomicBool,
+    /// The number of bytes that have arrived since the end of the last request's body, which hyper buffers
+    /// until the next headers end. Negative while that body is read or discarded.
+    pub(super) head_bytes: AtomicI64,
     /// Whether the connection comes from a peer node. Peer messages carry their own age, so they
     /// skip the check for requests queued during a process pause.
     pub(super) is_peer: AtomicBool,
@@ -76,6 +85,9 @@ pub(super) struct ReadGate {
     permit_available: Option<Pin<Box<OwnedNotified>>>,
     wait_deadline: Option<Pin<Box<Sleep>>>,
     max_wait: Duration,
+    /// The size to which large headers have grown hyper's buffer, and its share of the node's memory.
+    buffer_bytes: u64,
+    buffer: Hold,
 }
 
 impl ReadGate {
@@ -84,6 +96,8 @@ impl ReadGate {
         pause_detector: Arc<PauseDetector>,
     ) -> Self {
         ReadGate {
+            buffer_bytes: 2 * MAX_READ_BYTES as u64,
+            buffer: concurrency_limiter.held_bytes.hold(Purpose::Other),
             concurrency_limiter,
             pause_detector,
             pause_tracker: PauseTracker::new(),
@@ -119,6 +133,18 @@ impl ReadGate {
             let _consumed = permit_available.as_mut().poll(context);
         }
         Poll::Ready(())
+    }
+
+    /// Counts the buffer for large headers. Fails if the node has no memory for it.
+    fn count_head(&mut self, read_bytes: usize) -> io::Result<()> {
+        let before = self.state.head_bytes.fetch_add(read_bytes as i64, Ordering::Relaxed);
+        let head_bytes = u64::try_from(before + read_bytes as i64).unwrap_or(0);
+        if head_bytes > self.buffer_bytes {
+            self.buffer_bytes = head_bytes.next_power_of_two();
+            let result = self.buffer.resize(self.buffer_bytes);
+            result.map_err(|problem| io::Error::other(problem.detail()))?;
+        }
+        Ok(())
     }
 
     /// Flags the request as stale if the bytes just read were queued during a process pause. Fails
@@ -206,9 +232,19 @@ impl<S: AsyncRead + ReceiveAge + Unpin> AsyncRead for ClientStream<S> {
         };
         ready!(read_gate.poll_ready(context));
         let filled_len_before = buffer.filled().len();
-        let read_poll = Pin::new(&mut this.stream).poll_read(context, buffer);
+        let is_upgraded = read_gate.state.is_peer.load(Ordering::Relaxed);
+        let stream = &mut this.stream;
+        let read_poll = if is_upgraded || buffer.remaining() <= MAX_READ_BYTES {
+            Pin::new(stream).poll_read(context, buffer)
+        } else {
+            Pin::new(&mut stream.take(MAX_READ_BYTES as u64)).poll_read(context, buffer)
+        };
         read_gate.after_read(read_poll.is_pending());
-        if buffer.filled().len() > filled_len_before {
+        let read_bytes = buffer.filled().len() - filled_len_before;
+        if read_bytes > 0 {
+            if !is_upgraded {
+                read_gate.count_head(read_bytes)?;
+            }
             read_gate.check_staleness(&this.stream)?;
         }
         read_poll

@@ -237,8 +237,8 @@ impl<'a> EntryResponse<'a> {
     pub fn overloaded(entry: &ValidatedEntry) -> Self {
         let problem = Problem::new(
             ErrorCode::Overloaded,
-            "the item has many siblings, and this node is at its concurrency limit for large \
-             items; the request was not executed; retry it alone or with a longer timeout_ms",
+            "this node is at its memory limit for large values; nothing was done; retry this request \
+             alone, on another node, or with a longer timeout_ms",
         );
         Self::problem(entry, problem)
     }

@@ -7,9 +7,7 @@ use kinfold_strict::standby::messages::PullRequest;
 
 use crate::access::RequiredPermission;
 use crate::access::rate_limits::{RateLimitScope, usage};
-use crate::dispatch::track_response_bytes;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use crate::large_items::MemoryReservation;
 use crate::problem::Problem;
 use crate::{Api, ApiRequest, ApiResult, Body, items};
 
@@ -31,9 +29,9 @@ impl Endpoint {
 }
 
 async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
-    let (node, _permit) = (&api.node, api.background_limiter.try_acquire()?);
+    let (node, permit) = (&api.node, api.background_limiter.try_acquire()?);
     let table = items::resolve_table(node, name)?;
-    let body = request.body.read(MAX_BODY_BYTES).await?;
+    let body = permit.read_body(&mut request.body, MAX_BODY_BYTES).await?;
     let pull = postcard::from_bytes::<PullRequest>(&body).ok();
     let pull = pull.filter(|pull| pull.is_well_formed(node.cluster.partition_count()));
     let pull = pull.ok_or_else(|| {
@@ -47,5 +45,5 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     let bytes = postcard::to_stdvec(&page).expect("a response encodes into memory");
     rate_limits.charge(node, usage::for_page(page.records.len() + page.items.len(), bytes.len()));
     let response = Response::new(Body::from(bytes));
-    Ok(track_response_bytes(&api.background_limiter, response, MemoryReservation::default()).await)
+    Ok(response)
 }

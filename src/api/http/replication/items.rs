@@ -10,7 +10,7 @@ use kinfold_replication::description::no_change_feed;
 
 use crate::access::RequiredPermission;
 use crate::access::rate_limits::{RateLimitScope, usage};
-use crate::dispatch::track_response_bytes;
+use crate::dispatch::NoEffect;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest, ApiResult, Body, headers, items};
@@ -46,9 +46,8 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     let rate_limits = RateLimitScope::for_background_work(request.caller, &table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
     // Every replicated table polls, so the limit for background requests would be too low.
-    let mut permit = api.limiter.try_acquire()?;
-    permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
-    let body = request.body.read(MAX_BODY_BYTES).await?;
+    let permit = api.limiter.try_acquire()?;
+    let body = permit.read_body(&mut request.body, MAX_BODY_BYTES).await?;
     let site = node.replication.site(table.id)?;
     let message = wire::decode::<SourceRequest>(&body)
         .filter(|message| message.is_well_formed(site.partitions))
@@ -64,5 +63,6 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     rate_limits.charge(node, usage::for_page(count, body.len()));
     let mut response = Response::new(Body::from(body));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(wire::MEDIA_TYPE));
-    Ok(track_response_bytes(&api.limiter, response, std::mem::take(&mut permit.reservation)).await)
+    response.extensions_mut().insert(NoEffect);
+    Ok(response)
 }

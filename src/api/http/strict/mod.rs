@@ -28,7 +28,8 @@ use kinfold_base::clock::Stopwatch;
 use kinfold_cluster::catalog::{Table, TableDefinition};
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
-use kinfold_strict::request::{RequestAttempt, RequestKind, Response as NodeResponse};
+use kinfold_strict::request::{Rejection, RequestAttempt, RequestKind, Response as NodeResponse};
+use tokio::time::timeout;
 
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
@@ -204,7 +205,17 @@ async fn long_poll(
     let mut not_modified_response = None;
     loop {
         let change = watch.next_change();
-        let result = submit(node, target, RequestKind::Get, None, timeout_ms).await;
+        permit.suspend();
+        let read = async {
+            if permit.acquire_more(1).await.is_err() {
+                return NodeResponse::Rejected(Rejection::Overloaded);
+            }
+            // One client's short timeout must not fail the others.
+            submit(node, target, RequestKind::Get, None, timeout_ms.max(DEFAULT_TIMEOUT_MS)).await
+        };
+        let result = timeout(Duration::from_millis(timeout_ms), watch.share_read(read)).await;
+        let timed_out = NodeResponse::Rejected(Rejection::QuorumUnmet { may_have_applied: false });
+        let result = result.unwrap_or(timed_out);
         let is_rejected = matches!(result, NodeResponse::Rejected(_));
         let response = response::for_read(target, request, if_match, result);
         if let (true, Some(not_modified_response)) = (is_rejected, not_modified_response.take()) {
@@ -221,8 +232,7 @@ async fn long_poll(
         let max_wait = watch.poll_interval.min(Duration::from_millis(remaining_ms));
         permit.suspend();
         // Reread the item after either a change notification or a timeout.
-        let _ = tokio::time::timeout(max_wait, change).await;
-        permit.resume();
+        let _ = timeout(max_wait, change).await;
     }
 }
 
@@ -254,8 +264,7 @@ async fn put(
     let content_type: Arc<str> =
         headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
     reject_partial_content(header_flags, &parts.headers)?;
-    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
-    let value = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    let value = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(value.len()))?;
     let (returns_item, is_document) =
@@ -285,8 +294,7 @@ async fn apply_operation(
     let options = WriteOptions::from_request(node, request, &target.key, expires)?;
     let format = documents::check_operation(&target.table, request)?;
     reject_partial_content(request.header_flags, &request.parts.headers)?;
-    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
-    let operation = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    let operation = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
     let operation = documents::to_operation(format, operation);
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;

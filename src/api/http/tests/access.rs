@@ -397,7 +397,7 @@ async fn allowed_page_can_read_the_rejections_of_an_overloaded_or_paused_node() 
     })
     .await;
     let (item, origin) = ("/v1/tables/raw/items/a", ("origin", "https://shop.example"));
-    let _held = server.limiter.track_bytes(vec![0; super::MAX_IN_FLIGHT_BYTES as usize].into());
+    let _held = super::fill(&server.limiter);
     let preflight = [origin, ("access-control-request-method", "PUT")];
     let preflight = server.send(Method::OPTIONS, item, &preflight, "").await;
     preflight.assert_status(204);

@@ -252,7 +252,8 @@ async fn only_large_item_reads_wait_for_memory_permit() {
         // Large reads succeed one after another, because each read releases its memory permit.
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
-    let permit = server.limiter.large_item_budget.reserve(u64::from(u32::MAX), &mut 60_000).await;
+    let mut permit = server.limiter.try_acquire().expect("a slot");
+    permit.reserve_large_item(u64::from(u32::MAX), &mut 60_000).await.expect("the whole budget");
     let with_short_timeout =
         |path: &str| format!("{path}{}timeout_ms=20", if path.contains('?') { '&' } else { '?' });
     for path in reads {

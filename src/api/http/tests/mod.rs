@@ -9,6 +9,7 @@ mod explain;
 mod items;
 mod limits;
 mod lists;
+mod memory;
 mod openapi;
 mod rejections;
 mod response_headers;
@@ -23,7 +24,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -34,9 +35,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use self::test_cluster::TestCluster;
 use crate::access::AccessControl;
-use crate::large_items::MemoryReservation;
-use crate::limiter::{ConcurrencyLimiter, MAX_IN_FLIGHT_BYTES};
-use crate::{Api, PeerHandler, dispatch};
+use crate::limiter::{ConcurrencyLimiter, RequestPermit};
+use crate::{Api, PeerHandler};
 
 /// The header of a request that the test server treats as queued while its process was paused.
 const QUEUED_DURING_PAUSE: (&str, &str) = ("x-test-queued", "true");
@@ -212,24 +212,9 @@ impl TestServer {
     }
 }
 
-#[tokio::test]
-async fn large_responses_count_against_limit_until_dropped() {
-    let clock = ManualClock::default();
-    let cluster = TestCluster::start_isolated(&["a"]);
-    let api = build_api(&cluster, &clock, Box::new(|_| unreachable!()));
-    let small_response = Response::new(Full::new(Bytes::from("small")));
-    let large_response = Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]);
-    let large_response = Response::new(Full::new(large_response));
-    let large_response =
-        dispatch::track_response_bytes(&api.limiter, large_response, MemoryReservation::default())
-            .await;
-    assert!(api.limiter().is_full());
-    let small_response =
-        dispatch::track_response_bytes(&api.limiter, small_response, MemoryReservation::default())
-            .await;
-    drop(large_response);
-    assert!(!api.limiter().is_full());
-    assert_eq!(small_response.into_body().size_hint().exact(), Some(5));
+/// Takes all slots of a limiter.
+fn fill(limiter: &ConcurrencyLimiter) -> Vec<RequestPermit<'_>> {
+    std::iter::from_fn(|| limiter.try_acquire().ok()).collect()
 }
 
 #[tokio::test]
@@ -241,11 +226,10 @@ async fn client_and_background_limiters_are_independent() {
     for (full_limiter, other_limiter) in
         [(client_limiter, background_limiter), (background_limiter, client_limiter)]
     {
-        let tracked_bytes =
-            full_limiter.track_bytes(Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]));
+        let permits = fill(full_limiter);
         assert!(full_limiter.try_acquire().is_err());
         assert!(other_limiter.try_acquire().is_ok());
-        drop(tracked_bytes);
+        drop(permits);
     }
 }
 

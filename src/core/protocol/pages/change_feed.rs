@@ -38,6 +38,8 @@ use crate::trees::ReplicationFactor;
 pub const MAX_CONSUMERS: usize = 16_384;
 /// Soft limit on the value bytes in a change feed page.
 const MAX_PAGE_BYTES: usize = 4 << 20;
+/// The same while many consumers wait for a fetch, because each holds its unfinished page meanwhile.
+const MAX_BUSY_PAGE_BYTES: usize = 8 << 10;
 /// Time after which a non-empty page is returned even if more changes are available.
 const MAX_PAGE_MS: u64 = 1_000;
 /// Time limit for merging the siblings of all items on a page. It is generous because large merges
@@ -197,8 +199,10 @@ impl ChangeFeedCoordinator {
         // consumer's cursor needs all of these positions.
         let has_positions =
             consumer.sources.iter().all(|source| source.log_start != ChangeLogStart::Now);
+        let max_page_bytes =
+            if self.fetcher.is_busy() { MAX_BUSY_PAGE_BYTES } else { MAX_PAGE_BYTES };
         let is_page_full = consumer.rows.len() >= consumer.params.limit as usize && has_positions
-            || consumer.page_bytes >= MAX_PAGE_BYTES
+            || consumer.page_bytes >= max_page_bytes
             || !consumer.rows.is_empty() && now_ms >= consumer.started_ms + MAX_PAGE_MS;
         let all_sources_read = consumer.sources.iter().all(|source| source.is_fully_read);
         if all_sources_read

@@ -20,6 +20,8 @@ use crate::message::MessageId;
 /// Soft limit on the expected size of in-flight responses, which use memory on both nodes. One
 /// fetch is always allowed.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
+/// The number of concurrent fetches from which consumers keep their pages small.
+const BUSY_FETCHES: usize = 16;
 /// Interval at which a primary is probed while its response is outstanding.
 const PROBE_INTERVAL_MS: u64 = 500;
 /// Timeout for a change log fetch from a primary that is slow but still responds to probes. Shorter
@@ -128,6 +130,11 @@ impl ChangeFetcher {
         // since large items tend to cluster.
         self.expected_response_bytes = response_bytes.max(self.expected_response_bytes / 2);
         Some((fetch.consumer_ids, fetch.request.subscribed_at_us))
+    }
+
+    /// Returns whether so many consumers are fetching that their unfinished pages would add up.
+    pub fn is_busy(&self) -> bool {
+        self.in_flight_fetches.len() + self.queued_consumer_ids.len() >= BUSY_FETCHES
     }
 
     /// Dequeues the next consumer. Returns `None` if the queue is empty or the in-flight limit is
