@@ -17,9 +17,7 @@ use kinfold_cluster::catalog::{
 use kinfold_protocol::effect::{Effect, StoreError};
 use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::Rejection;
-use kinfold_reconcile::registry::{
-    LARGE_MODULE_FORMAT_VERSION, LEGACY_MAX_MODULE_BYTES, LinkedModule, link_wasi,
-};
+use kinfold_reconcile::registry::{LARGE_MODULE_FORMAT_VERSION, LinkedModule, link_wasi};
 use tokio::runtime::Handle;
 
 use crate::dry_run::{Coverage, Preflight};
@@ -186,12 +184,11 @@ impl CatalogAdmin {
         let linked = host::spawn_blocking(&self.runtime, || link_wasi(bytes)).await;
         let linked = error::map_join_error(linked)?
             .map_err(|error| AdminError::InvalidModule(error.to_string()))?;
-        if linked.bytes.len() as u64 > LEGACY_MAX_MODULE_BYTES
-            && !self.cluster.all_members_support(LARGE_MODULE_FORMAT_VERSION)
+        if !self.cluster.all_members_support(LARGE_MODULE_FORMAT_VERSION)
+            && let Some(limit) = linked.exceeded_legacy_limit()
         {
             return Err(AdminError::InvalidModule(format!(
-                "nodes before release 0.8 accept at most {LEGACY_MAX_MODULE_BYTES} bytes; upgrade all \
-                 nodes first"
+                "nodes before release 0.8 accept modules with at most {limit}; upgrade all nodes first"
             )));
         }
         let digest = Digest::of(&linked.bytes);

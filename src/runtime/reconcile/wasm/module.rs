@@ -32,8 +32,6 @@ use crate::module_log::ModuleLog;
 /// Maximum module size, which fits an interpreter such as Python. Each module is sent to every node in
 /// one message.
 pub const MAX_MODULE_BYTES: u64 = 32 << 20;
-/// The same for nodes before [`LARGE_MODULE_FORMAT_VERSION`].
-pub const LEGACY_MAX_MODULE_BYTES: u64 = 16 << 20;
 /// The first format version whose nodes accept [`MAX_MODULE_BYTES`].
 pub const LARGE_MODULE_FORMAT_VERSION: u32 = 10;
 

@@ -21,7 +21,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use wasmparser::{Parser, Payload};
+use wasmparser::{Instance, Parser, Payload};
 
 use super::engine::MAX_TABLE_ELEMENTS;
 use super::failure::{InvalidModule, to_single_line};
@@ -43,6 +43,25 @@ pub struct LinkedModule {
     pub bytes: Bytes,
     /// The functions of WASI preview 1, and the interfaces of preview 2, that were replaced.
     pub stubbed_imports: BTreeSet<String>,
+}
+
+impl LinkedModule {
+    /// Returns the limit that keeps nodes before release 0.8 from loading the module, if there is one.
+    pub fn exceeded_legacy_limit(&self) -> Option<&'static str> {
+        // Loading reports a module that is malformed.
+        let payloads = Parser::new(0).parse_all(&self.bytes).map_while(Result::ok);
+        let sections = payloads.filter_map(|payload| match payload {
+            Payload::InstanceSection(section) => Some(section),
+            _ => None,
+        });
+        let instances = sections.flatten().map_while(Result::ok);
+        let core_instances = instances.filter(|it| matches!(it, Instance::Instantiate { .. }));
+        if self.bytes.len() > 16 << 20 {
+            Some("16 MiB")
+        } else {
+            (core_instances.count() > 16).then_some("16 core instances")
+        }
+    }
 }
 
 /// A change of what the stubs return, with which the law check finds results that depend on them.

@@ -261,3 +261,19 @@ fn other_imports_are_still_rejected() {
     let error = link_wasi(core_module(imports, "").into()).expect_err("rejected").to_string();
     assert!(error.contains("env") && error.contains("now"), "{error}");
 }
+
+#[test]
+fn limits_of_earlier_releases_are_recognized() {
+    let limit = |instances: usize, data_bytes: usize| {
+        let text = format!(
+            r#"(component (core module $m (data "{}")) {})"#,
+            "x".repeat(data_bytes),
+            "(core instance (instantiate $m)) (core instance)".repeat(instances)
+        );
+        let bytes = wat::parse_str(text).expect("valid");
+        link_wasi(bytes.into()).expect("no imports").exceeded_legacy_limit()
+    };
+    assert_eq!(limit(16, 1), None);
+    assert_eq!(limit(17, 1), Some("16 core instances"));
+    assert_eq!(limit(1, 16 << 20), Some("16 MiB"));
+}
