@@ -12,7 +12,6 @@
 //!
 //! The table's module interprets updates; `keystroke` recognizes the most frequent ones without it.
 
-mod counted_reads;
 mod document;
 mod driver;
 mod frames;
@@ -25,6 +24,7 @@ pub mod planted_bugs;
 mod presence;
 mod room;
 mod rooms;
+mod small_frames;
 mod socket;
 mod subscriptions;
 mod token;

@@ -11,6 +11,7 @@ use futures_util::{Sink, SinkExt, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use kinfold_api::held_bytes::{HeldBytes, Purpose};
+use tokio::io::{Join, WriteHalf, join, split};
 use tokio::time::{Instant, interval_at, sleep, timeout_at};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
@@ -18,12 +19,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::counted_reads::{CountedReads, PartialMessage};
 use crate::frames::{self, ClientMessage, SyncKind};
 use crate::keystroke::is_keystroke;
 use crate::outbox::{Close, CloseCause, Outbox};
 use crate::presence::Source;
 use crate::rooms::Membership;
+use crate::small_frames::SmallFrames;
 
 /// The usual size of the read and write buffers. It fits a keystroke, and keeps idle sockets small.
 const BUFFER_BYTES: usize = 1 << 10;
@@ -46,7 +47,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a client whose updates are still accepted. It leaves time to store them at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Socket = WebSocketStream<CountedReads<TokioIo<Upgraded>>>;
+type Socket = WebSocketStream<Join<SmallFrames, WriteHalf<TokioIo<Upgraded>>>>;
 
 /// Serves a client until either side closes the connection.
 pub async fn serve(
@@ -62,12 +63,13 @@ pub async fn serve(
         .write_buffer_size(BUFFER_BYTES)
         .max_frame_size(Some(max_bytes))
         .max_message_size(Some(max_bytes));
-    let (connection, partial_message) = CountedReads::new(TokioIo::new(connection), &held_bytes);
+    let (reader, writer) = split(TokioIo::new(connection));
+    let connection = join(SmallFrames::new(reader, &held_bytes, max_bytes as u64), writer);
     let socket = Socket::from_raw_socket(connection, Role::Server, Some(config));
     let (mut sink, mut stream) = socket.await.split();
     let outbox = &membership.client.outbox;
     let read = async {
-        read_messages(&mut stream, &membership, (&held_bytes, &partial_message)).await;
+        read_messages(&mut stream, &membership, &held_bytes).await;
         Err::<(), _>(ConnectionEnded)
     };
     let write = async {
@@ -134,7 +136,7 @@ fn fragments(message: Bytes) -> impl Iterator<Item = Frame> {
 async fn read_messages(
     stream: &mut SplitStream<Socket>,
     membership: &Membership,
-    (held_bytes, partial_message): (&Arc<HeldBytes>, &PartialMessage),
+    held_bytes: &Arc<HeldBytes>,
 ) {
     let outbox = &membership.client.outbox;
     let mut sync_deadline = Some(Instant::now() + FIRST_SYNC_TIMEOUT);
@@ -151,9 +153,6 @@ async fn read_messages(
         };
         sync_deadline
             .take_if(|_| matches!(&message, Ok(Message::Binary(bytes)) if frames::is_sync(bytes)));
-        if let Ok(Message::Binary(_)) = &message {
-            partial_message.complete();
-        }
         let result = match message {
             Ok(_) if outbox.close_cause().is_some_and(|cause| !cause.accepts_updates()) => Ok(()),
             Ok(Message::Binary(message)) => handle_message(membership, &message, held_bytes).await,
