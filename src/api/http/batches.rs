@@ -49,6 +49,8 @@ pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// How many requests of one batch run concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
+/// The same if large values are expected, so that few are read once the response is full.
+const LARGE_CHUNK_SIZE: usize = 16;
 /// Number of batched requests per concurrency permit. This many batched requests cost about as much
 /// as one standalone request.
 const REQUESTS_PER_PERMIT: usize = 3;
@@ -66,7 +68,7 @@ impl Endpoint {
         metric_label: "batch",
         handler: Handler::Function(|api, _, request| {
             buffered(async move {
-                let mut permit = api.limiter.try_acquire()?;
+                let mut permit = api.limiter.try_acquire_for(request.parts)?;
                 handle(&api.node, request, &mut permit, &api.limiter.held_bytes).await
             })
         }),
@@ -252,8 +254,9 @@ async fn handle(
     permit.acquire_more(permit_count as u64 - 1).await?;
     let mut responses = BatchResponseBuilder::new(held_bytes.hold(Purpose::Other));
     let mut remaining = &entries[..];
+    let chunk_size = if permit.expects_large_response() { LARGE_CHUNK_SIZE } else { CHUNK_SIZE };
     while !remaining.is_empty() {
-        let (chunk, large_bytes) = next_chunk(node, &mut remaining);
+        let (chunk, large_bytes) = next_chunk(node, &mut remaining, chunk_size);
         let elapsed_ms = || stopwatch.elapsed_ns() / 1_000_000;
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
         if remaining_ms == 0 {
@@ -419,6 +422,7 @@ pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
 fn next_chunk<'c>(
     node: &Node,
     remaining: &mut &'c [ValidatedEntry],
+    chunk_size: usize,
 ) -> (&'c [ValidatedEntry], u64) {
     let mut total_large_bytes = 0;
     let fits = |entry: &&ValidatedEntry| {
@@ -429,7 +433,7 @@ fn next_chunk<'c>(
         total_large_bytes += if fits { large_bytes } else { 0 };
         fits
     };
-    let count = remaining.iter().take(CHUNK_SIZE).take_while(fits).count();
+    let count = remaining.iter().take(chunk_size).take_while(fits).count();
     let (chunk, tail) = remaining.split_at(count);
     *remaining = tail;
     (chunk, total_large_bytes)

@@ -9,6 +9,7 @@
 //! With `every=true`, the feed returns a strict table's history instead: every change, ordered per
 //! item.
 
+use std::mem;
 use std::sync::Arc;
 
 use hyper::Response;
@@ -33,11 +34,11 @@ use crate::cursor::{self, CursorScope};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::held_bytes::Purpose;
 use crate::item_json::ItemJson;
-use crate::limiter::ConcurrencyLimiter;
+use crate::limiter::{ConcurrencyLimiter, RequestPermit};
 use crate::lookup_errors::or_not_ready;
 use crate::pagination::{self, PageStream, StreamPage};
 use crate::problem::{ErrorCode, Problem};
-use crate::query::{Query, parse_u64};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query, parse_u64};
 use crate::response_body::ResponseBody;
 use crate::{items, path};
 
@@ -185,10 +186,7 @@ async fn handle(
     let reader = ChangeFeedReader::new(node, table, parts, is_streaming, rate_limits);
     let mut reader = reader.map_err(|problem| or_not_ready(node, problem))?;
     reader.rate_limits.admit(node, usage::SINGLE_READ)?;
-    // Fail if the node is overloaded, but release the concurrency permit at once: a waiting long
-    // poll buffers no data.
-    drop(limiter.try_acquire()?);
-    let page = reader.next_page(node).await?;
+    let (page, _permit) = reader.first_page(node, limiter.try_acquire_for(parts)?).await?;
     let authorization = caller.read_authorization(&reader.table.name, None);
     // Recheck authorization, because the long poll may have taken a minute.
     authorization.check(node)?;
@@ -252,6 +250,26 @@ impl ChangeFeedReader {
             ),
         };
         Ok(reader)
+    }
+
+    /// Fetches the first page. Returns the permit unless it had to wait: a long poll buffers no data.
+    async fn first_page<'p>(
+        &mut self,
+        node: &Node,
+        permit: RequestPermit<'p>,
+    ) -> Result<(ChangePage, Option<RequestPermit<'p>>), Problem> {
+        if permit.expects_large_response() {
+            permit.wait_for_turn(&mut { DEFAULT_TIMEOUT_MS }).await?;
+            let wait_ms = mem::take(&mut self.feed_request.wait_ms);
+            let page = self.next_page(node).await?;
+            if wait_ms == 0 || !page.changes.is_empty() {
+                return Ok((page, Some(permit)));
+            }
+            self.feed_request.start = ChangeFeedStart::After(page.cursor);
+            self.feed_request.wait_ms = wait_ms;
+        }
+        drop(permit);
+        Ok((self.next_page(node).await?, None))
     }
 
     /// Fetches the next page of changes after the reader's position.

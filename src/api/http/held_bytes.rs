@@ -15,7 +15,7 @@ use crate::problem::{ErrorCode, Problem};
 /// Buffers up to this size are not counted. A connection has only a few, and its own are larger.
 pub const SMALL_BYTES: u64 = 4 << 10;
 /// The maximum size of a medium buffer.
-const MEDIUM_BYTES: u64 = 64 << 10;
+pub(crate) const MEDIUM_BYTES: u64 = 64 << 10;
 /// The limit on medium buffers: four for each concurrent request of a small node.
 const MAX_MEDIUM_BYTES: u64 = 64 << 20;
 /// The limit on large buffers, which fits twelve values of the maximum size.

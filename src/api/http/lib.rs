@@ -62,6 +62,7 @@ pub mod items;
 mod jobs;
 pub mod json_body;
 mod large_items;
+mod large_responses;
 pub mod limiter;
 mod log_throttle;
 mod lookup_errors;
@@ -436,6 +437,12 @@ impl Api {
                 Box::pin(reply.instrument(span.clone())).await
             }
         };
+        // The size of an error does not predict that of the next response.
+        if let Some(bytes) = response.body().size_hint().exact()
+            && (response.status() == StatusCode::OK || bytes > held_bytes::MEDIUM_BYTES)
+        {
+            self.limiter.large_responses.record(&parts, bytes);
+        }
         // Probes and metrics must work on an overloaded node.
         if response.body().size_hint().lower() > held_bytes::SMALL_BYTES
             && !has_category(EndpointCategory::Health)

@@ -14,6 +14,7 @@
 //! - A request is rejected before it has any effect.
 //! - A slot covers the read of one value. Requests that read more [reserve](RequestPermit::reserve_reads)
 //!   their worst case first, and known large items wait for a separate budget.
+//! - A request whose response is likely to be large [waits for its turn](crate::large_responses).
 //! - Backups, restores and background scans have their own limiter
 //!   ([`ConcurrencyLimiter::for_background`]), so they do not compete with clients for permits.
 //!
@@ -27,12 +28,13 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryFutureExt;
+use hyper::http::request::Parts;
 use kinfold_base::clock::Stopwatch;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
@@ -41,6 +43,7 @@ use tokio::time::timeout;
 use crate::body::RequestBody;
 use crate::held_bytes::HeldBytes;
 use crate::large_items::{LargeItemBudget, MemoryReservation, max_memory_wait};
+use crate::large_responses::{LargeResponses, weight_kib};
 use crate::problem::{ErrorCode, Problem};
 
 /// Maximum concurrent item requests per CPU core. A core serves a few thousand requests per second,
@@ -72,6 +75,7 @@ pub struct ConcurrencyLimiter {
     large_item_budget: LargeItemBudget,
     /// The memory that clients keep occupied. All limiters of a node share it.
     pub held_bytes: Arc<HeldBytes>,
+    pub(crate) large_responses: Arc<LargeResponses>,
     read_budget: Semaphore,
     capacity_freed: Arc<Notify>,
     max_requests: u64,
@@ -84,6 +88,10 @@ pub struct ConcurrencyLimiter {
 pub struct RequestPermit<'a> {
     limiter: &'a ConcurrencyLimiter,
     request_slots: AtomicU64,
+    /// The predicted size of a large response, or 0.
+    expected_kib: u32,
+    /// The part of the budget for large responses that the request holds, in KiB.
+    turn_kib: AtomicU32,
     /// The memory that the request has reserved for a large item.
     pub reservation: MemoryReservation,
 }
@@ -91,6 +99,7 @@ pub struct RequestPermit<'a> {
 impl Drop for RequestPermit<'_> {
     fn drop(&mut self) {
         self.suspend();
+        self.limiter.large_responses.budget_kib.add_permits(*self.turn_kib.get_mut() as usize);
     }
 }
 
@@ -100,6 +109,7 @@ impl ConcurrencyLimiter {
         ConcurrencyLimiter {
             large_item_budget: LargeItemBudget::default(),
             held_bytes: Arc::default(),
+            large_responses: Arc::default(),
             read_budget: Semaphore::new(MAX_READ_MIB),
             capacity_freed: Arc::default(),
             max_requests: (ITEM_REQUESTS_PER_CORE * cores as u64)
@@ -112,7 +122,13 @@ impl ConcurrencyLimiter {
     /// Creates the same node's limiter for backups, restores and background scans.
     pub fn for_background(&self) -> Self {
         let (max_requests, held_bytes) = (MAX_BACKGROUND_REQUESTS, self.held_bytes.clone());
-        ConcurrencyLimiter { max_requests, held_bytes, ..ConcurrencyLimiter::new(1) }
+        let large_responses = self.large_responses.clone();
+        ConcurrencyLimiter {
+            max_requests,
+            held_bytes,
+            large_responses,
+            ..ConcurrencyLimiter::new(1)
+        }
     }
 
     /// Returns true if a new request would probably be rejected.
@@ -138,6 +154,8 @@ impl ConcurrencyLimiter {
         let permit = RequestPermit {
             limiter: self,
             request_slots: AtomicU64::new(1),
+            expected_kib: 0,
+            turn_kib: AtomicU32::new(0),
             reservation: MemoryReservation::default(),
         };
         if in_flight >= self.max_requests {
@@ -146,6 +164,13 @@ impl ConcurrencyLimiter {
                  node",
             ));
         }
+        Ok(permit)
+    }
+
+    /// Like [`Self::try_acquire`], for a request that may read large values.
+    pub fn try_acquire_for(&self, parts: &Parts) -> Result<RequestPermit<'_>, Problem> {
+        let mut permit = self.try_acquire()?;
+        permit.expected_kib = self.large_responses.expected_kib(parts);
         Ok(permit)
     }
 
@@ -195,7 +220,40 @@ impl<'a> RequestPermit<'a> {
         mib: usize,
         timeout_ms: &mut u64,
     ) -> Result<SemaphorePermit<'a>, Problem> {
-        let (budget, permits) = (&self.limiter.read_budget, mib.min(MAX_READ_MIB) as u32);
+        if mib > 0 {
+            self.wait_for_turn(timeout_ms).await?;
+        }
+        self.reserve(&self.limiter.read_budget, mib.min(MAX_READ_MIB) as u32, timeout_ms).await
+    }
+
+    /// Returns whether the response is predicted to be large.
+    pub fn expects_large_response(&self) -> bool {
+        self.expected_kib > 0
+    }
+
+    /// Replaces the predicted size of the response.
+    pub fn expect_response(&mut self, bytes: usize) {
+        self.expected_kib = weight_kib(bytes as u64);
+    }
+
+    /// Waits until the request may produce its response, if that is predicted to be large, and deducts the
+    /// wait from `timeout_ms`. The turn lasts as long as the permit, so no long poll may follow.
+    pub async fn wait_for_turn(&self, timeout_ms: &mut u64) -> Result<(), Problem> {
+        if self.expects_large_response() && self.turn_kib.load(Ordering::Relaxed) == 0 {
+            let budget = &self.limiter.large_responses.budget_kib;
+            // Box this rare path, so that it does not enlarge the future of every request.
+            Box::pin(self.reserve(budget, self.expected_kib, timeout_ms)).await?.forget();
+            self.turn_kib.fetch_add(self.expected_kib, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    async fn reserve(
+        &self,
+        budget: &'a Semaphore,
+        permits: u32,
+        timeout_ms: &mut u64,
+    ) -> Result<SemaphorePermit<'a>, Problem> {
         if let Ok(reservation) = budget.try_acquire_many(permits) {
             return Ok(reservation);
         }
@@ -203,8 +261,8 @@ impl<'a> RequestPermit<'a> {
         let Ok(Ok(reservation)) = self.wait(timeout(max_wait, budget.acquire_many(permits))).await
         else {
             return Err(self.limiter.reject(
-                "this node is at its limit of concurrent batches and pages; nothing was done; retry \
-                 shortly or on another node",
+                "this node is at its limit of concurrent batches, pages and large responses; \
+                 nothing was done; retry shortly or on another node",
             ));
         };
         *timeout_ms = timeout_ms.saturating_sub(stopwatch.elapsed_ms());

@@ -167,7 +167,7 @@ async fn handle_table_scan(
     parts: &Parts,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let mut permit = limiter.try_acquire()?;
+    let mut permit = limiter.try_acquire_for(parts)?;
     let table = items::resolve_table(node, table)?;
     handle_scan(node, (limiter, &mut permit), table, None, parts, caller).await
 }
@@ -524,10 +524,14 @@ fn parse_limit(query: &Query, is_streaming: bool) -> Result<(u32, Option<u64>), 
 /// Streams pages until the scan or its limit is exhausted, the client disconnects, or a read fails.
 /// The last line contains the cursor at which to resume.
 async fn stream_pages(stream: PageStream, mut scan: Scan, mut page: StreamPage) {
-    while stream.send(page).await && scan.remaining_items != Some(0) {
-        let mut failures = 0;
+    loop {
+        let (page_bytes, mut failures) = (page.byte_count(), 0);
+        if !stream.send(page).await || scan.remaining_items == Some(0) {
+            return;
+        }
         page = loop {
             let Some(mut permit) = stream.wait_for_admission().await else { return };
+            permit.expect_response(page_bytes);
             let fetched = scan.fetch_page(&stream.node, &mut permit, STREAM_MEMORY_WAIT_MS).await;
             let problem =
                 match fetched.and_then(|it| scan.advance(it, &stream.limiter, &mut permit)) {

@@ -43,7 +43,7 @@ impl Endpoint {
         metric_label: "transaction",
         handler: Handler::Function(|api, _, request| {
             buffered(async move {
-                let mut permit = api.limiter.try_acquire()?;
+                let mut permit = api.limiter.try_acquire_for(request.parts)?;
                 handle(&api.node, request, &mut permit).await
             })
         }),

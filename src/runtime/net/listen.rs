@@ -91,7 +91,7 @@ impl Acceptor {
         };
         loop {
             let (stream, remote_address) = listener.accept().await?;
-            match stream.set_nodelay(true) {
+            match configure(&stream) {
                 Ok(()) => return Ok((incoming(Socket::Tcp(stream)), remote_address)),
                 Err(error) => tracing::debug!(%error, "connection closed immediately after accept"),
             }
@@ -127,4 +127,12 @@ impl IncomingConnection {
             _ => Ok(Stream::plain(stream)),
         }
     }
+}
+
+/// Sets the options of an accepted connection.
+fn configure(stream: &tokio::net::TcpStream) -> io::Result<()> {
+    // The kernel would accept megabytes for a client that does not read, outside all of the node's limits.
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_notsent_lowat(64 << 10)?;
+    stream.set_nodelay(true)
 }

@@ -160,7 +160,7 @@ async fn get(
         ));
     }
     let read_kind = if is_stale { RequestKind::GetStale } else { RequestKind::Get };
-    let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
+    let mut timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     let wait_ms = change_feed::parse_wait_ms(&query)?;
     if wait_ms > 0 {
         if is_stale
@@ -177,6 +177,7 @@ async fn get(
         let poll = long_poll(node, target, request, permit, &if_match, (wait_ms, timeout_ms));
         return Box::pin(poll).await;
     }
+    permit.wait_for_turn(&mut timeout_ms).await?;
     let result = submit(node, target, read_kind, None, timeout_ms).await;
     if is_explain {
         return Ok(explain::explanation_response(node, target, result));

@@ -6,6 +6,7 @@ use tokio::io::AsyncWriteExt;
 use super::limits::send_raw;
 use super::*;
 use crate::held_bytes::{Hold, Purpose};
+use crate::large_responses::MAX_IN_PROGRESS_KIB;
 
 const LARGE_BYTES: usize = 100_000;
 const LARGE_ITEM: &str = "/v1/tables/raw/items/large";
@@ -84,4 +85,25 @@ async fn unfinished_bodies_hold_neither_slots_nor_the_memory_of_their_maximum_si
     }
     server.put(LARGE_ITEM, &[], vec![b'x'; LARGE_BYTES]).await.assert_status(204);
     drop(other_requests);
+}
+
+#[tokio::test]
+async fn only_requests_that_were_large_wait_for_a_turn() {
+    let server = serve_large_values().await;
+    server.put(LARGE_ITEM, &[], vec![b'x'; LARGE_BYTES]).await.assert_status(204);
+    server.put(SMALL_ITEM, &[], "x").await.assert_status(204);
+    let get = async |path| server.get(&format!("{path}?timeout_ms=1000")).await;
+    let budget = &server.limiter.large_responses.budget_kib;
+    let turns = budget.try_acquire_many(MAX_IN_PROGRESS_KIB).expect("the node is idle");
+    for path in [LARGE_ITEM, "/v1/tables/raw/items"] {
+        get(path).await.assert_status(200);
+        get(path).await.assert_problem(503, "overloaded");
+        get(SMALL_ITEM).await.assert_status(200);
+    }
+
+    drop(turns);
+    server.delete(LARGE_ITEM, &[]).await.assert_status(204);
+    get("/v1/tables/raw/items").await.assert_status(200);
+    let _turns = budget.try_acquire_many(MAX_IN_PROGRESS_KIB).expect("the turn has ended");
+    get("/v1/tables/raw/items").await.assert_status(200);
 }
