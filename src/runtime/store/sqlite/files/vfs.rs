@@ -6,6 +6,7 @@
 #![allow(unsafe_code)]
 
 pub mod checkpoint_pacing;
+mod frame_buffer;
 pub mod nonblocking_reads;
 pub mod quota;
 pub mod read_errors;

@@ -199,3 +199,23 @@ fn stats_report_space_freed_by_deletions() {
     assert!(stats.reusable_bytes > 20 * ROW_BYTES as u64 / 2, "{stats:?}");
     assert!(stats.reusable_bytes < stats.file_bytes, "{stats:?}");
 }
+
+/// Fails if an update of SQLite changes how it writes frames, so that the buffer no longer applies.
+#[test]
+fn commit_takes_one_write_and_survives_an_abrupt_exit() {
+    use crate::sqlite::files::vfs::wal_buffer::WRITE_COUNT;
+    let dir = new_temp_dir();
+    let connection = create_database(&dir);
+    // An fsync would flush the buffer.
+    file::set_durability(&connection, Durability::Os).expect("sets");
+    for row in 0..20 {
+        WRITE_COUNT.set(0);
+        insert_rows(&connection, row..row + 1).expect("writes");
+        assert_eq!(WRITE_COUNT.get(), 1);
+        let image = new_temp_dir();
+        for name in ["items-00.db", "items-00.db-wal"] {
+            std::fs::copy(dir.path().join(name), image.path().join(name)).expect("copies");
+        }
+        assert_rows(&image, row + 1);
+    }
+}

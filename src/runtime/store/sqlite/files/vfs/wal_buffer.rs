@@ -1,7 +1,7 @@
 //! VFS shim that coalesces WAL writes and preallocates WAL space.
 //!
-//! Frames are buffered until the commit frame is complete, so a commit takes one system call
-//! instead of two per page (frame header, then page). When the WAL must grow, it is extended with
+//! Frames are [buffered](FrameBuffer) until the commit frame is complete, so a commit takes one system call
+//! instead of two per page. When the WAL must grow, it is extended with
 //! enough zeros for many commits: an fsync of a file that has grown costs two to three times the
 //! CPU time, because the file system also writes its journal.
 //!
@@ -10,11 +10,10 @@
 //!   publishes the commit only afterwards, so no connection sees a frame that is missing from the
 //!   file.
 //! - Every other operation (read, fsync, truncate, size, close, non-contiguous write) flushes the
-//!   buffer first. SQLite's bytes and their order are preserved.
+//!   buffer first. SQLite's bytes are preserved.
 //! - Zeros are only appended, at most doubling the file and at most [`MAX_PREALLOCATION_BYTES`] at
 //!   a time. SQLite treats them as the end of the WAL.
-//! - At most [`MAX_BUFFER_BYTES`] are buffered. A WAL whose page size is not [`PAGE_BYTES`] is
-//!   passed through.
+//! - A WAL whose page size is not [`PAGE_BYTES`] is passed through.
 //!
 //! The connection must write frames only at commit (`cache_spill = OFF`). Then no frame is written
 //! twice in a transaction, and frames are buffered only while the write lock is held, so they never
@@ -26,6 +25,7 @@ use std::slice;
 use rusqlite::ffi;
 
 use super::VfsShim;
+use super::frame_buffer::{FrameBuffer, WriteFn};
 use crate::sqlite::files::file::PAGE_BYTES;
 
 /// The VFS shim that buffers WAL writes.
@@ -38,69 +38,26 @@ pub static VFS_SHIM: VfsShim = VfsShim::new(c"kinfold", ffi::SQLITE_OPEN_WAL, op
     methods.xFileSize = Some(file_size);
 });
 
-/// Capacity of the WAL frame buffer. A larger transaction is written in chunks of this size.
-const MAX_BUFFER_BYTES: usize = 31 * FRAME_BYTES;
-
-/// SQLite's default VFS cannot write more than 0x1ffff bytes in one call.
-const _: () = assert!(MAX_BUFFER_BYTES <= 0x1_ffff);
-
 /// Maximum WAL space preallocated per fsync: about a millisecond of disk time.
 const MAX_PREALLOCATION_BYTES: i64 = 1 << 20;
 /// Source buffer for zero-filling preallocated WAL space, one page per write. Linux caches a larger
 /// write in one large folio, and marks that whole folio dirty whenever a commit modifies it.
 static ZEROS: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
 
-const WAL_HEADER_BYTES: i64 = 32;
-/// Size of a WAL frame header. Its `COMMIT_SIZE_FIELD` holds the database size in a commit frame,
-/// and zero in all other frames.
-const FRAME_HEADER_BYTES: usize = 24;
-const COMMIT_SIZE_FIELD: std::ops::Range<usize> = 4..8;
-const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_BYTES as usize;
+#[cfg(test)]
+thread_local! {
+    /// The number of writes of frames that this thread has passed to the file.
+    pub static WRITE_COUNT: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
 
-/// WAL frames that have not been written to the file yet.
+/// The shim's state for one WAL.
 #[derive(Default)]
-struct FrameBuffer {
-    /// WAL file offset of the first buffered byte.
-    offset: i64,
-    bytes: Vec<u8>,
-    /// Whether the last buffered frame is the final frame of its transaction.
-    is_commit_frame: bool,
-    /// WAL file offset at which the last flush ended.
+struct WalState {
+    buffer: FrameBuffer,
+    /// WAL file offset at which the last write ended.
     written_end_offset: i64,
     /// The WAL file's last known length, including preallocated space.
     allocated_end_offset: i64,
-}
-
-impl FrameBuffer {
-    fn end_offset(&self) -> i64 {
-        self.offset + self.bytes.len() as i64
-    }
-
-    /// Returns whether a write can be buffered: it must be contiguous with the buffer, and be a
-    /// frame header or the page that follows one.
-    fn can_buffer(&self, bytes: &[u8], offset: i64) -> bool {
-        let is_contiguous = self.bytes.is_empty() || offset == self.end_offset();
-        let offset_in_frame = (offset - WAL_HEADER_BYTES).rem_euclid(FRAME_BYTES as i64) as usize;
-        let is_header = offset_in_frame == 0 && bytes.len() == FRAME_HEADER_BYTES;
-        let is_page = offset_in_frame == FRAME_HEADER_BYTES
-            && bytes.len() == PAGE_BYTES as usize
-            && !self.bytes.is_empty();
-        is_contiguous && offset >= WAL_HEADER_BYTES && (is_header || is_page)
-    }
-
-    /// Buffers a write that passed [`FrameBuffer::can_buffer`]. Returns whether the buffer must be
-    /// flushed now.
-    fn push(&mut self, bytes: &[u8], offset: i64) -> bool {
-        if self.bytes.is_empty() {
-            self.offset = offset;
-        }
-        self.bytes.extend_from_slice(bytes);
-        if bytes.len() == FRAME_HEADER_BYTES {
-            self.is_commit_frame = bytes[COMMIT_SIZE_FIELD] != [0; 4];
-            return false;
-        }
-        self.is_commit_frame || self.bytes.len() >= MAX_BUFFER_BYTES
-    }
 }
 
 // SAFETY (all functions below): SQLite allocates the file struct with the size that the shim
@@ -113,34 +70,41 @@ unsafe extern "C" fn open(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    unsafe { VFS_SHIM.open((vfs, name, file, flags, out_flags), FrameBuffer::default) }
+    unsafe { VFS_SHIM.open((vfs, name, file, flags, out_flags), WalState::default) }
 }
 
-unsafe fn frame_buffer<'f>(file: *mut ffi::sqlite3_file) -> &'f mut FrameBuffer {
+unsafe fn wal_state<'f>(file: *mut ffi::sqlite3_file) -> &'f mut WalState {
     unsafe { VFS_SHIM.shim_state(file) }
 }
 
-/// Writes the buffered frames to the WAL. The frames are discarded on failure, because SQLite then
-/// rolls back the transaction.
-unsafe fn flush(file: *mut ffi::sqlite3_file) -> c_int {
-    let buffer = unsafe { frame_buffer(file) };
-    if buffer.bytes.is_empty() {
-        return ffi::SQLITE_OK;
-    }
+/// Runs an operation of the buffer with the function that writes to the file.
+unsafe fn with_buffer(
+    file: *mut ffi::sqlite3_file,
+    operation: impl FnOnce(&mut FrameBuffer, WriteFn<'_>) -> Result<(), c_int>,
+) -> c_int {
+    let WalState { buffer, written_end_offset, .. } = unsafe { wal_state(file) };
     let base_write = VFS_SHIM.base_methods().xWrite.expect("checked");
-    let byte_count = buffer.bytes.len() as c_int;
-    let bytes = buffer.bytes.as_ptr().cast::<c_void>();
-    let result_code = unsafe { base_write(file, bytes, byte_count, buffer.offset) };
-    buffer.written_end_offset = buffer.end_offset();
-    buffer.bytes.clear();
-    result_code
+    let result = operation(buffer, &mut |bytes, offset| {
+        #[cfg(test)]
+        WRITE_COUNT.set(WRITE_COUNT.get() + 1);
+        *written_end_offset = offset + bytes.len() as i64;
+        match unsafe { base_write(file, bytes.as_ptr().cast(), bytes.len() as c_int, offset) } {
+            ffi::SQLITE_OK => Ok(()),
+            error_code => Err(error_code),
+        }
+    });
+    result.err().unwrap_or(ffi::SQLITE_OK)
+}
+
+unsafe fn flush(file: *mut ffi::sqlite3_file) -> c_int {
+    unsafe { with_buffer(file, FrameBuffer::flush) }
 }
 
 /// Extends the WAL with zeros once its preallocated space is used up. Errors are ignored: SQLite
 /// detects a full disk on its own next write.
 unsafe fn preallocate(file: *mut ffi::sqlite3_file) {
-    let buffer = unsafe { frame_buffer(file) };
-    if buffer.written_end_offset < buffer.allocated_end_offset {
+    let state = unsafe { wal_state(file) };
+    if state.written_end_offset < state.allocated_end_offset {
         return;
     }
     let base_file_size = VFS_SHIM.base_methods().xFileSize.expect("checked");
@@ -149,14 +113,14 @@ unsafe fn preallocate(file: *mut ffi::sqlite3_file) {
     if unsafe { base_file_size(file, &raw mut end_offset) } != ffi::SQLITE_OK {
         return;
     }
-    buffer.allocated_end_offset = end_offset;
-    if end_offset > buffer.written_end_offset {
+    state.allocated_end_offset = end_offset;
+    if end_offset > state.written_end_offset {
         return;
     }
     // Record the new end before writing the zeros, so that a failed preallocation is not retried
     // until the WAL reaches that offset.
     let allocated_end = end_offset + end_offset.min(MAX_PREALLOCATION_BYTES);
-    buffer.allocated_end_offset = allocated_end;
+    state.allocated_end_offset = allocated_end;
     while end_offset < allocated_end {
         let byte_count = (allocated_end - end_offset).min(ZEROS.len() as i64);
         let zeros = ZEROS.as_ptr().cast::<c_void>();
@@ -184,18 +148,7 @@ unsafe extern "C" fn write(
 ) -> c_int {
     unsafe {
         let bytes = slice::from_raw_parts(data.cast::<u8>(), byte_count as usize);
-        if !frame_buffer(file).can_buffer(bytes, offset) {
-            let result_code = flush(file);
-            if result_code != ffi::SQLITE_OK {
-                return result_code;
-            }
-        }
-        if !frame_buffer(file).can_buffer(bytes, offset) {
-            return VFS_SHIM.base_methods().xWrite.expect("checked")(
-                file, data, byte_count, offset,
-            );
-        }
-        if frame_buffer(file).push(bytes, offset) { flush(file) } else { ffi::SQLITE_OK }
+        with_buffer(file, |buffer, write| buffer.write(bytes, offset, write))
     }
 }
 
@@ -212,7 +165,7 @@ unsafe extern "C" fn read(
 unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int {
     let truncate = VFS_SHIM.base_methods().xTruncate.expect("checked");
     unsafe {
-        frame_buffer(file).allocated_end_offset = 0;
+        wal_state(file).allocated_end_offset = 0;
         flush_then(file, || truncate(file, size))
     }
 }
@@ -237,58 +190,9 @@ unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     unsafe {
         let flush_code = flush(file);
-        match VFS_SHIM.close::<FrameBuffer>(file) {
+        match VFS_SHIM.close::<WalState>(file) {
             ffi::SQLITE_OK => flush_code,
             code => code,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn frame_header(is_commit_frame: bool) -> Vec<u8> {
-        let mut header = vec![1; FRAME_HEADER_BYTES];
-        header[COMMIT_SIZE_FIELD].fill(u8::from(is_commit_frame));
-        header
-    }
-
-    #[test]
-    fn only_contiguous_frames_are_buffered_until_commit() {
-        let mut buffer = FrameBuffer::default();
-        let page = vec![7; PAGE_BYTES as usize];
-        let mut offset = WAL_HEADER_BYTES;
-        assert!(!buffer.can_buffer(&[0; WAL_HEADER_BYTES as usize], 0));
-        assert!(!buffer.can_buffer(&page, offset + FRAME_HEADER_BYTES as i64), "no header");
-        for frame in 0..3 {
-            let header = frame_header(frame == 2);
-            assert!(buffer.can_buffer(&header, offset));
-            assert!(!buffer.push(&header, offset));
-            offset += header.len() as i64;
-            assert!(!buffer.can_buffer(&page[1..], offset), "half a page");
-            assert!(!buffer.can_buffer(&page, offset + FRAME_BYTES as i64), "not contiguous");
-            assert!(buffer.can_buffer(&page, offset));
-            assert_eq!(buffer.push(&page, offset), frame == 2);
-            offset += page.len() as i64;
-        }
-        assert_eq!(buffer.offset, WAL_HEADER_BYTES);
-        assert_eq!(buffer.bytes.len(), 3 * FRAME_BYTES);
-    }
-
-    #[test]
-    fn buffer_is_flushed_at_capacity() {
-        let mut buffer = FrameBuffer::default();
-        let page = vec![7; PAGE_BYTES as usize];
-        let mut frame_count = 0;
-        loop {
-            let offset = WAL_HEADER_BYTES + (frame_count * FRAME_BYTES) as i64;
-            assert!(!buffer.push(&frame_header(false), offset));
-            frame_count += 1;
-            if buffer.push(&page, offset + FRAME_HEADER_BYTES as i64) {
-                break;
-            }
-        }
-        assert_eq!(frame_count * FRAME_BYTES, MAX_BUFFER_BYTES);
     }
 }
