@@ -39,6 +39,8 @@ pub struct History {
     pub transactions: BTreeMap<u64, Vec<ItemId>>,
     /// Whether a clock step has made recent tombstones look old enough to have been purged.
     pub has_aged_tombstones: bool,
+    /// For each site that has replaced its eventual table, the last sequence number before that.
+    pub replaced_after: BTreeMap<&'static str, u64>,
 }
 
 impl History {
@@ -96,9 +98,12 @@ impl History {
     }
 
     /// Returns whether `write` is a delete that may have left no tombstone. Replication drops an old
-    /// tombstone if another site has created the item independently.
+    /// tombstone if the item was created independently: at another site, or in a table that was replaced.
     fn is_overridden(&self, item: ItemId, write: &Write, state: &ItemState) -> bool {
-        let mut local_writes = self.writes[&item].iter().filter(|other| other.site == write.site);
+        let replaced_after = self.replaced_after.get(write.site).copied().unwrap_or(0);
+        let mut local_writes = self.writes[&item]
+            .iter()
+            .filter(|other| other.site == write.site && other.sequence > replaced_after);
         self.has_aged_tombstones
             && item.table == EVENTUAL
             && write.is_delete

@@ -104,6 +104,11 @@ impl World {
             ensure!(table_id()? == before, "an unconfirmed resync replaced the table");
         }
         self.trace(format_args!("{site} resynchronizes from {}", status.source));
-        retry(async || site.resync(&status.source, tables, true).await).await
+        retry(async || site.resync(&status.source, tables, true).await).await?;
+        if tables.iter().any(|table| table == EVENTUAL) {
+            let history = &mut *self.history.borrow_mut();
+            history.replaced_after.insert(site.name, history.last_sequence);
+        }
+        Ok(())
     }
 }

@@ -18,6 +18,8 @@ use super::messages::{SourceRecord, TransactionRef};
 pub(super) struct BufferedRecord {
     pub standby_id: u64,
     pub record: SourceRecord,
+    /// A time on the standby's clock at which the source did not have the record yet.
+    pub absent_at_us: u64,
 }
 
 /// The combined responses for all tables.

@@ -47,6 +47,8 @@ pub struct Follower {
     pub(super) max_buffered_records: usize,
     /// For each table, the last batch and the local time of a cut that is not applied yet.
     lag_marks: BTreeMap<u64, (u64, u64)>,
+    /// When the last round that was caught up began, on the standby's clock.
+    caught_up_us: u64,
     is_drained: bool,
     rounds: u64,
 }
@@ -67,6 +69,7 @@ impl Follower {
         let mut buffer = CutBuffer::default();
         buffer.start_barrier(&state.unresolved);
         let mut follower = Follower {
+            caught_up_us: state.local_cut_us,
             state,
             stopped_tables,
             buffer,
@@ -87,7 +90,7 @@ impl Follower {
     /// Returns the state to store, once all batches are stored.
     pub fn checkpoint(&self, now_us: u64) -> Checkpoint {
         let mut checkpoint = Checkpoint { saved_us: now_us, ..self.state.clone() };
-        for BufferedRecord { standby_id, record } in &self.buffer.records {
+        for BufferedRecord { standby_id, record, .. } in &self.buffer.records {
             let table = checkpoint.tables.entry(*standby_id).or_default();
             table.missing.insert((record.group, record.position));
         }
@@ -170,17 +173,22 @@ impl Follower {
             let table = self.state.tables.entry(standby_id).or_default();
             for record in take(&mut response.records) {
                 if table.take_missing(record.group, record.position) {
-                    round.records.push(BufferedRecord { standby_id, record });
+                    let absent_at_us = self.caught_up_us;
+                    round.records.push(BufferedRecord { standby_id, record, absent_at_us });
                 }
             }
             has_finished_scan |= table.advance(response);
         }
         // The barrier after a scan needs a later round, so this one must not produce a cut.
         round.is_caught_up &= !has_finished_scan;
-        let started_us = round.started_us;
+        if round.is_caught_up {
+            self.caught_up_us = sent_us;
+        }
         if let Some(cut) = self.buffer.on_round(round, &previously_unresolved) {
             writer.append_records(&mut self.state, cut.records);
-            self.commit(cut.at_us, sent_us.saturating_sub(started_us - cut.at_us));
+            // The source's timestamps would understate the lag while its clocks step.
+            let excluded = self.buffer.records.iter().map(|buffered| buffered.absent_at_us);
+            self.commit(cut.at_us, excluded.fold(sent_us, u64::min));
         }
         let is_full = self.is_buffer_full();
         if is_full {
@@ -286,7 +294,7 @@ struct BatchWriter {
 
 impl BatchWriter {
     fn append_records(&mut self, state: &mut Checkpoint, records: Vec<BufferedRecord>) {
-        for BufferedRecord { standby_id, mut record } in records {
+        for BufferedRecord { standby_id, mut record, .. } in records {
             // Before the first cut, the initial copy may hold the rest of a transaction.
             if state.is_copied(standby_id) {
                 record.change.origin = record

@@ -11,6 +11,7 @@ use crate::request::{Item, ItemAfterChange, Version};
 use crate::standby::batch::{BatchId, GroupBatch, ItemChange};
 use crate::standby::checkpoint::Checkpoint;
 use crate::standby::follower::{Batches, Follower};
+use crate::standby::messages::SourceRecord;
 
 /// A planted bug: one rule that the source or the driver breaks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -147,6 +148,16 @@ impl Model {
         expected.values().all(matches).then_some(()).ok_or("the cut is inconsistent")
     }
 
+    /// Checks that the standby has each change from after `since` that is older than its reported lag.
+    fn check_lag(&self, since: u64) -> Result<(), &'static str> {
+        let is_missing = |SourceRecord { position, change, .. }: &SourceRecord| {
+            let table = &self.follower.state().tables[&change.key.table().0];
+            (since..table.applied_until_us.unwrap_or(0)).contains(&position.0)
+                && self.versions.get(&change.key) < Some(&change.version)
+        };
+        if self.source.history.iter().any(is_missing) { Err("the lag is too low") } else { Ok(()) }
+    }
+
     fn run_until(&mut self, is_done: impl Fn(&Follower) -> bool) -> Result<(), &'static str> {
         for _ in 0..1_000 {
             if is_done(&self.follower) {
@@ -185,6 +196,12 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), &'static str> {
     model.check_cut()?;
     let highest = model.versions.values().max().copied().unwrap_or_default();
     assert!(model.checkpoint.promoted_version(0).0 >= highest.0 + (1 << 40));
+
+    let copied_at = model.source.now + 1;
+    for _ in 0..20 {
+        model.random_step(&TABLES);
+        model.check_lag(copied_at)?;
+    }
 
     (0..20).for_each(|_| model.source.step());
     model.source.is_read_only = true;

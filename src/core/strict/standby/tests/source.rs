@@ -28,7 +28,7 @@ pub struct Source {
     /// The changes of each committed write or transaction.
     pub commits: Vec<Vec<ItemChange>>,
     intents: Vec<(Option<TransactionRef>, ItemChange)>,
-    history: Vec<SourceRecord>,
+    pub history: Vec<SourceRecord>,
 }
 
 fn group_of(key: &ItemKey) -> Partition {
