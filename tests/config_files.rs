@@ -107,6 +107,10 @@ fn diff_and_apply_deploy_a_file() {
         ("tables.t.sort_keys = true", "sort_keys is fixed"),
         ("tables.t.w = 2", "n is 1"),
         ("tables.z.reconciler = 'absent'", "no module absent"),
+        ("tables.z = { reconciler = 'json', reconciler_options.fields.'/a' = 'summ' }", "summ"),
+        ("tables.z = { reconciler = 'mine', reconciler_options.a = 1 }", "takes no options"),
+        ("tables.z = { reconciler = 'mine', reconciler_options.a = [2027-01-01] }", "no dates"),
+        ("tables.z.json_schema.maximum = inf", "finite"),
     ] {
         run(&format!("{file}{mistake}"), &["apply", "--yes"]).assert_fails(2, reason);
     }
@@ -126,11 +130,13 @@ fn diff_and_apply_deploy_a_file() {
     }
     install("released/lww.wasm");
     let file = format!("{file}tables.t.reconciler = 'or-set'");
-    run(&file, &["apply"]).assert_fails(4, "--confirm mine");
-    run(&file, &["apply", "--confirm", "mine"])
-        .assert_code_only(4)
-        .assert_stderr_contains("--confirm t");
-    run(&file, &["diff"]).assert_exit_code(7);
+    for (confirmed, other) in [("t", "--confirm mine"), ("mine", "--confirm t")] {
+        run(&file, &["apply", "--confirm", confirmed])
+            .assert_code_only(4)
+            .assert_stderr_contains(other);
+        let report = run(&file, &["diff", "--json"]).assert_exit_code(7).json();
+        assert_eq!(report["differences"].as_array().map(Vec::len), Some(2), "nothing was changed");
+    }
     run(&file, &["apply", "--yes"]).assert_exit_code(0);
     run(&file, &["diff"]).assert_exit_code(0);
 
@@ -176,4 +182,43 @@ fn apply_makes_the_same_edit_as_a_reload() {
     edit("expire_after = '1h'\nmax_siblings = 6");
     node.reload();
     cluster.wait_for_table("t", &json!({"reconciler": "none", "max_siblings": 6, "max_actors": 7}));
+}
+
+#[test]
+fn reverting_a_partial_file_restores_only_what_it_declared() {
+    let cluster = start_detached("[tables.t]\nmax_siblings = 7\nmax_actors = 9");
+    let run = |command: &str, name: &str, text: &str| {
+        let path = cluster.dir().join(name);
+        fs::write(&path, text).expect("a config file");
+        cluster.nodes[0].cli(&["config", command, path.to_str().expect("UTF-8")])
+    };
+    let (good, bad) =
+        ("tables.t.r = 1", "[tables.t]\nr = 1\nw = 3\nmax_actors = 5\nexpire_after = '1h'");
+    run("apply", "other.toml", "tables.t.max_value_bytes = 500").assert_exit_code(0);
+    run("apply", "tables.toml", bad).assert_exit_code(0);
+    run("diff", "tables.toml", "tables.u = {}").assert_stderr_contains("no longer has the table");
+    assert!(run("diff", "tables.toml", good).assert_exit_code(7).text().contains("expire_after"));
+
+    run("apply", "tables.toml", good)
+        .assert_stderr_contains("a read can miss an acknowledged write")
+        .assert_stderr_contains("max_value_bytes was declared by other.toml");
+    let expected = json!({
+        "r": 1, "w": "quorum", "expire_after": null, "max_actors": 9, "max_siblings": 7,
+        "max_value_bytes": 500,
+    });
+    cluster.wait_for_table("t", &expected);
+    run("diff", "tables.toml", good).assert_exit_code(0);
+    assert_eq!(cluster.nodes[0].metric("kinfold_config_drift "), 0.0);
+}
+
+#[test]
+fn setting_of_a_replaced_canary_is_drift() {
+    let cluster = start_detached("[tables.t]");
+    cluster.nodes[2].configure(&cluster.seeds(), "[tables.t]\nexpire_after = '1h'");
+    cluster.nodes[2].reload();
+    cluster.nodes[0].wait_for_log("tables.t.expire_after is not set in the file, but 1h");
+    assert_eq!(cluster.nodes[0].metric("kinfold_config_drift "), 1.0);
+    let path = cluster.dir().join("a/node.toml");
+    cluster.nodes[0].cli(&["config", "apply", path.to_str().expect("UTF-8")]).assert_exit_code(0);
+    cluster.nodes[0].wait_for_log("matches the cluster again");
 }

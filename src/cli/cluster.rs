@@ -170,7 +170,9 @@ async fn drain(
         return output.json(&response);
     }
     let node = cell(&response["node"]);
-    output.line(&if stop_draining {
+    output.line(&if stop_draining && response["was_drained"] == false {
+        format!("{node} was not draining, so nothing changed; --endpoint selects another node")
+    } else if stop_draining {
         format!("{node} is no longer draining")
     } else {
         format!(
@@ -301,6 +303,12 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
         cell(&response["under_replicated"]),
         cell(&response["strays"]),
     ))?;
+    if let Some(release) = response["oldest_release"]["release"].as_str() {
+        let feature = response["oldest_release"]["feature"].as_str();
+        let reason = feature.map(|feature| format!(" ({feature})")).unwrap_or_default();
+        let line = format!("the oldest release that can open the data is {release}{reason}");
+        output.line(&escape_controls(&line))?;
+    }
     let missing_seeds: Vec<String> =
         array_field(&response["provisional"], "missing_seeds").iter().map(cell).collect();
     if !missing_seeds.is_empty() {

@@ -326,26 +326,26 @@ impl Config {
             }
         })?;
         let given_overrides = overrides.clone();
-        let config = validate_config(raw_config, Path::new(file), overrides).map_err(
-            |InvalidSetting { key, reason }| {
-                let overridden_key = match key.as_slice() {
-                    [section, key, ..] if section == "node" && given_overrides.is_set(key) => {
-                        Some(key.clone())
-                    }
-                    _ => None,
-                };
-                let location = match overridden_key {
-                    Some(key) => {
-                        format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
-                    }
-                    None => KeyLocations::parse(text)
-                        .line_of(&key)
-                        .map_or_else(String::new, |line| location_prefix(file, Some(line))),
-                };
-                ConfigError::Invalid { location, key: key.join("."), reason }
-            },
-        )?;
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
+        let config = read::check_json_values(&document)
+            .and_then(|()| validate_config(raw_config, Path::new(file), overrides));
+        let config = config.map_err(|InvalidSetting { key, reason }| {
+            let overridden_key = match key.as_slice() {
+                [section, key, ..] if section == "node" && given_overrides.is_set(key) => {
+                    Some(key.clone())
+                }
+                _ => None,
+            };
+            let location = match overridden_key {
+                Some(key) => {
+                    format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
+                }
+                None => KeyLocations::parse(text)
+                    .line_of(&key)
+                    .map_or_else(String::new, |line| location_prefix(file, Some(line))),
+            };
+            ConfigError::Invalid { location, key: key.join("."), reason }
+        })?;
         let mut warnings = units::month_unit_warnings(&document);
         if config.node.data_dir.starts_with("~") {
             let warning = "data_dir begins with ~, which only a shell expands; use the full path";

@@ -47,7 +47,7 @@ use self::connections::{ConnectionRouter, ServerRuntime};
 pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
 pub use self::host::Host;
 use self::host::SystemHost;
-pub use self::module_files::check_module_files;
+pub use self::module_files::{check_module_files, check_table_options};
 use self::peer_gate::PeerGate;
 pub use self::reload::config_file;
 use self::secrets::NodeSecrets;

@@ -1,5 +1,6 @@
 //! Reads and checks the module files that a config file names.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use kinfold_base::clock::SeededRng;
 use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest};
 use kinfold_node::config_file::ConfigModule;
 use kinfold_reconcile::cancellation::{LAW_CHECK_TIMEOUT, run_cancellable};
-use kinfold_reconcile::registry::{Registry, UploadCheck};
-use kinfold_reconcile::wasm::{MAX_MODULE_BYTES, Sandbox, link_wasi};
+use kinfold_reconcile::registry::{Registry, UploadCheck, built_ins};
+use kinfold_reconcile::wasm::{CallError, MAX_MODULE_BYTES, Sandbox, link_wasi};
 
 use crate::config::Config;
 
@@ -53,14 +54,16 @@ fn read_module(path: &Path) -> anyhow::Result<Bytes> {
 ///
 /// Fails if a node would reject a module, or a table could not use its module.
 pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
-    if config.reconcilers.is_empty() {
+    let modules = read_modules(config)?;
+    check_table_options(config, &modules)?;
+    if modules.is_empty() {
         return Ok(());
     }
     let dir = tempfile::tempdir().context("failed to create a temporary directory")?;
     let sandbox = Arc::new(Sandbox::new(config.sandbox_limits(), None)?);
     let registry = Registry::open(dir.path().to_owned(), sandbox)?;
     let (mut catalog, seed) = (Catalog::default(), SeededRng::from_system().next_u64());
-    for ConfigModule { name, path, bytes, .. } in read_modules(config)? {
+    for ConfigModule { name, path, bytes, .. } in modules {
         let upload = run_cancellable(
             LAW_CHECK_TIMEOUT,
             || true,
@@ -78,6 +81,34 @@ pub fn check_module_files(config: &Config) -> anyhow::Result<()> {
         let change =
             CatalogChange::SetTable { name: name.clone(), definition, base: None, file_edit: None };
         catalog.validate_change(&change).with_context(|| format!("tables.{name}"))?;
+    }
+    Ok(())
+}
+
+/// Lets `modules` and the built-in modules check the `reconciler_options` of the tables that use them.
+///
+/// # Errors
+///
+/// Fails if a module rejects a table's options.
+pub fn check_table_options(config: &Config, modules: &[ConfigModule]) -> anyhow::Result<()> {
+    let files = modules.iter().map(|module| (&*module.name, &*module.bytes));
+    let known = BTreeMap::from_iter(built_ins().iter().copied().chain(files));
+    let mut sandbox = None;
+    // Only the cluster has a pinned version.
+    for (name, table) in config.tables.iter().filter(|(_, table)| table.reconciler_digest.is_none())
+    {
+        let bytes = table.reconciler.as_deref().and_then(|module| known.get(module));
+        let Some((bytes, options)) = bytes.zip(table.reconciler_options.as_ref()) else { continue };
+        let sandbox = match &mut sandbox {
+            Some(sandbox) => sandbox,
+            none => none.insert(Sandbox::new(config.sandbox_limits(), None)?),
+        };
+        let reason = match sandbox.check_options(&*sandbox.load(bytes)?, options) {
+            Ok(()) => continue,
+            Err(CallError::Rejected(reason)) => reason,
+            Err(failure) => format!("the module {failure}"),
+        };
+        anyhow::bail!("tables.{name}.reconciler_options: {reason}");
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ use hyper::{Method, Request, Response};
 use kinfold_client::{Access, Endpoint};
 use kinfold_cluster::catalog::Digest;
 use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
+use kinfold_reconcile::wasm::MAX_MODULE_BYTES;
 use kinfold_replication::description::{
     FORMAT_VERSION, IDENTITY_HEADER, OTHER_CLUSTER, READ_ONLY_VERSION_HEADER, SUCCESSOR_HEADER,
     TableDescription,
@@ -46,7 +47,8 @@ impl ResponseLimits {
     /// For pages of items. Fits the largest item, and outlasts the source's own timeouts.
     const DATA: Self = Self { max_bytes: 256 << 20, idle_timeout: Duration::from_secs(15) };
     /// For table descriptions and modules. The short timeout detects an unresponsive node.
-    const METADATA: Self = Self { max_bytes: 16 << 20, idle_timeout: Duration::from_secs(5) };
+    const METADATA: Self =
+        Self { max_bytes: MAX_MODULE_BYTES as usize, idle_timeout: Duration::from_secs(5) };
 }
 
 /// Returns true if another node of the source would reject the request too. A single node may have
@@ -69,13 +71,20 @@ struct SourceCall {
 impl SourceCall {
     /// Creates a `GET` request for the metadata at `/v1/tables/{table}{suffix}`.
     fn new(table: &SourceTable, suffix: &str) -> Self {
+        let identity = table.identity.iter().map(|value| (IDENTITY_HEADER, value.clone()));
+        let format = (wire::FORMAT_HEADER, kinfold_protocol::format::NEWEST.to_string());
         SourceCall {
             method: Method::GET,
             path: format!("/v1/tables/{}{suffix}", table.name),
-            headers: table.identity.iter().map(|value| (IDENTITY_HEADER, value.clone())).collect(),
+            headers: identity.chain([format]).collect(),
             body: Bytes::new(),
             limits: ResponseLimits::METADATA,
         }
+    }
+
+    fn for_items(table: &SourceTable, request: &SourceRequest) -> Self {
+        let call = SourceCall::new(table, "/replication/items");
+        call.with_body(Method::POST, wire::MEDIA_TYPE, wire::encode(request))
     }
 
     /// Sets the method and the body, and allows a large or slow response.
@@ -121,12 +130,23 @@ pub fn connect(config: SourceConfig) -> Result<Arc<dyn Source>, String> {
 impl Source for SourceClient {
     fn describe(&self, table: &SourceTable) -> SourceFuture<'_, TableDescription> {
         let call = SourceCall::new(table, &format!("/replication?format={FORMAT_VERSION}"));
-        self.fetch(call, |body| {
+        let probe = SourceCall::for_items(table, &SourceRequest::Fetch(Vec::new()));
+        let description = self.fetch(call, |body| {
             let description =
                 serde_json::from_slice(&body).ok().filter(TableDescription::is_well_formed);
             description.ok_or_else(|| {
                 format!("expected a kinfold table description in format {FORMAT_VERSION}")
             })
+        });
+        Box::pin(async move {
+            let mut description = description.await?;
+            if description.data_format.is_none() && !description.definition.is_strict() {
+                // The first byte of a response is its format, which since release 0.7 is the newest.
+                let version = self.fetch(probe, |body| Ok(body.first().copied())).await;
+                description.data_format =
+                    version.ok().flatten().map(|it| u32::from(it).max(wire::UNSTATED_FORMAT));
+            }
+            Ok(description)
         })
     }
 
@@ -140,9 +160,7 @@ impl Source for SourceClient {
         table: &SourceTable,
         request: SourceRequest,
     ) -> SourceFuture<'_, SourceResponse> {
-        let mut call = SourceCall::new(table, "/replication/items");
-        call.headers.push((wire::FORMAT_HEADER, kinfold_protocol::format::NEWEST.to_string()));
-        self.fetch(call.with_body(Method::POST, wire::MEDIA_TYPE, wire::encode(&request)), |body| {
+        self.fetch(SourceCall::for_items(table, &request), |body| {
             wire::decode(&body)
                 .ok_or_else(|| "the items are malformed, or need a newer release".to_owned())
         })

@@ -104,6 +104,10 @@ impl ModuleRegistry for RegistryModules {
         loaded_module.is_some_and(|loaded_module| loaded_module.supports_idempotency())
     }
 
+    fn interfaces(&self, digest: Digest) -> Option<kinfold_cluster::catalog::ModuleInterfaces> {
+        Some(self.registry.sandbox().get_module(digest)?.interfaces())
+    }
+
     fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError> {
         self.registry.validate_upload(bytes, check, self.next_seed()?).map_err(upload_error)
     }

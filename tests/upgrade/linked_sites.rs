@@ -3,7 +3,11 @@
 use serde_json::json;
 
 use super::release::Release;
-use crate::common::{HttpClient, ResponseExt, item_url, retry_server_errors, wait_for_response};
+use crate::common::http::with_header;
+use crate::common::{
+    Cluster, HttpClient, Request, ResponseExt, item_url, retry_server_errors, wait_for_response,
+    wait_until,
+};
 use crate::replication::{Link, add, prepare_site, start_site, wait_caught_up};
 
 const TABLES: &str = "[tables.accounts]\nconsistency = \"strict\"\nhistory = \"1d\"\n\
@@ -86,4 +90,76 @@ fn replicate_and_switch_over(old_version: &str) {
     let description = new.get("/v1/tables/accounts/replication?format=1").json_body();
     let successor = description["successor"].as_str().expect("a successor");
     assert_eq!(successor != "unknown", records_successor, "{successor}");
+}
+
+fn start_release(release: &Release, tables: &str) -> Cluster {
+    let site = prepare_site(1, 2, tables);
+    release.install_on(&site.nodes[0]);
+    site.start_all();
+    site
+}
+
+fn upgrade(site: &Cluster) {
+    site.nodes[0].stop();
+    Release::under_test().install_on(&site.nodes[0]);
+    site.restart(0);
+}
+
+#[test]
+fn concurrent_ttls_converge_to_the_longer_one_beside_any_release() {
+    let tables = "[tables.hits]\nreconciler = 'pn-counter'\nn = 1\nchanges = '1d'";
+    for (version, oldest_release) in [("0.6", "0.4"), ("0.7", "0.7")] {
+        let Some(release) = Release::earlier(version) else { return };
+        let (east, west) = (start_site(1, 2, tables), start_release(&release, tables));
+        let (sites, links) = ([east.client(0), west.client(0)], [Link::to(&west), Link::to(&east)]);
+        for (site, link) in sites.iter().zip(&links) {
+            add(site, "dr", link, &["hits"]).assert_status(201);
+            wait_caught_up(site, "dr");
+        }
+        let item = item_url("hits", "ada");
+        let add_one = |site: &HttpClient, ttl: &str| {
+            site.post(&format!("{item}/operations?expires={ttl}"), r#"{"add":1}"#)
+                .assert_status(200)
+        };
+        let set_links = |action: &str| {
+            for site in sites {
+                site.post(&format!("/v1/replications/dr/{action}"), "").assert_status(200);
+            }
+        };
+        let expiry =
+            |site: &HttpClient| site.get(&item).header("kinfold-expires").map(str::to_owned);
+
+        set_links("pause");
+        add_one(sites[0], "1h");
+        add_one(sites[1], "1d");
+        let longer = expiry(sites[1]).expect("the item has a TTL");
+        set_links("resume");
+        for site in sites {
+            wait_until("the sites have merged", || site.get_text(&item) == "2");
+            assert_eq!(expiry(site).as_ref(), Some(&longer), "with {version}");
+        }
+        let status = east.nodes[0].cli(&["cluster", "status"]).assert_exit_code(0);
+        let line = format!("the oldest release that can open the data is {oldest_release} (");
+        assert!(status.text().contains(&line), "{}", status.text());
+    }
+}
+
+#[test]
+fn json_table_is_not_linked_to_0_6_and_an_earlier_link_heals_by_an_upgrade() {
+    let (Some(old), Some(newer)) = (Release::earlier("0.6"), Release::earlier("0.7")) else {
+        return;
+    };
+    let tables = "[tables.docs]\nreconciler = 'json'\nn = 1\nchanges = '1d'";
+    let (east, west) = (start_site(1, 2, tables), start_release(&old, ""));
+    let rejection = add(west.client(0), "dr", &Link::to(&east), &["docs"]);
+    assert!(rejection.text().contains("needs release 0.7"), "{}", rejection.text());
+
+    let east = start_release(&newer, tables);
+    let link = Link::to(&east);
+    add(west.client(0), "dr", &link, &["docs"]).assert_status(201);
+    upgrade(&west);
+    let put = || {
+        with_header(Request::put(item_url("docs", "a"), "{}"), "content-type", "application/json")
+    };
+    wait_until("the table accepts documents", || west.client(0).send(put()).status.is_success());
 }

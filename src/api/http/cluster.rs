@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::release_of_format;
 use kinfold_cluster::config_file::Difference;
 use kinfold_cluster::membership::RemoveError;
 use kinfold_node::{AdminError, MemberView, Node, TransferView};
@@ -70,6 +71,12 @@ impl Endpoint {
           ],
           "properties": {"missing_seeds": {"type": "array", "items": {"type": "string"}}},
           "required": ["missing_seeds"]
+        },
+        "oldest_release": {
+          "type": "object",
+          "description": "The oldest release that can still open the data, and the feature that needs it.",
+          "properties": {"release": {"type": "string"}, "feature": {"type": ["string", "null"]}},
+          "required": ["release", "feature"]
         },
         "warnings": {
           "type": "array", "items": {"type": "string"},
@@ -250,8 +257,15 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
-    let mut warnings =
-        storage::disk_warnings(&view.members, view.read_layout_version != view.layout_version);
+    let (format_version, feature) = node.admin.oldest_usable_format();
+    document["oldest_release"] =
+        json!({"release": release_of_format(format_version), "feature": feature});
+    let is_changing_n = node.tables().values().any(|table| table.replicas.is_changing());
+    let is_layout_changing = view.read_layout_version != view.layout_version;
+    let mut warnings = storage::disk_warnings(&view.members, is_layout_changing);
+    if is_layout_changing || is_changing_n {
+        warnings.extend(storage::blocked_transfer_warnings(&view.members, &storage));
+    }
     warnings.extend(storage::warnings(node, request, &storage));
     warnings.extend(warnings::status_warnings(node, view.members.len()));
     warnings.extend(api.replicator.failure_warnings(node));
@@ -382,6 +396,18 @@ impl Endpoint {
 async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     if request.parts.method == Method::DELETE {
+        let mut leaving = node.cluster.view().members;
+        leaving.retain(|member| member.status == "leaving");
+        if let Some(other) = leaving.first()
+            && leaving.iter().all(|member| *member.node != *node.name())
+        {
+            return Err(Problem::bad_request(format_args!(
+                "{} is not leaving, but {} is, so nothing was cancelled; run {}",
+                node.name(),
+                other.node,
+                storage::cancel_command(other)
+            )));
+        }
         node.members.cancel_leave().await?;
         audit::record_change(request, node.name(), &format!("members: {} stays", node.name()));
         let document = json!({"node": node.name(), "status": "up"});
@@ -421,7 +447,8 @@ impl Endpoint {
           "application/json": {
             "type": "object",
             "properties": {
-              "node": {"type": "string"}, "status": {"enum": ["drained", "serving"]}
+              "node": {"type": "string"}, "status": {"enum": ["drained", "serving"]},
+              "was_drained": {"type": "boolean"}
             },
             "required": ["node", "status"]
           }
@@ -444,11 +471,11 @@ impl Endpoint {
 fn drain(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let is_draining = request.parts.method == Method::POST;
-    node.readiness.set_drained(is_draining);
+    let was_draining = node.readiness.set_drained(is_draining);
     let status = if is_draining { "drained" } else { "serving" };
     let change = format!("members: {} is {status}", node.name());
     audit::record_change(request, node.name(), &change);
-    let document = json!({"node": node.name(), "status": status});
+    let document = json!({"node": node.name(), "status": status, "was_drained": was_draining});
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 

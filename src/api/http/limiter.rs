@@ -368,6 +368,8 @@ mod tests {
         additional.expect("sub-requests admitted");
         assert!(limiter.is_full());
         let second = RequestPermit {
+            expected_kib: 0,
+            turn_kib: AtomicU32::new(0),
             limiter: &limiter,
             request_slots: AtomicU64::new(0),
             reservation: MemoryReservation::default(),

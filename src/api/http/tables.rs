@@ -103,7 +103,9 @@ fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         .filter(|(name, _)| request.caller.can_see_table(name))
         .map(|(name, table)| {
             if request.caller.is_allowed(Action::Observe, Scope::Table(name)) {
-                Value::Object(table_to_json(name, &table.definition))
+                let mut document = table_to_json(name, &table.definition);
+                document.extend(declaration_field(node, name, request));
+                Value::Object(document)
             } else {
                 json!({ "name": name })
             }
@@ -160,6 +162,10 @@ impl Endpoint {
     },
     "parameters": [
       "confirm", "change_timeout_ms",
+      {
+        "name": "check_only", "in": "query", "schema": {"type": "boolean"},
+        "description": "Runs the checks and changes nothing, as `kinfold config apply` does first."
+      },
       {
         "name": "If-None-Match", "in": "header", "schema": {"type": "string", "enum": ["*"]},
         "description": "Fail if the table exists."
@@ -246,13 +252,16 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
             let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(node))?;
             let mut document = describe_table(node, &name, &table.definition);
             document.insert("folds_with".into(), active_module_json(table));
-            if omitted::config_file_omissions(&request.parts.headers).is_some() {
-                document
-                    .insert("config_file".into(), json!(node.readiness.table_declaration(&name)));
-            }
+            document.extend(declaration_field(node, &name, request));
             Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
         }
     }
+}
+
+/// Returns the field `config_file` if the request is from `kinfold config diff` or `apply`.
+fn declaration_field(node: &Node, name: &str, request: &ApiRequest<'_>) -> Option<(String, Value)> {
+    omitted::config_file_deployment(&request.parts.headers)?;
+    Some(("config_file".to_owned(), json!(node.readiness.table_declaration(name))))
 }
 
 /// Describes the module that currently merges the table's siblings. Returns null if the table has
@@ -282,7 +291,7 @@ async fn create_or_update(
     name: Option<String>,
     request: &mut ApiRequest<'_>,
 ) -> ApiResult {
-    let query = Query::parse(request.parts.uri.query(), &["confirm", "timeout_ms"])?;
+    let query = Query::parse(request.parts.uri.query(), &["check_only", "confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let name = name.filter(|name| table_spec::is_valid_long_name(name)).ok_or_else(invalid_name)?;
     let mut body = json_body::read_object(request, MAX_DEFINITION_BYTES).await?;
@@ -319,7 +328,8 @@ async fn create_or_update(
     }
 
     preserve_standby(existing_table.as_deref(), &mut body)?;
-    let specified: Vec<String> = body.keys().cloned().collect();
+    let specified = body.iter().filter(|(_, value)| !value.is_null());
+    let specified = specified.map(|(name, _)| name.clone()).collect();
     let (definition, omission_warning) = new_definition(node, request, current, body)?;
     if definition.schema.is_none() && !table_spec::is_valid_name(&name) {
         return Err(invalid_name());
@@ -331,11 +341,10 @@ async fn create_or_update(
         Some(current) => Some(current.clone()),
         None => definition.schema.is_none().then(|| omitted::defaults_for(&definition)),
     };
-    let file_edit = omitted::config_file_omissions(&request.parts.headers).map(|omissions| {
-        let explicit = specified.into_iter().filter(|name| !omissions.contains(name)).collect();
+    let file_edit = omitted::config_file_deployment(&request.parts.headers).map(|deployment| {
         let logs_edits = node.cluster.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
-        let section = TableSection::new(definition.clone(), &explicit);
-        section.deployment(&node.cluster.catalog(), &name, &omissions, logs_edits)
+        let section = TableSection::new(definition.clone(), &specified);
+        deployment.file_edit(&node.cluster.catalog(), &name, section.settings(), logs_edits)
     });
     // Publish even an unchanged definition: this may be the retry of a change whose response was
     // lost.
@@ -353,6 +362,11 @@ async fn create_or_update(
         .await
         .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
     warnings.extend(omission_warning);
+    if query.flag("check_only")? {
+        node.admin.check_publishable(&change)?;
+        let outcome = ChangeOutcome::default();
+        return Ok(change_response(node, &name, &definition, &outcome, &warnings, None));
+    }
     let promotion =
         match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
             Some(Some(change)) => Some(successor::prepare(node, &name, &change).await?),

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Args;
-use hyper::Method;
 use hyper::header::{HeaderName, IF_NONE_MATCH};
+use hyper::{Method, StatusCode};
 use kinfold_client::{Client, Request};
 use kinfold_cluster::catalog::table_changes::{self, SettingsPatch};
 use kinfold_cluster::catalog::{Digest, TableDefinition, table_spec};
-use kinfold_cluster::config_file::{Declaration, Difference, SectionName};
+use kinfold_cluster::config_file::{Declaration, DeclaringFile, Difference, SectionName};
 use kinfold_node::config_file::{ConfigFile, ConfigModule};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::GlobalArgs;
@@ -28,11 +29,11 @@ Compares the tables, settings and modules that the file specifies, and the setti
 removed. The exit code is 0 if nothing differs, and 7 if something does.";
 
 pub const APPLY_HELP: &str = "\
-Uploads the modules that differ, then creates the missing tables and changes the settings that
-differ. It deletes no table. Like a reload, it resets a setting that was removed from the nodes'
-file. Each change has the checks of `kinfold reconciler push` or `kinfold table set`, and going back
-to an earlier version of a module needs confirmation. The command stops at the first rejected
-change, and is safe to repeat.";
+Checks the file, uploads the modules that differ, then creates the missing tables and changes the
+settings that differ. It deletes no table. It resets a setting that an earlier version of the file
+declared, so keep the file's name. Each change has the checks of `kinfold reconciler push` or
+`kinfold table set`, and going back to an earlier version of a module needs confirmation. The
+command stops at the first rejected change, and is safe to repeat.";
 
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 
@@ -113,19 +114,36 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
             .with_context(|| format!("nothing was changed because of tables.{name}"));
         result.map_err(|source| CliError::BadConfig { file: file.path.clone(), source })?;
     }
-
-    for module in &file.modules {
-        let name = &module.name;
-        if comparison.modules.get(name) != Some(&module.digest) {
-            let request = push::upload_request(name, module.bytes.clone())?;
-            let reply = client.send(args.confirm(request, name)).await?;
-            let upload = push::expect_uploaded(&output, reply, name, &module.path)?;
-            if upload["laws"]["cut_short"] == true {
-                output::warn(&format!("module {name}: {}", output::cell(&upload["laws"]["text"])));
+    // Only this process can check a table against a module that is not uploaded yet.
+    let uploads =
+        file.modules.iter().filter(|it| comparison.modules.get(&it.name) != Some(&it.digest));
+    let uploads = Vec::from_iter(uploads.cloned());
+    crate::server::check_table_options(&comparison.config, &uploads)
+        .map_err(|source| CliError::BadConfig { file: file.path.clone(), source })?;
+    for (name, section) in &file.tables {
+        let is_upload = |module: &Arc<str>| uploads.iter().any(|upload| upload.name == *module);
+        if !section.definition().module_names().any(is_upload)
+            && let Some((request, Some(_))) = comparison.table_change(name)?
+        {
+            let reply =
+                client.send(args.confirm(request, name).query("check_only", "true")).await?;
+            // Releases before 0.8 reject the parameter.
+            if reply.status != StatusCode::OK && reply.problem().code != "bad_request" {
+                output::warn(&format!("nothing was changed because of table {name}"));
+                expect_change_applied(&output, reply)?;
             }
-            output.report(&format!("uploaded module {name} ({})", module.digest))?;
-            push::warn_about_pinned_tables(&client, name).await;
         }
+    }
+
+    for ConfigModule { name, path, bytes, digest } in &uploads {
+        let request = push::upload_request(name, bytes.clone())?;
+        let reply = client.send(args.confirm(request, name)).await?;
+        let upload = push::expect_uploaded(&output, reply, name, path)?;
+        if upload["laws"]["cut_short"] == true {
+            output::warn(&format!("module {name}: {}", output::cell(&upload["laws"]["text"])));
+        }
+        output.report(&format!("uploaded module {name} ({digest})"))?;
+        push::warn_about_pinned_tables(&client, name).await;
     }
     for name in file.tables.keys() {
         let Some((request, description)) = comparison.table_change(name)? else { continue };
@@ -140,8 +158,7 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
     comparison.print_result(&output)
 }
 
-/// Reads a file, and returns whether it is a node's file.
-fn read_file(path: &Path) -> Result<(ConfigFile, bool), CliError> {
+fn read_file(path: &Path) -> Result<(Config, ConfigFile), CliError> {
     // A file that all nodes share leaves the name and addresses to flags.
     let node = NodeSettings {
         name: Some("any".to_owned()),
@@ -153,16 +170,16 @@ fn read_file(path: &Path) -> Result<(ConfigFile, bool), CliError> {
     if config.tables.is_empty() && config.reconcilers.is_empty() {
         output::warn(&format!("{} has no [tables] or [reconcilers] to compare", config.file));
     }
-    let is_node_file = config.is_node_file();
-    crate::server::config_file(&config)
-        .map(|file| (file, is_node_file))
-        .map_err(|source| CliError::BadConfig { file: config.file, source })
+    let file = crate::server::config_file(&config)
+        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
+    Ok((config, file))
 }
 
 /// A config file, and the cluster's versions of what it mentions.
 struct Comparison {
+    config: Config,
     file: ConfigFile,
-    is_node_file: bool,
+    identity: DeclaringFile,
     tables: BTreeMap<Arc<str>, ClusterTable>,
     modules: BTreeMap<Arc<str>, Digest>,
     /// The versions of the file's modules that the cluster has replaced.
@@ -172,13 +189,13 @@ struct Comparison {
 
 struct ClusterTable {
     definition: TableDefinition,
-    /// `None` if the node runs a release before 0.7.
-    declaration: Option<Declaration>,
+    /// Empty if the node runs a release before 0.7.
+    declaration: Declaration,
 }
 
 impl Comparison {
     async fn new(client: &Client, path: &Path) -> Result<Self, CliError> {
-        let (file, is_node_file) = read_file(path)?;
+        let (config, file) = read_file(path)?;
         let (mut tables, mut modules) = (BTreeMap::new(), BTreeMap::new());
         let (mut earlier_versions, mut differences) = (BTreeSet::new(), Vec::new());
         for module in &file.modules {
@@ -197,36 +214,59 @@ impl Comparison {
             }
             tables.extend(table.map(|table| (name.clone(), table)));
         }
-        let mut this =
-            Comparison { file, is_node_file, tables, modules, earlier_versions, differences };
-        for (name, section) in &this.file.tables {
-            let differences =
-                Difference::of_table(name, section, &this.removals(name), this.current(name));
-            this.differences.extend(differences);
+        let mut identity = DeclaringFile::new(&file.path, !config.is_node_file());
+        let node_files = tables.values().filter_map(|table| table.declaration.node_file.as_ref());
+        identity.is_partial &= !Vec::from_iter(node_files).contains(&&identity.name);
+        for (name, section) in &file.tables {
+            let table = tables.get(name).map(|table| (&table.definition, &table.declaration));
+            differences.extend(Difference::of_table(name, (section, &identity), table));
         }
+        let this =
+            Comparison { config, file, identity, tables, modules, earlier_versions, differences };
+        this.warn_about_kept_settings(client).await?;
         Ok(this)
+    }
+
+    /// Names the settings that stay although the operator may expect this file to remove them.
+    async fn warn_about_kept_settings(&self, client: &Client) -> Result<(), CliError> {
+        let request = Request::new(Method::GET, "/v1/tables").header(PREFER, "config-file")?;
+        let list: Value = expect_success(client.send(request).await?)?.json()?;
+        let own_file = DeclaringFile { is_partial: true, ..self.identity.clone() };
+        for table in output::array_field(&list, "tables") {
+            let name = table["name"].as_str().unwrap_or_default();
+            let declared = Declaration::deserialize(&table["config_file"]).unwrap_or_default();
+            let Some(section) = self.file.tables.get(name) else {
+                for setting in declared.settings_of(&own_file) {
+                    output::warn(&format!(
+                        "tables.{name}.{setting} stays, although the file no longer has the table; \
+                         to reset it, add an empty [tables.{name}] section"
+                    ));
+                }
+                continue;
+            };
+            for (setting, other) in declared.settings_of_others(&self.identity) {
+                if !section.settings().contains_key(setting) {
+                    output::warn(&format!(
+                        "tables.{name}.{setting} was declared by {other}; to reset it, apply a \
+                         file of that name without it"
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn current(&self, name: &str) -> Option<&TableDefinition> {
         self.tables.get(name).map(|table| &table.definition)
     }
 
-    fn declaration(&self, name: &str) -> Option<&Declaration> {
-        self.tables.get(name)?.declaration.as_ref()
-    }
-
-    /// Returns the settings that the file has removed from a table's section.
-    fn removals(&self, name: &str) -> BTreeSet<String> {
-        let removals =
-            |declared: &Declaration| declared.removals(&self.file.tables[name], self.is_node_file);
-        self.declaration(name).map(removals).unwrap_or_default()
-    }
-
-    /// Returns a section's settings, with `null` for the removed ones.
+    /// Returns the settings that make a table match its section.
     fn patch(&self, name: &str) -> SettingsPatch {
-        let mut patch = self.file.tables[name].settings().clone();
-        patch.extend(self.removals(name).into_iter().map(|setting| (setting, Value::Null)));
-        patch
+        let section = &self.file.tables[name];
+        self.tables.get(name).map_or_else(
+            || section.settings().clone(),
+            |table| table.declaration.targets(section, &self.identity, &table.definition),
+        )
     }
 
     fn has_module_file(&self, name: &str) -> bool {
@@ -252,9 +292,10 @@ impl Comparison {
     /// Returns the request that makes a table match its section and logs that edit, and a description
     /// of the change if there is one. Returns `None` if nothing is left to do.
     fn table_change(&self, name: &Arc<str>) -> Result<Option<(Request, Option<String>)>, CliError> {
-        let (section, removals) = (&self.file.tables[name], self.removals(name));
-        let mut settings = self.patch(name);
-        let (request, description) = if self.tables.contains_key(name) {
+        let (section, mut settings) = (&self.file.tables[name], self.patch(name));
+        let removals = settings.keys().filter(|name| !section.settings().contains_key(*name));
+        let removals: String = removals.map(|name| format!(", omit={name}")).collect();
+        let (request, description) = if let Some(table) = self.tables.get(name) {
             let section_name = SectionName::Table(name.clone());
             let differences = self.differences.iter().filter(|other| other.section == section_name);
             let lines: String = differences
@@ -262,8 +303,7 @@ impl Comparison {
                     format!("\n  {}: {cluster} → {file}", setting.as_deref().unwrap_or_default())
                 })
                 .collect();
-            let is_logged =
-                self.declaration(name).is_none_or(|declared| declared.contains(section));
+            let is_logged = table.declaration.contains(section, &self.identity);
             if lines.is_empty() && removals.is_empty() && is_logged {
                 return Ok(None);
             }
@@ -274,9 +314,8 @@ impl Comparison {
             let request = Request::new(Method::PUT, table_path(name)).header(IF_NONE_MATCH, "*")?;
             (request, Some(format!("created table {name}")))
         };
-        let omissions = section.omissions(&removals, self.is_node_file);
-        let preferences =
-            omissions.iter().fold("config-file".to_owned(), |text, name| text + ", omit=" + name);
+        let partial = if self.identity.is_partial { ", partial" } else { "" };
+        let preferences = format!("config-file, file={}{partial}{removals}", self.identity.name);
         let request =
             request.header(PREFER, &preferences)?.body(Value::Object(settings).to_string());
         Ok(Some((request.content_type("application/json")?, description)))
@@ -312,7 +351,7 @@ async fn fetch_table(client: &Client, name: &str) -> Result<Option<ClusterTable>
         return Ok(None);
     }
     let mut settings: SettingsPatch = expect_success(reply)?.json()?;
-    let declaration = settings.remove("config_file").unwrap_or_default();
+    let declaration = settings.remove("config_file").unwrap_or_else(|| json!({}));
     // Ignore the fields that are not settings, and the settings of later releases.
     settings.retain(|name, _| table_spec::setting_format_version(name).is_some());
     let (definition, declaration) = serde_json::from_value(json!([settings, declaration]))

@@ -40,6 +40,7 @@ mod digest;
 mod entry;
 mod entry_digests;
 pub(crate) mod file_edits;
+mod formats;
 mod history;
 mod indexes;
 mod json_schema;
@@ -65,6 +66,7 @@ pub use digest::{Digest, DigestError};
 pub use entry::{CatalogEntry, Setting, Settings};
 pub use entry_digests::EntryDigest;
 pub use file_edits::FileEdit;
+pub use formats::release_of_format;
 pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHistory};
 pub use indexes::{
     CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
@@ -194,6 +196,8 @@ pub struct Table {
     pub operation_fallbacks: Arc<[Digest]>,
     /// Whether the table refers to a reconciler that was deleted.
     pub reconciler_deleted: bool,
+    /// The oldest format of the table's linked sites, or `None` if no site is behind.
+    pub linked_format: Option<u32>,
     /// The versions of the table definition at which each index was created and change history was
     /// enabled. `None` if the table never had indexes or history.
     pub creation_versions: Option<CreationVersions>,
@@ -212,6 +216,7 @@ impl Table {
             fallback_modules: Arc::default(),
             operation_fallbacks: Arc::default(),
             reconciler_deleted: false,
+            linked_format: None,
             creation_versions: None,
         }
     }
@@ -611,6 +616,7 @@ impl Catalog {
                     .reconciler
                     .as_ref()
                     .is_some_and(|name| self.is_reconciler_deleted(name)),
+                linked_format: entry.linked_format(),
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
                 replicas,

@@ -12,6 +12,7 @@
 //!   together.
 //! - An edit takes effect on the first node that reads it, or by `kinfold config apply`. The other
 //!   nodes recognize it, and change nothing.
+//! - A file governs the settings that it has, and those that it was the last to declare.
 
 mod applied;
 mod deployment;
@@ -27,11 +28,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::applied::{AppliedFile, AppliedRecords, AppliedSection};
-pub use self::deployment::Declaration;
+pub use self::deployment::{Declaration, Deployment};
 pub use self::drift::{ConfigReport, Difference, MAX_REPORTED_DIFFERENCES};
 pub use self::plan::{TablePlan, plan_table, preferred_creator};
 use crate::catalog::TableDefinition;
 use crate::catalog::consistency::EVENTUAL_ONLY_SETTINGS;
+pub use crate::catalog::file_edits::DeclaringFile;
 use crate::catalog::settings::{DELETION_PROTECTION_SETTING, SETTINGS, SettingType};
 use crate::catalog::table_changes::SettingsPatch;
 

@@ -35,7 +35,7 @@ use kinfold_causality::id::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::access::SecurityStatus;
-use crate::catalog::{Catalog, CatalogChange, CatalogChangeError};
+use crate::catalog::{Catalog, CatalogChange, CatalogChangeError, Table};
 use crate::detector::FailureDetector;
 use crate::layout::Layout;
 
@@ -468,6 +468,11 @@ impl Membership {
         self.members_below_format(u32::MAX).map(|member| member.wire_version).min().unwrap_or(0)
     }
 
+    /// Returns the highest format in which a table's items may be written, here and at its linked sites.
+    pub fn item_format_version(&self, table: &Table) -> u32 {
+        self.common_format_version().min(table.linked_format.unwrap_or(u32::MAX))
+    }
+
     /// Checks that every member supports the features that `change` uses.
     ///
     /// # Errors
@@ -497,7 +502,7 @@ impl Membership {
         let members = self.members_below_format(min_version);
         let nodes: Vec<Arc<str>> = members.map(|member| member.name.clone()).collect();
         if nodes.is_empty() {
-            return Ok(());
+            return self.catalog().check_linked_sites_support(change);
         }
         Err(CatalogChangeError::NodesTooOld { feature, min_version, nodes })
     }

@@ -1,5 +1,6 @@
 //! The maintenance jobs that every cluster runs.
 
+mod catalog_correction;
 mod index_backfill;
 mod index_cleanup;
 mod index_verification;
@@ -28,6 +29,7 @@ pub fn start(node: &Arc<Node>, secrets: Option<SharedSecrets>) -> Runner {
     runner.add_per_table::<ttl_backfill::TtlBackfill>();
     runner.add(stream_cleanup::StreamCleanup(cluster.clone()));
     runner.add(table_name_sync::TableNameSync(cluster.clone()));
+    runner.add(catalog_correction::CatalogCorrections(node.clone()));
     if let Some(secrets) = secrets {
         runner.add(secret_reencryption::SecretReencryption { cluster, secrets });
     }

@@ -4,6 +4,7 @@
 //! of the layout's nodes. A rejected definition or module changes nothing.
 
 pub(crate) mod error;
+mod formats;
 mod import;
 mod table_checks;
 mod tables;
@@ -20,6 +21,7 @@ use kinfold_protocol::message::Rejection;
 use kinfold_reconcile::registry::{LARGE_MODULE_FORMAT_VERSION, LinkedModule, link_wasi};
 use tokio::runtime::Handle;
 
+pub use self::formats::CatalogCorrection;
 use crate::dry_run::{Coverage, Preflight};
 use crate::table_names::TableNames;
 use crate::{

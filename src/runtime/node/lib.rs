@@ -48,7 +48,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use access::{RateLimits, signing_secret_pads};
 pub use admin::error::AdminError;
-pub use admin::{CatalogAdmin, UploadOptions, UploadResult};
+pub use admin::{CatalogAdmin, CatalogCorrection, UploadOptions, UploadResult};
 pub use cluster_state::views::{
     ClusterView, KeyPlacementView, MemberView, PartitionMapView, PreferenceListEntry, TransferView,
 };

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest, ModuleInfo, Table};
+use kinfold_cluster::catalog::{
+    Catalog, CatalogChange, Digest, ModuleInfo, ModuleInterfaces, Table,
+};
 use kinfold_cluster::membership::Address;
 use kinfold_protocol::effect::{Input, ModuleRequest, ModuleResponse};
 use kinfold_protocol::message::{Message, Rejection, Response, ValueResponse};
@@ -176,6 +178,11 @@ impl Modules {
             self.driver.step(Input::DeduplicatingModules { digests: idempotent_digests });
         }
         self.driver.step(Input::ModulesLoaded { digests });
+    }
+
+    /// Returns the optional interfaces of a module, or `None` if it is not loaded.
+    pub(crate) fn interfaces(&self, digest: Digest) -> Option<ModuleInterfaces> {
+        self.registry.interfaces(digest)
     }
 
     /// Returns a module's bytes, or `None` if it is missing or unreadable on this node.

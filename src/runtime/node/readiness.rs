@@ -20,7 +20,9 @@ pub enum NotReadyError {
     ShuttingDown,
     #[error("creating the tables of the config file")]
     CreatingTables,
-    #[error("the node was drained: `kinfold cluster drain --end` marks it ready again")]
+    #[error(
+        "the node was drained: `kinfold cluster drain --end`, with its --endpoint, marks it ready again"
+    )]
     Drained,
     /// The creation of a table from the config file is deferred, for this reason.
     #[error("{0}")]
@@ -80,7 +82,7 @@ impl Readiness {
 
     /// Returns what config files have last declared for the table `name`.
     pub fn table_declaration(&self, name: &str) -> Declaration {
-        Declaration::new(&self.cluster.catalog(), name, self.config_status.pending_removals(name))
+        self.config_status.declaration(&self.cluster.catalog(), name)
     }
 
     /// Returns why the config file's table `name` is not created yet, if that is still expected.
@@ -135,9 +137,9 @@ impl Readiness {
         self.shutdown_announced.store(true, Ordering::Relaxed);
     }
 
-    /// Starts or stops directing clients to other nodes.
-    pub fn set_drained(&self, drained: bool) {
-        self.is_drained.store(drained, Ordering::Relaxed);
+    /// Starts or stops directing clients to other nodes, and returns whether it did before.
+    pub fn set_drained(&self, drained: bool) -> bool {
+        self.is_drained.swap(drained, Ordering::Relaxed)
     }
 
     /// Returns true if clients should use other nodes, because this node is drained or about to

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::id::{ClusterId, NodeId, TableId};
 use kinfold_cluster::catalog::CatalogChangeError;
+use kinfold_protocol::format;
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::replication::{Export, ExportStep, Site, SourceRequest, SourceResponse};
 use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
@@ -98,6 +99,20 @@ impl ReplicationSupport {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Returns the newest format that all members support.
+    pub fn format_version(&self) -> u32 {
+        self.cluster.machine().membership().common_format_version()
+    }
+
+    /// Records the oldest format of a table's sources, for which new formats of its items wait.
+    pub async fn set_linked_format(&self, table: &str, version: u32) -> Result<(), AdminError> {
+        let version = Some(version).filter(|version| *version < format::NEWEST);
+        if self.cluster.catalog().linked_format(table) == version {
+            return Ok(());
+        }
+        self.driver.update_local_catalog(|catalog| catalog.set_linked_format(table, version)).await
     }
 
     /// Sends this node's replication status to its live peers.

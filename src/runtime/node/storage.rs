@@ -86,6 +86,11 @@ impl Storage {
         self.store.largest_row_bytes(table)
     }
 
+    /// Returns the newest format in which this node has stored a row.
+    pub(crate) fn row_format(&self) -> u32 {
+        self.store.row_format()
+    }
+
     /// Returns whether this node has yet to import items from a cluster that it abandoned.
     pub fn is_importing(&self) -> bool {
         self.is_importing.load(Ordering::Relaxed)

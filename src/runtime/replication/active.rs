@@ -15,11 +15,12 @@ use kinfold_protocol::replication::{
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::WorkerError;
+use super::definition::{Definitions, Mode, entries};
 use super::description::{is_gone, module_digest, no_change_feed};
 use super::source::SourceTable;
 use super::status::State;
 use super::worker::Worker;
+use super::{Error, WorkerError};
 
 /// Interval between checkpoints while items change. A new worker compares that much again.
 const CHECKPOINT_INTERVAL_US: u64 = 2_000_000;
@@ -292,4 +293,25 @@ pub(super) async fn hold_tombstones(node: &Node, workers: &[Worker]) {
         *hold = purge_before_us.min(*hold);
     }
     node.replication.set_tombstone_holds(holds);
+}
+
+/// Records in the catalog the oldest format of each eventual table's sources.
+pub(super) async fn record_linked_formats(
+    node: &Node,
+    definitions: &Definitions,
+) -> Result<(), Error> {
+    // Until a source responds after this site's upgrade, keep to the formats that are in use here.
+    let (in_use, _) = node.admin.oldest_usable_format();
+    let mut formats = BTreeMap::new();
+    for entry in entries(definitions).filter(|it| it.mode == Mode::Active && !it.is_dropped(node)) {
+        let known = entry.comparison.source_format.or(node.catalog().linked_format(&entry.name));
+        let version = known.unwrap_or(in_use.max(wire::UNSTATED_FORMAT));
+        let oldest = formats.entry(entry.name.as_str()).or_insert(version);
+        *oldest = version.min(*oldest);
+    }
+    for name in node.tables().keys() {
+        let version = formats.get(&**name).copied().unwrap_or(u32::MAX);
+        node.replication.set_linked_format(name, version).await?;
+    }
+    Ok(())
 }

@@ -24,6 +24,9 @@ pub struct Comparison {
     /// failed for as long as this is set.
     pub superseded: Option<String>,
     pub warning: Option<String>,
+    /// See [`TableDescription::data_format`]. `None` if that was never found out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_format: Option<u32>,
 }
 
 impl Comparison {
@@ -52,6 +55,7 @@ pub async fn refresh(
         source_ttl: (local_ttl != Ttl::default() && local_ttl != source_ttl).then_some(source_ttl),
         superseded: superseded(worker, table, &source).await?,
         warning: warning(&worker.node, table, &source),
+        source_format: source.data_format.or(stored.source_format),
     };
     if new != stored {
         let edit = |entry: &mut TableEntry| {

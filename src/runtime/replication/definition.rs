@@ -118,7 +118,7 @@ impl TableEntry {
             failure: None,
             has_created_table: node.catalog().table(name).is_none(),
             timeline: node.cluster.timeline().id,
-            comparison: Comparison::default(),
+            comparison: Comparison { source_format: source.data_format, ..Comparison::default() },
         }
     }
 

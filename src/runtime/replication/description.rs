@@ -61,6 +61,10 @@ pub struct TableDescription {
     /// The number of nodes. `None` from release 0.4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<u32>,
+    /// The newest data format that all of the source's nodes support. Releases before 0.8 omit it, so
+    /// the destination finds out from the encoding of their items.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_format: Option<u32>,
 }
 
 /// The version of a module that a source table uses.
@@ -204,6 +208,7 @@ impl Replicator {
                 .map(|successor| successor.combined_version(&catalog)),
             successor: successor.and_then(|successor| successor.record.cluster),
             nodes: Some(node.cluster.member_count()),
+            data_format: Some(node.replication.format_version()),
         })
     }
 }

@@ -215,7 +215,7 @@ impl Replicator {
         }
     }
 
-    /// Reads the definitions, and updates this node's tombstone holds.
+    /// Reads the definitions, and updates this node's tombstone holds and the formats of linked sites.
     async fn reload(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -229,6 +229,9 @@ impl Replicator {
         let workers: Vec<Worker> =
             specs.into_values().map(|spec| Worker::new(self, node, spec)).collect();
         active::hold_tombstones(node, &workers).await;
+        if has_definitions {
+            active::record_linked_formats(node, &definitions).await?;
+        }
         Ok(())
     }
 

@@ -100,12 +100,15 @@ fn describe_loss(loss: &DataLoss, named: &NamedLoss<'_>) -> String {
 
 /// Names the live members whose disks are full or fail reads, and the changes that those delay.
 pub(super) fn disk_warnings(members: &[MemberView], is_layout_changing: bool) -> Vec<String> {
-    let remedy = if members.iter().any(|member| member.status == "leaving") {
-        "a decommission waits for it: add a node, or run `kinfold cluster leave --cancel`"
-    } else if is_layout_changing {
-        "without one free byte, it also delays a join: free disk space, or decommission it"
-    } else {
-        "free disk space, or add a node"
+    let remedy = match members.iter().find(|member| member.status == "leaving") {
+        Some(leaving) => {
+            format!("a decommission waits for it: add a node, or run {}", cancel_command(leaving))
+        }
+        None if is_layout_changing => {
+            "without one free byte, it also delays a join: free disk space, or decommission it"
+                .into()
+        }
+        None => "free disk space, or add a node".into(),
     };
     let warning = |MemberView { node, disk, status, .. }: &MemberView| match disk {
         DiskHealth::Fine => None,
@@ -119,6 +122,27 @@ pub(super) fn disk_warnings(members: &[MemberView], is_layout_changing: bool) ->
         )),
     };
     members.iter().filter(|member| member.is_up).filter_map(warning).collect()
+}
+
+/// Returns the command that cancels a member's decommission.
+pub(super) fn cancel_command(member: &MemberView) -> String {
+    format!("`kinfold cluster leave --cancel --endpoint {}`", member.address)
+}
+
+/// Names the members whose damaged disks can keep data from moving.
+pub(super) fn blocked_transfer_warnings(members: &[MemberView], reports: &Reports) -> Vec<String> {
+    let is_damaged = |member: &&MemberView| {
+        member.disk == DiskHealth::ReadErrors
+            || reports.get(&member.node).is_some_and(|report| report.corrupt_files > 0)
+    };
+    let warning = |MemberView { node, .. }: &MemberView| {
+        format!(
+            "the damaged disk of {node} can block the join, decommission or change of n that is in \
+             progress; if that stalls, restart {node}. If it still stalls and every table has other \
+             replicas, stop {node}, and start it on an empty disk"
+        )
+    };
+    members.iter().filter(|member| member.is_up).filter(is_damaged).map(warning).collect()
 }
 
 /// Fails if a member is known to lack the space for its share of this node's data.

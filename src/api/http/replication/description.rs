@@ -5,6 +5,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use kinfold_cluster::access::Action;
 use kinfold_node::Node;
+use kinfold_protocol::replication::wire;
 use kinfold_replication::Error;
 use kinfold_replication::description::{
     self, IDENTITY_HEADER, READ_ONLY_VERSION_HEADER, SUCCESSOR_HEADER,
@@ -47,6 +48,14 @@ async fn describe(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult 
     if let Some(digest) = query.get("module") {
         let mut modules = table.module.iter().chain(&table.validator);
         let module = modules.find(|module| digest.parse() == Ok(module.digest));
+        // Since release 0.7, a destination has this module, and since 0.8 it states its format.
+        if module.is_some_and(|module| module.built_in && module.interfaces.document)
+            && !request.parts.headers.contains_key(wire::FORMAT_HEADER)
+        {
+            return Err(Problem::bad_request(
+                "a json table needs release 0.7 or later at the destination; upgrade that cluster",
+            ));
+        }
         let bytes =
             module.and_then(|module| node.modules.bytes(module.digest)).ok_or_else(|| {
                 Problem::new(

@@ -3,12 +3,11 @@
 //! Applications often redefine their tables at startup. That must not cancel a restore or a
 //! migration, or take anything from a table with deletion protection.
 
-use std::collections::BTreeSet;
-
 use hyper::HeaderMap;
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_cluster::catalog::settings::{DELETION_PROTECTION_SETTING, SETTINGS};
 use kinfold_cluster::catalog::table_changes::{self, SettingsPatch};
+use kinfold_cluster::config_file::{DeclaringFile, Deployment};
 use serde_json::Value;
 
 use crate::headers::PREFER;
@@ -25,13 +24,16 @@ pub fn prefers_keeping_indexes(headers: &HeaderMap) -> bool {
     preferences(headers).any(|preference| preference.eq_ignore_ascii_case("keep-indexes"))
 }
 
-/// If a request has `Prefer: config-file`, returns the settings that it lists as `omit=SETTING`.
-pub fn config_file_omissions(headers: &HeaderMap) -> Option<BTreeSet<String>> {
-    let names = preferences(headers).filter_map(|preference| preference.strip_prefix("omit="));
-    let settings = names.filter(|name| SETTINGS.iter().any(|setting| setting.name == *name));
-    preferences(headers)
-        .any(|preference| preference.eq_ignore_ascii_case("config-file"))
-        .then(|| settings.map(str::to_owned).collect())
+/// If a request has `Prefer: config-file`, returns what else that header says: `file=NAME`, `partial`,
+/// and `omit=SETTING` for each removed setting.
+pub fn config_file_deployment(headers: &HeaderMap) -> Option<Deployment> {
+    let has = |name| preferences(headers).any(|preference| preference.eq_ignore_ascii_case(name));
+    let values = |key| preferences(headers).filter_map(move |it: &str| it.strip_prefix(key));
+    let settings = values("omit=").filter(|name| SETTINGS.iter().any(|it| it.name == *name));
+    has("config-file").then(|| Deployment {
+        file: values("file=").next().map(|name| DeclaringFile::new(name, has("partial"))),
+        omissions: settings.map(str::to_owned).collect(),
+    })
 }
 
 /// Adds the current indexes that the body's `indexes` object omits, and returns their names.

@@ -267,6 +267,7 @@ async fn risky_table_changes_return_warnings() {
     let second = patch(r#"{"n": 3}"#).await;
     let text = warnings(&second)[0].to_string();
     assert!(text.contains("n goes from 2 to 3") && text.contains("reads may miss"), "{text}");
+    assert!(warnings(&second)[1].to_string().contains("r = 2 and w = 1 with n = 3"), "{second:?}");
     let all = server.put("/v1/tables/t", &[], r#"{"n": 3, "r": 3}"#).await;
     let text = json!(warnings(&all)).to_string();
     assert!(text.contains("with r = 2 and w = 2, they succeed"), "{text}");
@@ -427,6 +428,7 @@ async fn cluster_status_and_ring_are_reported() {
             "layout_version",
             "members",
             "node",
+            "oldest_release",
             "partitions",
             "strays",
             "transfers",
@@ -543,6 +545,18 @@ async fn leave_and_remove_succeed_or_report_reason() {
     let reply = single_node.post("/v1/cluster/leave", "").await;
     let detail = reply.assert_problem(409, "last_member");
     assert!(detail.contains("let another node join"), "{detail}");
+}
+
+#[tokio::test]
+async fn cancelling_a_leave_on_another_node_names_the_right_one() {
+    let server = serve_nodes(&["a", "b", "c"]).await;
+    server.delete("/v1/cluster/leave", &[]).await.assert_status(200);
+    server.cluster.nodes[1].members.leave().await.expect("b may leave");
+    let sees_leave =
+        |node: &Node| node.cluster.view().members.iter().any(|other| other.status == "leaving");
+    server.cluster.advance_until(sees_leave).await;
+    let detail = server.delete("/v1/cluster/leave", &[]).await.assert_problem(400, "bad_request");
+    assert!(detail.contains("but b is") && detail.contains("--cancel --endpoint"), "{detail}");
 }
 
 #[tokio::test]

@@ -32,6 +32,30 @@ pub(crate) fn fingerprint(json: Option<&String>) -> Fingerprint {
     hash.first_chunk().copied().map(u64::from_be_bytes)
 }
 
+/// A file that `kinfold config apply` has deployed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DeclaringFile {
+    /// Identifies the file across its versions.
+    pub name: String,
+    /// Whether it is no node's file, and so leaves the settings of other files alone.
+    pub is_partial: bool,
+}
+
+impl DeclaringFile {
+    /// Maximum length of a name, which is stored with each setting.
+    const MAX_NAME_BYTES: usize = 64;
+
+    /// Identifies a file without its directory, which differs between checkouts. A name that is long,
+    /// or would need escaping in a header, is replaced by its digest.
+    pub fn new(path: &str, is_partial: bool) -> Self {
+        let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
+        let is_plain = name.len() <= Self::MAX_NAME_BYTES
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        let hash = || format!("{:016x}", fingerprint(Some(&name.to_owned())).unwrap_or_default());
+        DeclaringFile { name: if is_plain { name.to_owned() } else { hash() }, is_partial }
+    }
+}
+
 /// The recent edits of one setting. They are numbered from 1, and a file's *position* is the number
 /// of the last edit that it contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -40,6 +64,10 @@ pub(crate) struct EditLog {
     last: u64,
     /// The old and the new value of each edit, newest first.
     edits: Vec<(Fingerprint, Fingerprint)>,
+    /// The file that has declared the newest value, unless a node's reload has. Releases before 0.8
+    /// drop it when they log an edit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file: Option<DeclaringFile>,
 }
 
 impl EditLog {
@@ -133,7 +161,9 @@ impl Catalog {
             log.push(value, value);
         }
         for (setting, (old, new)) in changes {
-            logs.entry(setting).or_default().push(old, new);
+            let log = logs.entry(setting).or_default();
+            log.push(old, new);
+            log.file = None;
         }
         Box::new(FileEdit {
             planned_at: self.table_revision(table),

@@ -147,6 +147,13 @@ impl TableEntry {
         }
     }
 
+    /// Changes such a setting in a new version of the table, unless that was dropped.
+    pub(super) fn update_hidden_setting(&mut self, name: &str, value: String) {
+        if self.definition().is_some() {
+            self.make_mut().entry.update([(name.into(), value.into())]);
+        }
+    }
+
     /// Removes the settings for which `is_supported` is false. Used for entries received from an
     /// older release that does not know those settings.
     pub(crate) fn retain_settings(&mut self, is_supported: impl Fn(&str) -> bool) {

@@ -31,6 +31,9 @@ pub struct AppliedSection {
     pub(super) generation: Option<u64>,
     /// The section's position in that table's log of edits, by setting. The default is 0.
     pub(super) positions: BTreeMap<String, u64>,
+    /// The settings that a removed section had.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) former_settings: BTreeSet<String>,
 }
 
 impl AppliedSection {
@@ -98,11 +101,15 @@ impl AppliedFile {
         settings.filter(|setting| !section.settings.contains_key(*setting)).cloned().collect()
     }
 
-    /// Records the removal of the sections that `tables` lacks, which changes no table.
-    pub fn retain(&mut self, tables: &TableSections) {
-        for (_, section) in self.0.iter_mut().filter(|(name, _)| !tables.contains_key(*name)) {
-            section.settings = None;
-        }
+    /// Records the removal of the sections that `tables` lacks, which changes no table. Returns the
+    /// names of those that had settings, and were not removed before.
+    pub fn retain(&mut self, tables: &TableSections) -> Vec<Arc<str>> {
+        let removed = self.0.iter_mut().filter(|(name, _)| !tables.contains_key(*name));
+        let names = removed.filter_map(|(name, section)| {
+            section.former_settings = section.settings.take()?.into_keys().collect();
+            (!section.former_settings.is_empty()).then(|| name.clone())
+        });
+        names.collect()
     }
 
     /// Encodes both records. Store `definitions` first.

@@ -1,73 +1,131 @@
-//! Lets `kinfold config apply` make and log the same edit as a node that reloads the file.
+//! Decides which settings a file governs. The status, the metrics, `kinfold config diff` and
+//! `kinfold config apply` all compare these [targets](Declaration::targets) with the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::applied::to_texts;
+use super::drift::differs;
 use super::{QUORUM_SETTINGS, TableSection, effective_settings};
-use crate::catalog::file_edits::fingerprint;
+use crate::catalog::file_edits::{DeclaringFile, fingerprint};
+use crate::catalog::table_changes::SettingsPatch;
 use crate::catalog::{Catalog, FileEdit, TableDefinition};
 
 /// What config files have last declared for a table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Declaration {
     /// The fingerprint of each specified setting, as text because JSON parsers round large numbers.
     settings: BTreeMap<String, String>,
+    /// The file that has declared each of them, unless it was a node's reload.
+    files: BTreeMap<String, DeclaringFile>,
     /// The settings whose removal from the responding node's file is not applied yet.
-    pending_removals: BTreeSet<String>,
+    pub pending_removals: BTreeSet<String>,
+    /// The name of that file, without its directory.
+    pub node_file: Option<String>,
+    /// What that file specifies for the table.
+    pub node_settings: SettingsPatch,
 }
 
 impl Declaration {
-    /// Reads a table's declaration from the catalog.
-    pub fn new(catalog: &Catalog, table: &str, pending_removals: BTreeSet<String>) -> Self {
-        let logs = catalog.edit_logs(table).into_iter();
-        let settings = logs.filter_map(|(name, log)| Some((name, log.newest()??.to_string())));
-        Declaration { settings: settings.collect(), pending_removals }
+    /// Reads the part of a table's declaration that is in the catalog.
+    pub fn new(catalog: &Catalog, table: &str) -> Self {
+        let mut declaration = Declaration::default();
+        for (name, log) in catalog.edit_logs(table) {
+            let Some(hash) = log.newest().flatten() else { continue };
+            declaration.settings.insert(name.clone(), hash.to_string());
+            declaration.files.extend(log.file.map(|file| (name, file)));
+        }
+        declaration
     }
 
-    /// Returns the settings that deploying a section resets. A file that is no node's file may list
-    /// only some settings, so it completes only the removals that a node has attempted.
-    pub fn removals(&self, section: &TableSection, is_node_file: bool) -> BTreeSet<String> {
-        let settings = self.settings.keys().filter(|_| is_node_file).chain(&self.pending_removals);
-        settings.filter(|name| !section.settings.contains_key(*name)).cloned().collect()
+    /// Returns the settings that an earlier version of `file` has declared. All nodes' files count as one.
+    pub fn settings_of(&self, file: &DeclaringFile) -> impl Iterator<Item = &String> {
+        self.settings.keys().filter(|name| match self.files.get(*name) {
+            Some(other) => other.name == file.name || !(other.is_partial || file.is_partial),
+            None => !file.is_partial,
+        })
     }
 
-    /// Returns whether all settings of a section are logged with its values.
-    pub fn contains(&self, section: &TableSection) -> bool {
+    /// Returns the settings that a partial file other than `file` has declared, with that file's name.
+    pub fn settings_of_others(&self, file: &DeclaringFile) -> impl Iterator<Item = (&str, &str)> {
+        let others = self.files.iter().filter(|(_, it)| it.is_partial && it.name != file.name);
+        others.map(|(setting, other)| (setting.as_str(), other.name.as_str()))
+    }
+
+    /// Returns the value that a section of `file` requires of each setting; `null` is the default.
+    ///
+    /// A setting that the file has removed gets its default, or for a partial file the value in the
+    /// nodes' file. If a node's file changes one of `n`, `r` and `w`, it sets all three.
+    pub fn targets(
+        &self,
+        section: &TableSection,
+        file: &DeclaringFile,
+        current: &TableDefinition,
+    ) -> SettingsPatch {
+        let mut targets = section.settings.clone();
+        for name in self.settings_of(file).chain(&self.pending_removals) {
+            let restored = self.node_settings.get(name).filter(|_| file.is_partial);
+            targets.entry(name).or_insert(restored.cloned().unwrap_or_default());
+        }
+        let changes =
+            |name: &str| targets.get(name).is_some_and(|it| differs(name, it, section, current));
+        if !file.is_partial && QUORUM_SETTINGS.into_iter().any(changes) {
+            for name in QUORUM_SETTINGS {
+                targets.entry(name).or_insert(serde_json::Value::Null);
+            }
+        }
+        targets
+    }
+
+    /// Returns whether all settings of a section are logged with its values, as declared by `file`.
+    pub fn contains(&self, section: &TableSection, file: &DeclaringFile) -> bool {
         to_texts(&section.settings).iter().all(|(name, json)| {
-            self.settings.get(name) == fingerprint(Some(json)).map(|hash| hash.to_string()).as_ref()
+            let hash = fingerprint(Some(json)).map(|hash| hash.to_string());
+            self.settings.get(name) == hash.as_ref() && self.files.get(name) == Some(file)
         })
     }
 }
 
-impl TableSection {
-    /// Returns the settings to log as omitted when a section with these `removals` is deployed.
-    pub fn omissions(&self, removals: &BTreeSet<String>, is_node_file: bool) -> BTreeSet<String> {
-        let quorums = QUORUM_SETTINGS.into_iter();
-        let quorums = quorums.filter(|name| is_node_file && !self.settings.contains_key(*name));
-        quorums.map(str::to_owned).chain(removals.iter().cloned()).collect()
-    }
+/// What `kinfold config apply` tells a node about the file from which a table's settings come.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Deployment {
+    /// `None` if the CLI's release is before 0.8.
+    pub file: Option<DeclaringFile>,
+    /// The settings that the file has removed.
+    pub omissions: BTreeSet<String>,
+}
 
-    /// Returns the edit that logs the deployment of this section, which omits `omissions`.
-    pub fn deployment(
+impl Deployment {
+    /// Returns the edit that logs this deployment, so that nodes do not repeat it. `values` are the
+    /// settings that it does not reset to their defaults.
+    pub fn file_edit(
         &self,
         catalog: &Catalog,
         table: &str,
-        omissions: &BTreeSet<String>,
+        values: &SettingsPatch,
         logs_edits: bool,
     ) -> Box<FileEdit> {
-        let (logs, new) = (catalog.edit_logs(table), to_texts(&self.settings));
-        // Without any log, the nodes' files most likely have the settings that are not defaults.
-        // Otherwise they omit those that are not logged.
+        let (logs, new) = (catalog.edit_logs(table), to_texts(values));
+        // If no file has declared the table, the nodes' files most likely have the settings that are
+        // not defaults. Otherwise they omit those that are not logged.
         let defaults = to_texts(&effective_settings(&TableDefinition::default()));
         let mut old = to_texts(&catalog.table(table).map(effective_settings).unwrap_or_default());
-        old.retain(|name, json| logs.is_empty() && defaults.get(name) != Some(json));
-        let changes = new.keys().chain(omissions).map(|name| {
+        old.retain(|name, json| {
+            !catalog.is_declared_in_file(table) && defaults.get(name) != Some(json)
+        });
+        let changes = new.keys().chain(&self.omissions).map(|name| {
             let logged = logs.get(name).and_then(|log| log.newest());
             let old = logged.unwrap_or_else(|| fingerprint(old.get(name)));
             (name.clone(), (old, fingerprint(new.get(name))))
         });
-        catalog.file_edit(table, changes.collect(), logs_edits)
+        let mut edit = catalog.file_edit(table, changes.collect(), logs_edits);
+        for (name, log) in edit.logs.iter_mut().flatten() {
+            if new.contains_key(name) && !self.omissions.contains(name) {
+                log.file.clone_from(&self.file);
+            }
+        }
+        edit
     }
 }

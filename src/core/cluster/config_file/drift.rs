@@ -7,9 +7,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{SectionName, TableSection, effective_settings};
-use crate::catalog::table_changes::SettingsPatch;
-use crate::catalog::{Digest, QuorumSize, TableDefinition};
+use super::{Declaration, DeclaringFile, SectionName, TableSection, effective_settings};
+use crate::catalog::table_spec::parse_quorum_size;
+use crate::catalog::{Digest, TableDefinition};
 
 /// Maximum number of differences that a node lists, which bounds its status, log and metric series.
 /// The rest are only counted.
@@ -32,13 +32,11 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Compares a section's explicit settings with the cluster's table, which may be missing. The
-    /// settings in `removals` must have their defaults.
+    /// Compares what a section of `file` requires with the cluster's table, which may be missing.
     pub fn of_table(
         name: &Arc<str>,
-        section: &TableSection,
-        removals: &BTreeSet<String>,
-        current: Option<&TableDefinition>,
+        (section, file): (&TableSection, &DeclaringFile),
+        table: Option<(&TableDefinition, &Declaration)>,
     ) -> Vec<Self> {
         let difference = |setting, file, cluster| Difference {
             section: SectionName::Table(name.clone()),
@@ -46,24 +44,16 @@ impl Difference {
             file,
             cluster,
         };
-        let Some(current) = current else {
+        let Some((current, declaration)) = table else {
             return vec![difference(None, "defined".to_owned(), MISSING.to_owned())];
         };
-        let (wanted, actual) =
-            (effective_settings(&section.definition), effective_settings(current));
-        let is_same_quorum = |file: QuorumSize, cluster: QuorumSize| {
-            file.resolve(current.n) == cluster.resolve(current.n)
-        };
-        let differences = section.settings.keys().chain(removals).filter_map(|setting| {
-            let is_equal = match setting.as_str() {
-                "r" => is_same_quorum(section.definition.r, current.r),
-                "w" => is_same_quorum(section.definition.w, current.w),
-                _ => wanted.get(setting) == actual.get(setting),
-            };
-            let show =
-                |values: &SettingsPatch| display(values.get(setting).unwrap_or(&Value::Null));
-            (!is_equal)
-                .then(|| difference(Some(setting.clone()), show(&section.settings), show(&actual)))
+        let actual = effective_settings(current);
+        let targets = declaration.targets(section, file, current).into_iter();
+        let differing =
+            targets.filter(|(setting, value)| differs(setting, value, section, current));
+        let differences = differing.map(|(setting, value)| {
+            let cluster = display(actual.get(&setting).unwrap_or(&Value::Null));
+            difference(Some(setting), display(&value), cluster)
         });
         differences.collect()
     }
@@ -102,6 +92,23 @@ impl fmt::Display for Difference {
             self.file,
             self.cluster
         )
+    }
+}
+
+/// Returns whether a setting of the table differs from `target`, or from the section's default if that
+/// is `null`. Quorums are compared by size.
+pub(super) fn differs(
+    setting: &str,
+    target: &Value,
+    section: &TableSection,
+    current: &TableDefinition,
+) -> bool {
+    let (defaults, actual) = (effective_settings(&section.definition), effective_settings(current));
+    let wanted = if target.is_null() { defaults.get(setting) } else { Some(target) };
+    let size = |value: Option<&Value>| parse_quorum_size(&display(value?))?.resolve(current.n);
+    match setting {
+        "r" | "w" => size(wanted) != size(actual.get(setting)),
+        _ => wanted != actual.get(setting),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests the plans of several nodes against one catalog, with examples and random rollouts.
 
+mod model;
+
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -22,16 +24,18 @@ fn parse(file: &Value) -> TableSections {
 }
 
 /// A catalog, and the stored records of three nodes.
+#[derive(Default)]
 struct Cluster {
     catalog: Catalog,
     disks: [Option<AppliedRecords>; 3],
     logs_edits: bool,
+    /// The file of node 0, through which files are deployed.
+    first_file: TableSections,
 }
 
 impl Cluster {
     fn new(file: &Value) -> Self {
-        let mut cluster =
-            Cluster { catalog: Catalog::default(), disks: Default::default(), logs_edits: true };
+        let mut cluster = Cluster { logs_edits: true, ..Cluster::default() };
         cluster.start_all(file);
         cluster
     }
@@ -58,25 +62,52 @@ impl Cluster {
         }
         applied.retain(&tables);
         self.disks[node] = Some(applied.encode());
+        if node == 0 {
+            self.first_file = tables;
+        }
     }
 
     fn start_all(&mut self, file: &Value) {
         (0..self.disks.len()).for_each(|node| self.start(node, file));
     }
 
-    /// Deploys a node's file as `kinfold config apply` does.
-    fn deploy(&mut self, file: &Value) {
-        for (name, section) in parse(file) {
-            let removals =
-                Declaration::new(&self.catalog, &name, BTreeSet::new()).removals(&section, true);
-            let mut patch = section.settings.clone();
-            patch.extend(removals.iter().map(|setting| (setting.clone(), Value::Null)));
+    fn declaration(&self, table: &str) -> Declaration {
+        let mut declaration = Declaration::new(&self.catalog, table);
+        let section = self.first_file.get(table);
+        declaration.node_settings = section.map(|it| it.settings.clone()).unwrap_or_default();
+        declaration
+    }
+
+    /// Deploys a file as `kinfold config apply` does. Only `node.toml` is a node's file.
+    fn deploy_as(&mut self, path: &str, sections: &Value) {
+        let file = DeclaringFile::new(path, path != "node.toml");
+        for (name, section) in parse(sections) {
             let current = self.catalog.table(&name).cloned().unwrap_or_default();
-            let definition = table_changes::apply(&current, patch).expect("a valid section");
-            let omissions = section.omissions(&removals, true);
-            let file_edit = Some(section.deployment(&self.catalog, &name, &omissions, true));
+            let mut values = self.declaration(&name).targets(&section, &file, &current);
+            let definition = table_changes::apply(&current, values.clone()).expect("it is valid");
+            let omissions = values.keys().filter(|name| !section.settings.contains_key(*name));
+            let deployment =
+                Deployment { file: Some(file.clone()), omissions: omissions.cloned().collect() };
+            values.retain(|_, value| !value.is_null());
+            let file_edit = Some(deployment.file_edit(&self.catalog, &name, &values, true));
             self.publish(&CatalogChange::SetTable { name, definition, base: None, file_edit });
         }
+    }
+
+    fn deploy(&mut self, file: &Value) {
+        self.deploy_as("node.toml", file);
+    }
+
+    fn differences(&self, path: &str, sections: &Value) -> Vec<Difference> {
+        let (file, declaration) =
+            (DeclaringFile::new(path, path != "node.toml"), self.declaration("t"));
+        let table = self.catalog.table("t").map(|table| (table, &declaration));
+        Difference::of_table(&"t".into(), (&parse(sections)["t"], &file), table)
+    }
+
+    /// Returns the settings in which a file differs from the table.
+    fn drift(&self, path: &str, sections: &Value) -> BTreeSet<String> {
+        self.differences(path, sections).into_iter().filter_map(|it| it.setting).collect()
     }
 
     /// Applies a change, and passes the catalog through its stored form.
@@ -197,7 +228,8 @@ fn upgrade_finds_only_real_edits() {
     }
     cluster.run_earlier_release(1, &file(2));
     cluster.start(1, &file(3));
-    assert_eq!([cluster.setting("n"), cluster.setting("w")], [5, 3]);
+    assert_eq!([cluster.setting("n"), cluster.setting("w")], [3, 3]);
+    assert_eq!(cluster.setting("max_value_bytes"), 1 << 20, "it was not edited");
 }
 
 #[test]
@@ -251,15 +283,39 @@ fn edit_that_repeats_part_of_a_trial_is_applied_completely() {
 
 #[test]
 fn drift_includes_removals_and_compares_quorums_by_size() {
-    let section = &parse(&json!({"t": {"w": 2, "r": "all"}}))["t"];
-    let removals = ["max_siblings", "max_actors"].map(str::to_owned).into();
-    let drift = |n| {
-        let current = TableDefinition { n, max_siblings: 7, ..TableDefinition::default() };
-        let drift = Difference::of_table(&"t".into(), section, &removals, Some(&current));
-        Vec::from_iter(drift.iter().map(Difference::key))
+    let mut cluster = Cluster::new(&json!({"t": {"max_siblings": 7, "max_actors": 20}}));
+    let file = json!({"t": {"w": 2}});
+    assert_eq!(Vec::from_iter(cluster.drift("node.toml", &file)), ["max_siblings"]);
+    cluster.patch("t", &json!({"n": 4}));
+    assert_eq!(Vec::from_iter(cluster.drift("node.toml", &file)), ["max_siblings", "n", "w"]);
+    assert_eq!(Vec::from_iter(cluster.drift("partial.toml", &file)), ["w"]);
+}
+
+#[test]
+fn section_that_comes_back_removes_what_it_had_once() {
+    let mut cluster = Cluster::new(&json!({}));
+    cluster.start_all(&json!({"t": {"expire_after": "1h"}}));
+    cluster.start_all(&json!({}));
+    cluster.start(0, &json!({"t": {}}));
+    assert_eq!(cluster.setting("expire_after"), Value::Null);
+    cluster.patch("t", &json!({"expire_after": "2h"}));
+    cluster.start_all(&json!({"t": {}}));
+    assert_eq!(cluster.setting("expire_after"), "2h");
+}
+
+#[test]
+fn file_is_identified_by_its_name_whatever_its_sections() {
+    let mut cluster = Cluster::new(&json!({"t": {"max_actors": 7}}));
+    cluster.deploy(&json!({"t": {"max_actors": 7, "expire_after": "1h"}}));
+    let (section, table) =
+        (&parse(&json!({"t": {"max_actors": 7}}))["t"], TableDefinition::default());
+    let removes_ttl = |path| {
+        let targets =
+            cluster.declaration("t").targets(section, &DeclaringFile::new(path, true), &table);
+        targets.contains_key("expire_after")
     };
-    assert_eq!(drift(3), ["tables.t.r", "tables.t.max_siblings"]);
-    assert_eq!(drift(4), ["tables.t.r", "tables.t.w", "tables.t.max_siblings"]);
+    assert_eq!(["/build/7/node.toml", "other.toml"].map(removes_ttl), [true, false]);
+    assert_ne!(DeclaringFile::new("é.toml", true), DeclaringFile::new("è.toml", true));
 }
 
 #[test]
@@ -298,9 +354,9 @@ fn drift_has_both_values_of_the_explicit_settings() {
         "n": 3, "max_value_bytes": "1MiB", "read_only": false, "expire_after": "60m",
         "json_schema": {"title": "x".repeat(1_000)},
     }});
-    let current = TableDefinition { n: 5, max_siblings: 7, ..TableDefinition::default() };
-    let drift =
-        Difference::of_table(&"t".into(), &parse(&file)["t"], &BTreeSet::new(), Some(&current));
+    let mut cluster = Cluster::new(&json!({"t": {}}));
+    cluster.patch("t", &json!({"n": 5, "max_siblings": 7}));
+    let drift = cluster.differences("node.toml", &file);
     let [ttl, schema, n] = &drift[..] else { panic!("{drift:?}") };
     assert_eq!(
         ttl.to_string(),

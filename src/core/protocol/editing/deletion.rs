@@ -40,7 +40,7 @@ pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context
         return ItemIncarnation::recorded_in(context).tombstone_media_type().into();
     }
     if !removes_observed_contents(table)
-        || !io.cluster.membership.all_support_format(MIN_VERSION)
+        || io.cluster.membership.item_format_version(table) < MIN_VERSION
         || is_planted(PlantedBug::TombstoneRemovesNothing)
     {
         return Arc::from("");

@@ -120,7 +120,7 @@ impl<'a> Operation<'a> {
         };
         let document_base = |edit| {
             let item = (context, self.incarnation(io, &row.set), is_gone);
-            let limits = (max_actors, io.cluster.membership.common_format_version());
+            let limits = (max_actors, io.cluster.membership.item_format_version(table));
             let mut base = documents::resolve_base(edit, item, limits, resolve)?;
             base.document.may_be_duplicate = is_partial && self.change.idempotency.is_some();
             Ok::<_, Rejection>(Some(base))
@@ -287,7 +287,8 @@ impl<'a> Operation<'a> {
         // An expiry leaves no tombstone, whose timestamp would separate a read before it from one after it.
         let follows_expiry = self.target.table.has_documents()
             && set.is_expired(io.cluster_time_us())
-            && io.cluster.membership.all_support_format(documents::MIN_VERSION);
+            && io.cluster.membership.item_format_version(&self.target.table)
+                >= documents::MIN_VERSION;
         if follows_expiry {
             ItemIncarnation::after(&set.context().after_expiry())
         } else {
@@ -357,6 +358,10 @@ impl<'a> Operation<'a> {
         written_at_us: u64,
         keeps_expiry: bool,
     ) -> Option<ExpiryChange> {
+        // A site that writes no records would have its concurrent changes taken for replaced ones.
+        if self.target.table.linked_format.is_some_and(|it| it < EXPIRY_CHANGE_FORMAT_VERSION) {
+            return None;
+        }
         let has_default_ttl = self.target.table.definition.expire_after.is_some();
         if keeps_expiry || self.change.requested_expiry_us().is_none() && !has_default_ttl {
             return merged_expiry(&self.target.table, set)?.change;

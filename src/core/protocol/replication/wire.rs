@@ -19,6 +19,9 @@ pub const MEDIA_TYPE: &str = "application/vnd.kinfold.replication";
 /// Without the `x-` prefix, a source would log it as a misspelt client header.
 pub const FORMAT_HEADER: &str = "x-kinfold-format";
 
+/// What a site counts as if it states no format: release 0.6, whose items equal those of earlier ones.
+pub const UNSTATED_FORMAT: u32 = 8;
+
 /// The format version that introduced replication between clusters.
 const FIRST_VERSION: u32 = 6;
 

@@ -47,6 +47,7 @@ impl CatalogAdmin {
             .extend(definition.json_schema.iter().flat_map(|schema| schema.warnings()).cloned());
         if let Some(table) = &table {
             warnings.extend(self.check_impact_on_items(table, definition, is_confirmed).await?);
+            warnings.extend(quorum_overlap_warning(&table.definition, definition));
         }
         let coverage = if is_confirmed {
             Coverage::default()
@@ -55,6 +56,16 @@ impl CatalogAdmin {
         };
         warnings.extend(coverage.warning());
         Ok((warnings, coverage))
+    }
+
+    /// Runs the checks that publishing `change` would run.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the change contradicts the catalog, or a member's release does not support it.
+    pub fn check_publishable(&self, change: &CatalogChange) -> Result<(), AdminError> {
+        self.cluster.catalog().validate_change(change)?;
+        Ok(self.cluster.machine().membership().check_members_support(change)?)
     }
 
     /// Checks how a table definition change affects stored items. Rejects an unconfirmed change that
@@ -156,6 +167,20 @@ impl CatalogAdmin {
         };
         vec![warning.to_owned()]
     }
+}
+
+/// Returns a warning if `n`, `r` or `w` changes, and a read's replicas may then miss those of a write.
+fn quorum_overlap_warning(old: &TableDefinition, new: &TableDefinition) -> Option<String> {
+    let sizes = |table: &TableDefinition| {
+        Some((table.n, table.r.resolve(table.n)?, table.w.resolve(table.n)?))
+    };
+    let (n, r, w) = sizes(new).filter(|_| !new.is_strict() && sizes(old) != sizes(new))?;
+    (r + w <= n).then(|| {
+        format!(
+            "r = {r} and w = {w} with n = {n}: a read can miss an acknowledged write; to prevent \
+             that, make r + w greater than n"
+        )
+    })
 }
 
 /// Returns a warning if the table has shard settings that its DynamoDB stream cannot follow.

@@ -65,7 +65,15 @@ impl<'p> Pass<'p> {
         for is_strict in [false, true] {
             self.apply_tables(is_strict, applied).await;
         }
-        applied.retain(&self.file.tables);
+        for name in applied.retain(&self.file.tables) {
+            if self.node.cluster.catalog().table(&name).is_some() {
+                tracing::warn!(
+                    file = self.file.path,
+                    "the config file no longer has the table {name}, which keeps its settings; to \
+                     reset them, add an empty [tables.{name}] section"
+                );
+            }
+        }
 
         // If another node has created the tables, load their modules before this node reports ready.
         let digests = self.node.cluster.catalog().module_digests();

@@ -1,12 +1,13 @@
 //! The progress and drift of the config file, for readiness, errors, the status and metrics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::config_file::{
-    AppliedFile, ConfigReport, Difference, MAX_REPORTED_DIFFERENCES, SectionName,
+    AppliedFile, ConfigReport, Declaration, DeclaringFile, Difference, MAX_REPORTED_DIFFERENCES,
+    SectionName,
 };
 
 use super::ConfigFile;
@@ -54,11 +55,10 @@ impl ConfigStatus {
         *lock(&self.state) = State { file, applied: applied.clone(), unapplied, report: None };
     }
 
-    /// Returns the settings whose removal from a table's section is not applied yet.
-    pub fn pending_removals(&self, name: &str) -> BTreeSet<String> {
+    /// Returns what config files, including this node's, have declared for the table `name`.
+    pub fn declaration(&self, catalog: &Catalog, name: &str) -> Declaration {
         let State { file, applied, .. } = &*lock(&self.state);
-        let section = file.tables.get(name);
-        section.map(|section| applied.pending_removals(name, section)).unwrap_or_default()
+        declaration(file, applied, catalog, name)
     }
 
     pub(super) fn set_initializing(&self, is_initializing: bool) {
@@ -125,6 +125,21 @@ fn not_created(table: &str, reason: &str) -> String {
     format!("the table {table} is not created yet: {reason}")
 }
 
+fn declaration(
+    file: &ConfigFile,
+    applied: &AppliedFile,
+    catalog: &Catalog,
+    name: &str,
+) -> Declaration {
+    let mut declaration = Declaration::new(catalog, name);
+    declaration.node_file = Some(DeclaringFile::new(&file.path, false).name);
+    if let Some(section) = file.tables.get(name).filter(|_| !file.is_example) {
+        declaration.pending_removals = applied.pending_removals(name, section);
+        declaration.node_settings = section.settings().clone();
+    }
+    declaration
+}
+
 fn differences(file: &ConfigFile, applied: &AppliedFile, catalog: &Catalog) -> Vec<Difference> {
     if file.is_example {
         return Vec::new();
@@ -133,9 +148,11 @@ fn differences(file: &ConfigFile, applied: &AppliedFile, catalog: &Catalog) -> V
         let current = catalog.reconciler(&module.name).map(|reconciler| reconciler.current);
         Difference::of_module(&module.name, module.digest, current)
     });
+    let own_file = DeclaringFile::new(&file.path, false);
     let tables = file.tables.iter().flat_map(|(name, section)| {
-        let removals = applied.pending_removals(name, section);
-        Difference::of_table(name, section, &removals, catalog.table(name))
+        let declaration = declaration(file, applied, catalog, name);
+        let table = catalog.table(name).map(|table| (table, &declaration));
+        Difference::of_table(name, (section, &own_file), table)
     });
     modules.chain(tables).collect()
 }

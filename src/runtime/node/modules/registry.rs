@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kinfold_cluster::catalog::Digest;
+use kinfold_cluster::catalog::{Digest, ModuleInterfaces};
 use kinfold_protocol::module_logs::LogEntry;
 use kinfold_protocol::module_violations::ModuleViolation;
 use kinfold_reconcile::dry_run::DryRunSandbox;
@@ -33,6 +33,10 @@ pub trait ModuleRegistry: Send + Sync + 'static {
     fn unload(&self, digest: Digest);
     /// Returns whether a loaded module deduplicates retried operations.
     fn is_idempotent(&self, digest: Digest) -> bool;
+    /// Returns the optional interfaces of a loaded module.
+    fn interfaces(&self, _digest: Digest) -> Option<ModuleInterfaces> {
+        None
+    }
     /// Validates a module and returns its metadata. Rejects a module whose merge function is not
     /// commutative, associative and idempotent, unless `check` accepts that.
     fn inspect(&self, bytes: &Bytes, check: &UploadCheck) -> Result<ValidatedUpload, ModuleError>;

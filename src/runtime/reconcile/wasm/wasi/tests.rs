@@ -264,14 +264,13 @@ fn other_imports_are_still_rejected() {
 
 #[test]
 fn limits_of_earlier_releases_are_recognized() {
-    let limit = |instances: usize, data_bytes: usize| {
-        let text = format!(
-            r#"(component (core module $m (data "{}")) {})"#,
-            "x".repeat(data_bytes),
-            "(core instance (instantiate $m)) (core instance)".repeat(instances)
-        );
-        let bytes = wat::parse_str(text).expect("valid");
-        link_wasi(bytes.into()).expect("no imports").exceeded_legacy_limit()
+    let limit = |instances: u8, padding_bytes: usize| {
+        // A component's header, and a section that instantiates the first module several times.
+        let mut bytes = b"\0asm\x0d\0\x01\0".to_vec();
+        bytes.extend([2, 1 + 3 * instances, instances]);
+        bytes.resize(bytes.len() + 3 * usize::from(instances) + padding_bytes, 0);
+        LinkedModule { bytes: bytes.into(), stubbed_imports: BTreeSet::new() }
+            .exceeded_legacy_limit()
     };
     assert_eq!(limit(16, 1), None);
     assert_eq!(limit(17, 1), Some("16 core instances"));

@@ -368,6 +368,16 @@ pub fn require_row_format(connection: &Connection, format_version: u32) -> rusql
     }
 }
 
+/// Returns the format version that [`require_row_format`] has recorded.
+pub fn row_format(connection: &Connection) -> rusqlite::Result<u32> {
+    let version = user_version(connection)?;
+    Ok(if version & FORMAT_9_ROWS_FLAG != 0 {
+        EXPIRY_CHANGE_FORMAT_VERSION
+    } else {
+        FIRST_VERSION + u32::from(version >= SCHEMA_VERSION_EXTENDED_ROWS)
+    })
+}
+
 /// Returns the database's schema version, with its flag.
 pub fn user_version(connection: &Connection) -> rusqlite::Result<i64> {
     let mut statement = connection.prepare_cached("PRAGMA user_version")?;

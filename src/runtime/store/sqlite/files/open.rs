@@ -301,12 +301,11 @@ pub fn open_files(options: &StoreOptions, kind: StoreKind) -> Result<OpenedFiles
 
 /// Finds the WALs that another program has deleted since the store was last open.
 fn record_missing_wals(dir: &Path, file_count: u32) -> Result<(), OpenError> {
-    // A file that is being replaced has no WAL. When the `sqlite3` shell closes a database, it
-    // checkpoints the WAL, and deletes the shared-memory file before it.
+    // A file that is being replaced has no WAL. The `sqlite3` shell deletes one too, after a
+    // checkpoint, but that cannot be told from an incomplete copy.
     let lacks_wal = |file: &u32| {
         file::path(dir, *file).exists()
             && !file::wal_path(dir, *file).exists()
-            && file::path(dir, *file).with_extension("db-shm").exists()
             && !file::suspect_marker_path(dir, *file).exists()
     };
     let files = Vec::from_iter((0..file_count).filter(lacks_wal));

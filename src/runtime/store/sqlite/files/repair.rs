@@ -231,7 +231,7 @@ pub fn inspect_file(
 /// Durably records that a file's WAL was deleted, with the commits in it.
 pub fn record_missing_wal(dir: &Path, file: u32) -> Result<(), OpenError> {
     let path = file::wal_path(dir, file);
-    tracing::error!(path = %path.display(), "the WAL is missing after a crash: commits may be lost");
+    tracing::error!(path = %path.display(), "the WAL is missing after a crash: commits may be lost, unless the sqlite3 shell has merged it into the database since");
     create_marker(&file::path(dir, file), LOST_COMMITS_EXTENSION)
         .map_err(|source| OpenError::io(&path, source))
 }

@@ -148,6 +148,7 @@ impl Source {
         }
 
         self.drop_row_with_inflated_id(target)?;
+        self.drop_emptied_rows(target)?;
         self.rebuild_key_index(target, &mut damage)?;
         transaction.commit().map(|()| damage)
     }
@@ -282,6 +283,24 @@ impl Source {
         let sql = "DELETE FROM items AS i WHERE id = ?1 AND EXISTS
                    (SELECT 1 FROM items o WHERE o.partition = i.partition AND o.key = i.key AND o.id <> i.id)";
         target.execute(sql, [inflated_id]).map(drop)
+    }
+
+    /// Deletes the rows that the writer has emptied because it could not delete them. Unlike a
+    /// placeholder, such a row has no index entry.
+    fn drop_emptied_rows(&self, target: &Connection) -> rusqlite::Result<()> {
+        let empty_rows: Vec<(i64, i64, Vec<u8>)> = target
+            .prepare("SELECT id, partition, key FROM items WHERE length(row) = 0")?
+            .query_map([], |row| row.try_into())?
+            .collect::<rusqlite::Result<_>>()?;
+        for (id, partition, key) in empty_rows {
+            let sql = "SELECT 1 FROM places WHERE partition = ?1 AND key = ?2";
+            let is_listed =
+                self.connection.prepare(sql).and_then(|mut it| it.exists((partition, key)));
+            if unless_corrupt(is_listed)? == Some(false) {
+                target.execute("DELETE FROM items WHERE id = ?1", [id])?;
+            }
+        }
+        Ok(())
     }
 
     /// Indexes the copied rows, and adds a placeholder for each other key in the source's index.

@@ -437,7 +437,8 @@ impl StrictBatch {
                 row_changes.copied_keys.push((partition, key.clone()));
             }
             if let Some(id) = row_id
-                && writer.is_on_corrupt_page(shared, partition, id)?
+                && (writer.is_on_corrupt_page(shared, partition, id)?
+                    || writer.empty_row_in_retry(shared, (partition, &key), id)?)
             {
                 writer.abandon_row(partition, &key)?;
                 if let Some(strict_state) = &mut writer.strict_state {

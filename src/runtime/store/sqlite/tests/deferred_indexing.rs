@@ -99,6 +99,7 @@ impl TestDatabase {
         TestDatabase {
             connection,
             shared: SharedStoreState {
+                row_format: Default::default(),
                 key_check: Default::default(),
                 file_count: 1,
                 incarnation: AtomicU64::new(7),

@@ -240,3 +240,47 @@ fn old_copy_of_any_file_is_detected() {
         }
     });
 }
+
+#[test]
+fn rows_beside_a_bad_page_can_be_enlarged_and_deleted() {
+    let dir = populated_store_dir();
+    corrupt_file(&path(&dir, 1), |bytes| {
+        let leaves = bytes.chunks_mut(PAGE_BYTES).filter(|page| page[0] == TABLE_LEAF);
+        leaves.skip(8).step_by(16).take(2).for_each(|page| page.fill(0));
+    });
+    let store = reopen(&dir);
+    let (names, lost_names): (Vec<String>, Vec<String>) =
+        (0..ITEMS_PER_PARTITION).map(item_name).partition(|name| read(&*store, 1, name).is_ok());
+    let (enlarged, deleted) = names.split_at(names.len() / 2);
+    let value = "y".repeat(900);
+    for name in enlarged {
+        put(&*store, 1, name, &value);
+    }
+    for name in deleted {
+        let row = read(&*store, 1, name).expect("reads").expect("exists");
+        let (partition, items) = (Partition(1), vec![(key(name), row.set.hash())]);
+        execute(&*store, StoreRequest::DeleteRows { partition, items, hints: false })
+            .expect("deletes");
+    }
+    let check = |store: &SqliteStore| {
+        assert!(enlarged.iter().all(|name| values(store, 1, name).iter().any(|it| *it == value)));
+        assert_eq!(count_items(store, 1), (enlarged.len() as u32, lost_names.len() as u32));
+    };
+    check(&store);
+    store.close();
+    check(&reopen(&dir));
+}
+
+#[test]
+fn copy_of_a_crashed_store_without_its_wal_is_incomplete() {
+    let dir = populated_store_dir();
+    let store = open_store(&dir, 2);
+    put(&*store, 1, "late", "x");
+    for omitted in [&[][..], &["db-wal"], &["db-wal", "db-shm"]] {
+        let copy = crash_image(&dir);
+        for extension in omitted {
+            let _may_be_absent = fs::remove_file(path(&copy, 1).with_extension(extension));
+        }
+        assert_eq!(reopen(&copy).needs_rebuild(), !omitted.is_empty(), "{omitted:?}");
+    }
+}

@@ -486,6 +486,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             if let Some(id) = cached_row.id
                 && (cached_row.old_row == OldRow::Corrupt
                     && self.writer.is_on_corrupt_page(shared, partition, id)?
+                    || self.writer.empty_row_in_retry(shared, (partition, &key), id)?
                     || shared.is_suspect(self.file_index)
                         && shared.is_wrong_row(self.connection(), (partition, &key), id)?)
             {
@@ -528,6 +529,7 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         }
         self.remove_dropped_rows(strict_changes.dropped_rows, first_new_row_id, shared)?;
         file::require_row_format(self.connection(), newest_row_format)?;
+        shared.row_format.fetch_max(newest_row_format, std::sync::atomic::Ordering::Relaxed);
         self.writer.release_oversized_buffer();
         Ok(CommitEffects {
             inserted_rows,

@@ -4,6 +4,9 @@
 //! is known to be corrupt, the writer therefore reads doubtful rows through a second connection, the
 //! *probe*. A row on a corrupt page can be neither updated nor deleted, so it is abandoned: the key
 //! index stops pointing to it.
+//!
+//! Enlarging or deleting a row can also make SQLite rebalance the neighbouring pages, which fails if
+//! one of them is corrupt. The retry of such a write empties the row instead, and abandons it too.
 
 use std::cell::OnceCell;
 use std::path::Path;
@@ -84,6 +87,21 @@ impl WriterState<'_> {
             Some(id) if self.is_on_corrupt_page(shared, partition, id)? => Ok(Some(id)),
             _ => Ok(None),
         }
+    }
+
+    /// Empties an item's row if the transaction is a retry in a corrupt file, which touches no other page
+    /// of rows. Returns whether it did; the caller must then abandon the row, or unlink it.
+    pub fn empty_row_in_retry(
+        &self,
+        shared: &SharedStoreState,
+        (partition, key): (Partition, &ItemKey),
+        id: i64,
+    ) -> rusqlite::Result<bool> {
+        if !self.is_retry || self.probe_of(shared, partition).is_none() {
+            return Ok(false);
+        }
+        let sql = "UPDATE items SET row = x'' WHERE id = ?1 AND key = ?2";
+        Ok(self.statements.connection.prepare_cached(sql)?.execute((id, key.as_bytes()))? > 0)
     }
 
     /// Abandons an item's row. The caller must insert the new one with the next row id.

@@ -141,7 +141,9 @@ impl WriteBatch<'_, '_> {
         key: &ItemKey,
         shared: &SharedStoreState,
     ) -> rusqlite::Result<()> {
-        if !self.writer.is_on_corrupt_page(shared, partition, id)? {
+        if !self.writer.is_on_corrupt_page(shared, partition, id)?
+            && !self.writer.empty_row_in_retry(shared, (partition, key), id)?
+        {
             // A corrupt index entry can point to the intact row of another item.
             self.connection()
                 .prepare_cached("DELETE FROM items WHERE id = ?1 AND key = ?2")?

@@ -136,6 +136,8 @@ pub struct WriterState<'c> {
     /// The Raft group state, in the strict store only. `None` until first use.
     pub strict_state: Option<StrictWriterState>,
     pub probe: Probe,
+    /// Whether the transaction repeats a write that has failed.
+    pub is_retry: bool,
 }
 
 impl<'c> WriterState<'c> {
@@ -159,6 +161,7 @@ impl<'c> WriterState<'c> {
             next_evicted_keys_id: None,
             strict_state: None,
             probe: Probe::default(),
+            is_retry: false,
         }
     }
     /// Returns the Raft group state, loading it on first use. The inner error reports corruption.

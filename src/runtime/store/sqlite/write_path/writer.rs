@@ -344,7 +344,10 @@ impl<'c> Writer<'c> {
         if let Some(error) = &self.fatal_error {
             return Err(error.clone());
         }
-        match self.run_transaction(std::slice::from_ref(job)) {
+        self.state.is_retry = true;
+        let result = self.run_transaction(std::slice::from_ref(job));
+        self.state.is_retry = false;
+        match result {
             Ok((mut replies, effects)) => {
                 self.publish_commit(effects);
                 replies.pop().expect("one change has one reply")
