@@ -190,7 +190,7 @@ fn ignored_stream_settings_warning(definition: &TableDefinition) -> Option<Strin
     (has_settings && stream.is_on && !stream.has_log).then(|| {
         "the stream ignores stream_shards and stream_rollover, because it was enabled before release \
          0.5. They apply to the table's next stream; to switch without losing a record, see \
-         \"Converting an older stream\" in docs/dynamodb.md"
+         \"Converting an older stream\" in docs/upgrading.md"
             .to_owned()
     })
 }
