@@ -163,3 +163,21 @@ fn json_table_is_not_linked_to_0_6_and_an_earlier_link_heals_by_an_upgrade() {
     };
     wait_until("the table accepts documents", || west.client(0).send(put()).status.is_success());
 }
+
+#[test]
+fn key_policy_reaches_no_site_of_0_7() {
+    let Some(old) = Release::earlier("0.7") else { return };
+    let tables = "[tables.docs]\nreconciler = 'json'\nn = 1\nchanges = '1d'";
+    let (east, west) = (start_site(1, 2, tables), start_release(&old, tables));
+    let (to_east, to_west) = (Link::to(&east), Link::to(&west));
+    let policy = r#"{"reconciler_options":{"fields":{"/lines":{"key":"sku"}}}}"#;
+    let set_policy = || east.client(0).patch("/v1/tables/docs", policy);
+    add(east.client(0), "dr", &to_west, &["docs"]).assert_status(201);
+    wait_caught_up(east.client(0), "dr");
+    assert!(set_policy().text().contains("at every linked site"));
+
+    east.client(0).delete("/v1/replications/dr");
+    wait_for_response(200, set_policy);
+    let rejection = add(west.client(0), "dr", &to_east, &["docs"]);
+    assert!(rejection.text().contains("needs release 0.8"), "{}", rejection.text());
+}

@@ -235,7 +235,7 @@ impl Comparison {
         for table in output::array_field(&list, "tables") {
             let name = table["name"].as_str().unwrap_or_default();
             let declared = Declaration::deserialize(&table["config_file"]).unwrap_or_default();
-            let Some(section) = self.file.tables.get(name) else {
+            if !self.file.tables.contains_key(name) {
                 for setting in declared.settings_of(&own_file) {
                     output::warn(&format!(
                         "tables.{name}.{setting} stays, although the file no longer has the table; \
@@ -243,14 +243,20 @@ impl Comparison {
                     ));
                 }
                 continue;
-            };
-            for (setting, other) in declared.settings_of_others(&self.identity) {
-                if !section.settings().contains_key(setting) {
-                    output::warn(&format!(
-                        "tables.{name}.{setting} was declared by {other}; to reset it, apply a \
-                         file of that name without it"
-                    ));
-                }
+            }
+            let governed = self.patch(name);
+            let kept = declared.settings_of_other_files();
+            for (setting, file) in kept.filter(|(setting, _)| !governed.contains_key(*setting)) {
+                output::warn(&match file {
+                    Some(file) => format!(
+                        "tables.{name}.{setting} was declared by {file}; to reset it, apply a file \
+                         of that name without it"
+                    ),
+                    None => format!(
+                        "tables.{name}.{setting} was declared by a node's file or through an earlier \
+                         release, so this file leaves it alone; `kinfold table set` can reset it"
+                    ),
+                });
             }
         }
         Ok(())

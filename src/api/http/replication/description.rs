@@ -4,6 +4,7 @@
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::release_of_format;
 use kinfold_node::Node;
 use kinfold_protocol::replication::wire;
 use kinfold_replication::Error;
@@ -19,6 +20,9 @@ use crate::lookup_errors::no_such_table;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{Api, ApiRequest, ApiResult, path};
+
+/// The last format whose nodes do not state it when they request a description.
+const LAST_SILENT_FORMAT: u32 = 9;
 
 impl Endpoint {
     /// Describes a table to a destination cluster, or returns one of its modules (`?module=DIGEST`).
@@ -45,16 +49,21 @@ async fn describe(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult 
     node.replication.cluster_id()?;
     let name = path::decode_string(name)?.unwrap_or_default();
     let table = node.tables().get(name.as_str()).cloned().ok_or_else(|| no_such_table(node))?;
+    let stated_format = stated_format(request.parts);
+    if let Some((setting, version)) = table.definition.required_format()
+        && version > stated_format.unwrap_or(LAST_SILENT_FORMAT)
+    {
+        let feature = format!("the table's {setting}");
+        return Err(outdated_destination(&feature, &release_of_format(version)));
+    }
     if let Some(digest) = query.get("module") {
         let mut modules = table.module.iter().chain(&table.validator);
         let module = modules.find(|module| digest.parse() == Ok(module.digest));
-        // Since release 0.7, a destination has this module, and since 0.8 it states its format.
+        // Only a release without this built-in module needs to fetch it.
         if module.is_some_and(|module| module.built_in && module.interfaces.document)
-            && !request.parts.headers.contains_key(wire::FORMAT_HEADER)
+            && stated_format.is_none()
         {
-            return Err(Problem::bad_request(
-                "a json table needs release 0.7 or later at the destination; upgrade that cluster",
-            ));
+            return Err(outdated_destination("a json table", "0.7"));
         }
         let bytes =
             module.and_then(|module| node.modules.bytes(module.digest)).ok_or_else(|| {
@@ -66,6 +75,17 @@ async fn describe(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult 
         return Ok(Response::new(bytes.into()));
     }
     Ok(crate::json_response(StatusCode::OK, &api.replicator.describe(node, &name).await?))
+}
+
+/// Returns the newest format of the destination that has sent a request, if it states one.
+pub(super) fn stated_format(parts: &Parts) -> Option<u32> {
+    parts.headers.get(wire::FORMAT_HEADER)?.to_str().ok()?.parse().ok()
+}
+
+fn outdated_destination(feature: &str, release: &str) -> Problem {
+    Problem::bad_request(format_args!(
+        "{feature} needs release {release} or later at the destination; upgrade that cluster"
+    ))
 }
 
 /// Rejects a request whose [`IDENTITY_HEADER`] does not match the table in its path.

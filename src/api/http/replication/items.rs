@@ -53,8 +53,7 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
         .filter(|message| message.is_well_formed(site.partitions))
         .ok_or_else(|| Problem::bad_request("the body is malformed, or needs a newer release"))?;
     let message = node.replication.export(site, message).await?;
-    let format_version = request.parts.headers.get(wire::FORMAT_HEADER);
-    let format_version = format_version.and_then(|value| value.to_str().ok()?.parse().ok());
+    let format_version = super::description::stated_format(request.parts);
     let body = Bytes::from(wire::encode_for(&message, format_version.unwrap_or(0)));
     let count = match message {
         SourceResponse::Page { items, .. } => items.len(),

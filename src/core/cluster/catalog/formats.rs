@@ -73,7 +73,6 @@ impl Catalog {
     /// Returns the oldest format that can open the cluster's data, and the feature that needs it, if any.
     /// `row_format` is the newest format of this node's rows.
     pub fn oldest_usable_format(&self, row_format: u32) -> (u32, Option<String>) {
-        let version = self.min_format_version.max(row_format);
         let of_tables = self.tables().flat_map(|(name, table)| {
             let module = self.gated_feature_of(table).map(|(text, it)| (Arc::from(text), it));
             let setting =
@@ -86,7 +85,11 @@ impl Catalog {
             let features = uploaded.filter_map(ModuleInfo::required_format);
             features.map(move |(feature, since)| (format!("module {name}: {feature}"), since))
         });
-        let visible = of_tables.chain(of_modules).find(|(_, since)| *since == version);
+        let newest = of_tables.chain(of_modules).max_by_key(|(_, since)| *since);
+        // An earlier release may have stored a setting without knowing what it needs.
+        let in_use = newest.as_ref().map_or(0, |(_, since)| *since);
+        let version = self.min_format_version.max(row_format).max(in_use);
+        let visible = newest.filter(|_| in_use == version);
         // The catalog stores only the version, so the feature itself may be gone.
         let other = || match version {
             ..=format::FIRST_VERSION => None,

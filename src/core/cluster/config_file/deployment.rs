@@ -48,10 +48,11 @@ impl Declaration {
         })
     }
 
-    /// Returns the settings that a partial file other than `file` has declared, with that file's name.
-    pub fn settings_of_others(&self, file: &DeclaringFile) -> impl Iterator<Item = (&str, &str)> {
-        let others = self.files.iter().filter(|(_, it)| it.is_partial && it.name != file.name);
-        others.map(|(setting, other)| (setting.as_str(), other.name.as_str()))
+    /// Returns the settings that files have declared and the responding node's file lacks, each with
+    /// its file's name if that is known.
+    pub fn settings_of_other_files(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        let settings = self.settings.keys().filter(|name| !self.node_settings.contains_key(*name));
+        settings.map(|name| (name.as_str(), self.files.get(name).map(|file| file.name.as_str())))
     }
 
     /// Returns the value that a section of `file` requires of each setting; `null` is the default.
