@@ -42,6 +42,9 @@ pub const MAX_LIMIT: u32 = 1_000;
 /// reads the current one.
 const MAX_BUFFERED_PAGES: usize = 1;
 
+/// The predicted size of a stream's first page.
+const EXPECTED_STREAM_PAGE_BYTES: usize = 1 << 20;
+
 /// How long a streaming scan waits to reserve memory for large items, in milliseconds. The memory
 /// is freed as clients consume earlier pages.
 const STREAM_MEMORY_WAIT_MS: u64 = 60_000;
@@ -364,6 +367,10 @@ impl Scan {
             RateLimitScope::new(caller, &self.table)
         };
         self.rate_limits.admit(node, usage::SINGLE_READ)?;
+        // A stream has no size from which to learn, and its pages are usually full.
+        if is_streaming && self.page_request.limit == MAX_LIMIT {
+            permit.expect_response(EXPECTED_STREAM_PAGE_BYTES);
+        }
         let page = self.fetch_page(node, permit, self.page_request.timeout_ms).await?;
         let body = if is_streaming {
             let page = self.advance(page, limiter, permit)?;

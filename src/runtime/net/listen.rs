@@ -17,6 +17,10 @@ enum Socket<T, S> {
     Simulated(S),
 }
 
+/// How many connections may wait to be accepted; the kernel can lower it. Beyond that, a client retries
+/// after a second, by when a proxy has taken the node for failed. The standard library allows 128.
+const BACKLOG: i32 = 16_384;
+
 /// A bound TCP listener. Connections wait in the backlog until an [`Acceptor`] accepts them.
 #[derive(Debug)]
 pub struct Listener {
@@ -31,6 +35,7 @@ impl Listener {
             return Ok(Listener { socket: Socket::Simulated(network.bind(address)?), address });
         }
         let socket = std::net::TcpListener::bind(address)?;
+        socket2::SockRef::from(&socket).listen(BACKLOG)?;
         // Tokio requires a non-blocking socket.
         socket.set_nonblocking(true)?;
         let address = socket.local_addr()?;

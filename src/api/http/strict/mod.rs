@@ -18,6 +18,7 @@ pub mod writes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::body::Body as _;
 use hyper::header::IF_NONE_MATCH;
 use hyper::{Method, StatusCode};
 
@@ -37,7 +38,7 @@ use crate::index_warnings::Warning;
 use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
-use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
+use crate::query::{DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, Query, QuorumOptions};
 use crate::{
     ApiRequest, ApiResult, change_feed, document_warnings, expires, headers, index_warnings, path,
     write_checks,
@@ -227,6 +228,12 @@ async fn long_poll(
         let response = response?;
         let remaining_ms = wait_ms.saturating_sub(stopwatch.elapsed_ms());
         if response.status() != StatusCode::NOT_MODIFIED || remaining_ms == 0 {
+            // All watchers wake at once, so let other requests run between their responses.
+            permit.expect_response(response.body().size_hint().lower() as usize);
+            if permit.expects_large_response() {
+                permit.wait_for_turn(&mut { MAX_TIMEOUT_MS }).await?;
+                tokio::task::yield_now().await;
+            }
             return Ok(response);
         }
         not_modified_response = Some(response);
