@@ -89,7 +89,7 @@ impl Declaration {
     }
 }
 
-/// What `kinfold config apply` tells a node about the file from which a table's settings come.
+/// What `kinfold config apply` reports to a node about the file from which a table's settings come.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Deployment {
     /// `None` if the CLI's release is before 0.8.

@@ -302,7 +302,7 @@ pub fn open_files(options: &StoreOptions, kind: StoreKind) -> Result<OpenedFiles
 /// Finds the WALs that another program has deleted since the store was last open.
 fn record_missing_wals(dir: &Path, file_count: u32) -> Result<(), OpenError> {
     // A file that is being replaced has no WAL. The `sqlite3` shell deletes one too, after a
-    // checkpoint, but that cannot be told from an incomplete copy.
+    // checkpoint, but that cannot be distinguished from an incomplete copy.
     let lacks_wal = |file: &u32| {
         file::path(dir, *file).exists()
             && !file::wal_path(dir, *file).exists()
