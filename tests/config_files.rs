@@ -197,7 +197,7 @@ fn reverting_a_partial_file_restores_only_what_it_declared() {
     run("apply", "other.toml", "tables.t.max_value_bytes = 500").assert_exit_code(0);
     run("apply", "tables.toml", bad).assert_exit_code(0);
     run("diff", "tables.toml", "tables.u = {}").assert_stderr_contains("no longer has the table");
-    assert!(run("diff", "tables.toml", good).assert_exit_code(7).text().contains("expire_after"));
+    assert!(run("diff", "tables.toml", good).assert_code_only(7).text().contains("expire_after"));
 
     run("apply", "tables.toml", good)
         .assert_stderr_contains("a read can miss an acknowledged write")

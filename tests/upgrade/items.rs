@@ -47,7 +47,8 @@ fn long_token_recovers_and_only_a_fully_upgraded_cluster_records_ttl_changes() {
     old.install_on(node);
     node.start();
     assert!(!node.wait_for_exit().success());
-    assert!(node.log_text().contains("written by a later release"), "{}", node.log_text());
+    // The catalog or the database file, whichever recorded the format first, rejects the start.
+    assert!(node.log_text().contains("; start that release"), "{}", node.log_text());
     Release::under_test().install_on(node);
     node.start_and_wait();
     assert_eq!(cluster.client(0).get_text(&format!("{counter}?r=1")), "2");

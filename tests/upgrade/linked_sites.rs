@@ -121,19 +121,19 @@ fn concurrent_ttls_converge_to_the_longer_one_beside_any_release() {
             site.post(&format!("{item}/operations?expires={ttl}"), r#"{"add":1}"#)
                 .assert_status(200)
         };
-        let set_links = |action: &str| {
+        let set_paused = |body: &'static str| {
             for site in sites {
-                site.post(&format!("/v1/replications/dr/{action}"), "").assert_status(200);
+                site.patch("/v1/replications/dr", body).assert_status(200);
             }
         };
         let expiry =
             |site: &HttpClient| site.get(&item).header("kinfold-expires").map(str::to_owned);
 
-        set_links("pause");
+        set_paused(r#"{"paused":true}"#);
         add_one(sites[0], "1h");
         add_one(sites[1], "1d");
         let longer = expiry(sites[1]).expect("the item has a TTL");
-        set_links("resume");
+        set_paused(r#"{"paused":false}"#);
         for site in sites {
             wait_until("the sites have merged", || site.get_text(&item) == "2");
             assert_eq!(expiry(site).as_ref(), Some(&longer), "with {version}");
