@@ -178,6 +178,11 @@ async fn get(
         let poll = long_poll(node, target, request, permit, &if_match, (wait_ms, timeout_ms));
         return Box::pin(poll).await;
     }
+    // This also bounds what the leader reads for this node.
+    let large_bytes = node.storage.large_item_bytes(&target.key);
+    if large_bytes > 0 {
+        Box::pin(permit.reserve_large_item(large_bytes, &mut timeout_ms)).await?;
+    }
     permit.wait_for_turn(&mut timeout_ms).await?;
     let result = submit(node, target, read_kind, None, timeout_ms).await;
     if is_explain {
