@@ -117,6 +117,9 @@ fn external_reader_during_restarts_causes_no_write_loss() {
         return;
     }
     let cluster = single_node_cluster();
+    // A reader that closes the database of a killed node merges the WAL and deletes it. The node
+    // cannot distinguish that from an incomplete copy, so it reports a possible loss.
+    cluster.expect_errors(&["the WAL is missing after a crash", "data loss: "]);
     let node = &cluster.nodes[0];
     let cluster_id = || node.try_cluster_status().expect("the node is running")["cluster"].clone();
     let mut acknowledged_writes = AcknowledgedWrites::default();

@@ -240,3 +240,34 @@ fn concurrent_reads_of_large_item_use_bounded_memory() {
     // MiB, even in a release build.
     assert!(growth_mib < 400, "{READER_COUNT} readers took {growth_mib} MiB");
 }
+
+#[test]
+fn unread_responses_of_a_large_strict_item_make_further_reads_wait() {
+    // The budget for large items has room for eight of these.
+    const READER_COUNT: usize = 12;
+    let config = "[tables.firm]\nconsistency = \"strict\"\nmax_value_bytes = \"16MiB\"\n";
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(config));
+    let [large, small] = ["large", "small"].map(|key| item_url("firm", key));
+    let client = cluster.client(0);
+    wait_for_response(204, || client.put(&small, "v"));
+    client.put(&format!("{large}?timeout_ms=60000"), vec![b'x'; 8 << 20]).assert_status(204);
+
+    // The node learns the item's size when it stores the row, which follows the response.
+    let stalled_readers = eventually("a read is rejected", || {
+        let mut readers = Vec::new();
+        for _ in 0..READER_COUNT {
+            let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
+            write!(stream, "GET {large}?timeout_ms=2000 HTTP/1.1\r\nhost: a\r\n\r\n")
+                .expect("write to socket");
+            let is_rejected = read_response_head(&mut stream).starts_with("HTTP/1.1 503");
+            readers.push(stream);
+            if is_rejected {
+                return Ok(readers);
+            }
+        }
+        Err(format!("{READER_COUNT} reads were admitted at once"))
+    });
+    assert_eq!(client.get_text(&small), "v");
+    drop(stalled_readers);
+    wait_for_response(200, || client.get(&large));
+}

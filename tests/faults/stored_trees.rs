@@ -8,6 +8,7 @@ use crate::common::{
     Cluster, ClusterConfig, Node, ResponseExt, TEST_PARTITIONS, item_url, wait_for_more, wait_until,
 };
 use kinfold_client::Request;
+use rusqlite::config::DbConfig;
 
 #[test]
 fn recovered_trees_equal_a_full_scan_after_kill_9() {
@@ -60,6 +61,8 @@ fn recovered_trees_equal_a_full_scan_after_kill_9() {
     node.kill9();
     for path in node.database_files() {
         let connection = rusqlite::Connection::open(path).expect("opens");
+        // Keep the WAL: a node that lacks one after a crash reports a possible loss.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("sets");
         let has_journal =
             connection.query_row("SELECT count(*) > 0 FROM leaf_journal", [], |row| row.get(0));
         assert_eq!(has_journal, Ok(true), "recovery did not need the journal");

@@ -84,7 +84,7 @@ fn invalid_replications_change_nothing() {
         (mock("307 Temporary Redirect", &location), "redirects are not followed"),
         (mock("200 OK", "\r\nconfidential"), "expected a kinfold table description"),
         (mock("404 Not Found", "\r\nconfidential"), "not from a kinfold node"),
-        (mock("200 OK", &format!("\r\n{}", " ".repeat(17 << 20))), "sent more than"),
+        (mock("200 OK", &format!("\r\n{}", " ".repeat(33 << 20))), "sent more than"),
         (json!({"tables": null}), "tables: expected"),
         (json!({"tables": ["a/b"]}), "tables: a name"),
         (json!({"tables": ["good", "missing"]}), "no_such_table"),

@@ -107,20 +107,3 @@ async fn only_requests_that_were_large_wait_for_a_turn() {
     let _turns = budget.try_acquire_many(MAX_IN_PROGRESS_KIB).expect("the turn has ended");
     get("/v1/tables/raw/items").await.assert_status(200);
 }
-
-#[tokio::test]
-async fn read_of_a_large_strict_item_waits_for_memory() {
-    let server = serve().await;
-    let table = r#"{"consistency":"strict","max_value_bytes":"4MiB"}"#;
-    server.put("/v1/tables/firm", &[], table).await.assert_status(201);
-    let [large, small] = ["/v1/tables/firm/items/large", "/v1/tables/firm/items/small"];
-    server.put(large, &[], vec![b'x'; 2 << 20]).await.assert_status(204);
-    server.put(small, &[], "x").await.assert_status(204);
-    let mut other_read = server.limiter.try_acquire().expect("a slot");
-    other_read.reserve_large_item(1 << 40, &mut 1_000).await.expect("the node is idle");
-
-    server.get(&format!("{large}?timeout_ms=100")).await.assert_problem(503, "overloaded");
-    server.get(small).await.assert_status(200);
-    drop(other_read);
-    server.get(large).await.assert_status(200);
-}
