@@ -36,6 +36,16 @@ pub(crate) async fn follow(worker: &Worker) -> Result<Session, WorkerError> {
     Ok(session)
 }
 
+/// Fails with `Failed` if a part of the standby was rolled back, so that it lacks changes which its
+/// lag implies. Needs no source, and stores nothing.
+pub(crate) async fn check_not_rolled_back(worker: &Worker) -> Result<(), WorkerError> {
+    let checkpoint = load_checkpoint(worker).await?;
+    if checkpoint.promotion.is_some() {
+        return Ok(());
+    }
+    session::check_watermarks(worker, &checkpoint).await
+}
+
 /// Returns whether a promotion of the worker's tables is in progress.
 pub(crate) async fn is_promoting(worker: &Worker) -> Result<bool, WorkerError> {
     Ok(read_checkpoint(&worker.detached()).await?.promotion.is_some())

@@ -157,8 +157,18 @@ async fn advance(
 }
 
 async fn start(worker: &Worker) -> Result<Running, WorkerError> {
-    check_tables(worker, &worker.tables).await?;
-    let session = if worker.tables[0].local.definition.is_strict() {
+    let is_standby = worker.tables[0].local.definition.is_strict();
+    if let Err(error) = check_tables(worker, &worker.tables).await {
+        // Operators rely on the lag most while the source is unreachable.
+        if is_standby
+            && let Err(failure @ WorkerError::Failed(_)) =
+                standby::check_not_rolled_back(worker).await
+        {
+            return Err(failure);
+        }
+        return Err(error);
+    }
+    let session = if is_standby {
         Session::Standby(Box::new(standby::follow(worker).await?))
     } else {
         Session::Active(Box::new(active::Session::start(worker).await?))

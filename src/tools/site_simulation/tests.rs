@@ -152,3 +152,15 @@ fn lag_is_correct_after_the_clock_was_ahead() {
 fn lag_is_correct_after_the_clock_was_behind() {
     assert!(perform(Procedure::ClockBehind, STANDBY, &[1, 1]).is_empty());
 }
+
+/// The standby's clock steps back while a transaction is buffered.
+#[test]
+fn lag_includes_a_change_that_was_pulled_before_a_clock_step() {
+    run_successfully(&Plan::from_seed(7_300_899, 2));
+}
+
+/// The standby's nodes return to different snapshots while the link is cut.
+#[test]
+fn staggered_rollback_of_a_standby_is_reported_without_its_source() {
+    run_successfully(&Plan::from_seed(7_300_292, 2));
+}

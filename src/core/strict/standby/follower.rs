@@ -187,8 +187,9 @@ impl Follower {
         if let Some(cut) = self.buffer.on_round(round, &previously_unresolved) {
             writer.append_records(&mut self.state, cut.records);
             // The source's timestamps would understate the lag while its clocks step.
-            let excluded = self.buffer.records.iter().map(|buffered| buffered.absent_at_us);
-            self.commit(cut.at_us, excluded.fold(sent_us, u64::min));
+            // The first record is the oldest, even if the standby's own clock has stepped back.
+            let oldest_excluded = self.buffer.records.first();
+            self.commit(cut.at_us, oldest_excluded.map_or(sent_us, |oldest| oldest.absent_at_us));
         }
         let is_full = self.is_buffer_full();
         if is_full {

@@ -157,6 +157,18 @@ async fn trim_batches(worker: Worker, id: u64, applied: u64) -> Result<(), Worke
     Ok(RedoLog(&worker.node).trim(&table(&worker, id)?.local, id, applied + 1).await?)
 }
 
+/// Fails with `Failed` unless the tables have the batches that `state` records.
+pub async fn check_watermarks(worker: &Worker, state: &Checkpoint) -> Result<(), WorkerError> {
+    for &id in state.tables.keys() {
+        let watermarks = RedoLog(&worker.node).watermarks(&table(worker, id)?.local, id).await?;
+        if watermarks.into_iter().any(|(group, last)| !state.allows_watermark(id, group, last)) {
+            worker.check_not_fenced().await?;
+            return Err(failed(worker, PARTIAL_ROLLBACK));
+        }
+    }
+    Ok(())
+}
+
 /// A follower with its pending I/O. After an error other than `Source`, it must be discarded.
 pub struct Session {
     worker: Worker,
@@ -194,17 +206,7 @@ impl Session {
 
     /// Fails with `Failed` unless the tables have the batches that the checkpoint records.
     pub async fn check_watermarks(&self) -> Result<(), WorkerError> {
-        let (worker, state) = (&self.worker, self.follower.state());
-        for &id in state.tables.keys() {
-            let watermarks =
-                RedoLog(&worker.node).watermarks(&table(worker, id)?.local, id).await?;
-            if watermarks.into_iter().any(|(group, last)| !state.allows_watermark(id, group, last))
-            {
-                worker.check_not_fenced().await?;
-                return Err(failed(worker, PARTIAL_ROLLBACK));
-            }
-        }
-        Ok(())
+        check_watermarks(&self.worker, self.follower.state()).await
     }
 
     /// Stores the new batches, and then the checkpoint.
