@@ -49,8 +49,9 @@ pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// How many requests of one batch run concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
-/// The same if large values are expected, so that few are read once the response is full.
-const LARGE_CHUNK_SIZE: usize = 16;
+/// Number of requests executed at once if the response is predicted to be large. It is lower, so that
+/// few values are read in vain once the response is full.
+const CHUNK_SIZE_FOR_LARGE_VALUES: usize = 16;
 /// Number of batched requests per concurrency permit. This many batched requests cost about as much
 /// as one standalone request.
 const REQUESTS_PER_PERMIT: usize = 3;
@@ -254,7 +255,8 @@ async fn handle(
     permit.acquire_more(permit_count as u64 - 1).await?;
     let mut responses = BatchResponseBuilder::new(held_bytes.hold(Purpose::Other));
     let mut remaining = &entries[..];
-    let chunk_size = if permit.expects_large_response() { LARGE_CHUNK_SIZE } else { CHUNK_SIZE };
+    let chunk_size =
+        if permit.expects_large_response() { CHUNK_SIZE_FOR_LARGE_VALUES } else { CHUNK_SIZE };
     while !remaining.is_empty() {
         let (chunk, large_bytes) = next_chunk(node, &mut remaining, chunk_size);
         let elapsed_ms = || stopwatch.elapsed_ns() / 1_000_000;

@@ -15,7 +15,7 @@ use crate::held_bytes::MEDIUM_BYTES;
 
 /// The total size of the large responses in progress, in KiB: a tenth of a second at 1 Gbit/s.
 pub const MAX_IN_PROGRESS_KIB: u32 = 12 << 10;
-/// The number of paths whose size is remembered, in 512 KiB. A path replaces another of the same hash.
+/// The number of slots for response sizes, which take 512 KiB. Paths that share a slot evict each other.
 const REMEMBERED_PATHS: usize = 1 << 16;
 
 /// The sizes of recent large responses, and the budget for those in progress.
@@ -59,7 +59,7 @@ impl LargeResponses {
         if value >> 32 == tag { value as u32 } else { 0 }
     }
 
-    /// Remembers the size of a response. A small one displaces no other path.
+    /// Remembers the size of a response. A small response never evicts another path.
     pub fn record(&self, parts: &Parts, bytes: u64) {
         let ((entry, tag), kib) = (self.entry(parts), weight_kib(bytes));
         if kib > 0 || entry.load(Ordering::Relaxed) >> 32 == tag {

@@ -21,8 +21,8 @@ use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{Api, ApiRequest, ApiResult, path};
 
-/// The last format whose nodes do not state it when they request a description.
-const LAST_SILENT_FORMAT: u32 = 9;
+/// The format that is assumed for a destination which sends no format header: that of release 0.7.
+const ASSUMED_DESTINATION_FORMAT: u32 = 9;
 
 impl Endpoint {
     /// Describes a table to a destination cluster, or returns one of its modules (`?module=DIGEST`).
@@ -51,7 +51,7 @@ async fn describe(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult 
     let table = node.tables().get(name.as_str()).cloned().ok_or_else(|| no_such_table(node))?;
     let stated_format = stated_format(request.parts);
     if let Some((setting, version)) = table.definition.required_format()
-        && version > stated_format.unwrap_or(LAST_SILENT_FORMAT)
+        && version > stated_format.unwrap_or(ASSUMED_DESTINATION_FORMAT)
     {
         let feature = format!("the table's {setting}");
         return Err(outdated_destination(&feature, &release_of_format(version)));

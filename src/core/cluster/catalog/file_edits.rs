@@ -37,7 +37,8 @@ pub(crate) fn fingerprint(json: Option<&String>) -> Fingerprint {
 pub struct DeclaringFile {
     /// Identifies the file across its versions.
     pub name: String,
-    /// Whether it is no node's file, and so leaves the settings of other files alone.
+    /// True unless the file is a node's config file, or has the name of one. A partial file does
+    /// not reset the settings of other files.
     pub is_partial: bool,
 }
 

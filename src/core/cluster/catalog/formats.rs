@@ -12,6 +12,9 @@ use crate::format;
 
 /// The hidden setting with the oldest format of the sites from which a table replicates.
 const LINKED_FORMAT_SETTING: &str = "linked format";
+/// Formats that features can require without leaving a trace in the catalog.
+const RELEASE_0_2_FORMAT: u32 = 4;
+const RELEASE_0_4_FORMAT: u32 = 6;
 
 /// Returns the release that introduced a format version.
 pub fn release_of_format(version: u32) -> String {
@@ -99,10 +102,10 @@ impl Catalog {
             EXPIRY_CHANGE_FORMAT_VERSION => {
                 Some("an operation or edit with `expires`, or a feature that is no longer in use")
             }
-            4 => Some(
+            RELEASE_0_2_FORMAT => Some(
                 "a config file's table, an access key, a TTL, an idempotency key or a change of n",
             ),
-            6 => Some("replication, or a feature that is no longer in use"),
+            RELEASE_0_4_FORMAT => Some("replication, or a feature that is no longer in use"),
             _ => Some("a feature that is no longer in use"),
         };
         (version, visible.map(|(feature, _)| feature).or_else(|| other().map(str::to_owned)))
