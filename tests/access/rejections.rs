@@ -74,7 +74,7 @@ fn counterexample_of_the_audit_requires_read_permission() {
     }
     let violation = |key: &str| {
         let response = send(&cluster, key, Request::get("/v1/reconcilers/orders?siblings=true"));
-        response.assert_status(200).json_body()["violations"][0].take()
+        response.assert_status(200).json_body()["violations"][0].clone()
     };
     wait_until("the audit has run", || violation(&admin)["counterexample"].is_object());
     let redacted = violation(&observer);
