@@ -7,7 +7,7 @@ use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
 
 use crate::elements::inherited_family;
-use crate::options;
+use crate::options::{self, Policy};
 use crate::orphans::{Reviver, is_revived};
 use crate::state::{State, is_predecessor};
 use crate::tree::{Container, Content, Entry, Key, Node};
@@ -46,7 +46,7 @@ pub fn is_expired_marker(node: &Node<'_>, horizon: u64) -> bool {
 /// What a value has lost against, or won over, outside of its own register.
 #[derive(Default)]
 struct Rivals {
-    /// The values of other copies of an element, or the predecessors of a document.
+    /// The values of other copies of an element, the predecessors of a document, or joined tuples.
     values: Vec<String>,
     /// Whether the element was removed.
     is_removed: bool,
@@ -100,6 +100,9 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let resolution = self.view.resolve(node)?;
         let has_orphans =
             [Container::Object, Container::Array].iter().any(|kind| self.has_orphans(node, *kind));
+        if resolution.container() == Some(Container::Array) {
+            rivals.values.extend(self.joined_tuples(node)?);
+        }
         let has_change = node.entries.iter().any(|entry| entry.is_value() && !entry.is_filler());
         rivals.is_removed |= has_change && node.is_removed();
         if !resolution.losers.is_empty()
@@ -121,6 +124,29 @@ impl<'a, 'v> Conflicts<'a, 'v> {
             }
             None => Ok(()),
         }
+    }
+
+    /// Returns the concurrent creations of an array, newest first, if they look like *tuples*: different rows of
+    /// equally many numbers, such as coordinates. The array has the elements of all, which no client may have meant.
+    fn joined_tuples(&mut self, node: &Node<'a>) -> Result<Vec<String>, Fault> {
+        let creations = self.view.creations(node);
+        if creations.len() < 2 {
+            return Ok(Vec::new());
+        }
+        let mut tuples = Vec::new();
+        for creation in creations.into_iter().rev() {
+            let mut created = node.clone();
+            created.retain(&|entry| entry.stamp.is_same_write(creation));
+            tuples.extend(self.view.json(&created)?.filter(|json| !tuples.contains(json)));
+        }
+        let length = text::items(&tuples[0]).count();
+        let is_tuple = |json: &String| {
+            let has_only_numbers = json.bytes().all(|byte| b"[],+-.0123456789e".contains(&byte));
+            has_only_numbers && text::items(json).count() == length
+        };
+        let are_tuples = tuples.len() > 1 && length > 1 && tuples.iter().all(is_tuple);
+        let is_set = *self.view.policy() == Policy::Set;
+        Ok(if are_tuples && !is_set { tuples } else { Vec::new() })
     }
 
     fn visit_elements(&mut self, node: &Node<'a>) -> Result<(), Fault> {

@@ -1,7 +1,7 @@
 //! Changes the tree of a client's version, so that it has the client's new document.
 //!
 //! Guarantees: only what differs, or what the write [names](Intent), gets a new entry. An entry that the
-//! client has not seen stays, unless a sum or a text includes it. Each removal is logged.
+//! client has not seen stays, unless it is an older one that a sum or a text includes. Each removal is logged.
 
 mod arrays;
 mod evidence;
@@ -10,6 +10,7 @@ mod pairing;
 mod sums;
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 
 use kinfold_reconciler::Dot;
 use kinfold_reconciler::document::WriteError;
@@ -27,6 +28,10 @@ use crate::texts;
 use crate::tree::{Container, Content, Entry, Key, Node, Stamp, unquote};
 use crate::version::SeenRemovals;
 use crate::view::{Candidate, Resolution, View};
+
+/// The number of unseen entries that an edit of a sum or a text leaves in place, although its own entry includes
+/// them. If its client then removes the value, they make that a conflict. Each is as large as the text.
+const MAX_UNSEEN_ENTRIES: usize = 2;
 
 /// Why an edit has failed.
 pub struct Failure(pub WriteError);
@@ -127,6 +132,16 @@ impl<'a> Editor<'a, '_> {
         let positions = Vec::from_iter(node.entries.extract_if(.., |entry| entry.is_position()));
         self.remove(node);
         node.entries.extend(positions);
+    }
+
+    /// Returns the newest [`MAX_UNSEEN_ENTRIES`] of the selected entries that the client has not seen.
+    fn newest_unseen(&self, node: &Node<'a>, select: impl Fn(&Entry<'a>) -> bool) -> Vec<Stamp> {
+        let unseen =
+            node.entries.iter().filter(|entry| select(entry) && !self.view.is_visible(entry));
+        let mut stamps = Vec::from_iter(unseen.map(|entry| entry.stamp));
+        stamps.sort_unstable_by_key(|stamp| Reverse(stamp.time));
+        stamps.truncate(MAX_UNSEEN_ENTRIES);
+        stamps
     }
 
     /// Rejects a write that would store a value of which only the digest is known.
@@ -324,7 +339,9 @@ impl<'a> Editor<'a, '_> {
         let dot = Dot { actor: actors[self.stamp.actor].id.to_vec(), counter: self.stamp.counter };
         let unseen = self.view.version.unseen(actors);
         let state = embedded::save_text(state.as_deref(), &unquote(new), &unseen, &dot)?;
-        let included = node.entries.extract_if(.., |entry| is_included(entry));
+        let kept = self.newest_unseen(node, is_included);
+        let included =
+            node.entries.extract_if(.., |entry| is_included(entry) && !kept.contains(&entry.stamp));
         let entries =
             included.map(|entry| Entry { content: Content::Text(Cow::default()), ..entry });
         self.log(Node { entries: entries.collect(), children: Vec::new() });

@@ -62,6 +62,7 @@ mod digests;
 mod edit;
 mod elements;
 mod history;
+mod instant;
 mod options;
 mod orphans;
 mod patch;

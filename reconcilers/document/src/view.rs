@@ -8,6 +8,7 @@ use kinfold_reconciler::varint::Fault;
 use kinfold_sequence::embedded;
 
 use crate::digests::{self, Digest};
+use crate::instant;
 use crate::options::{self, Options, Policy, Step};
 use crate::state::Actor;
 use crate::sum::{self, Sum};
@@ -144,14 +145,20 @@ impl<'a, 'v> View<'a, 'v> {
         let is_known = |index: &usize| !digests::has_placeholder(values[*index]);
         let indexes = (0..values.len()).filter(is_known);
         let unknown = (0..values.len()).find(|index| !is_known(index));
+        let is_time =
+            |index: usize| values[index] == "null" || instant::parse(values[index]).is_some();
+        let are_times = indexes.clone().all(is_time);
+        let magnitude = |index: usize| {
+            (instant::parse(values[index]).filter(|_| are_times), Ordered(values[index]))
+        };
         match self.policy() {
             // An unknown value could be the extreme, and a write that depends on it is rejected. Any other
             // request has the extreme unless its client has changed it, and then the choice does not matter.
             Policy::Max | Policy::Min if unknown.is_some() && self.is_json_patch => unknown,
-            Policy::Max => indexes.max_by_key(|index| Ordered(values[*index])),
+            Policy::Max => indexes.max_by_key(|index| magnitude(*index)),
             // Without this filter, null would be the minimum of any values.
             Policy::Min => {
-                indexes.min_by_key(|index| (values[*index] == "null", Ordered(values[*index])))
+                indexes.min_by_key(|index| (values[*index] == "null", magnitude(*index)))
             }
             Policy::Order(order) => {
                 let rank = |index: usize| {

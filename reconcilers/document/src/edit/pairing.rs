@@ -16,6 +16,9 @@ use crate::patch::Source;
 use crate::tree::Container;
 use crate::view::View;
 
+/// How many inserted or removed strings the search for a changed one looks past, which keeps it linear.
+const MAX_SKIPPED: usize = 16;
+
 /// A range of old elements, and the range of new ones in its place.
 type Hunk = (Range<usize>, Range<usize>);
 
@@ -32,6 +35,18 @@ pub struct Pairing<'p> {
 
 fn is_scalar(json: &str) -> bool {
     Container::of(json).is_none()
+}
+
+/// Returns the length of the common prefix and suffix of two strings, if that is at least half of the shorter.
+/// Otherwise, and for other values, returns 0.
+fn similarity(old: &str, new: &str) -> usize {
+    let (Some(old), Some(new)) = (old.strip_prefix('"'), new.strip_prefix('"')) else { return 0 };
+    let is_equal = |(old, new): &(u8, u8)| old == new;
+    let prefix = old.bytes().zip(new.bytes()).take_while(is_equal).count();
+    // The closing quotes are always equal.
+    let suffix = old.bytes().rev().zip(new.bytes().rev()).skip(1).take_while(is_equal).count();
+    let is_similar = 2 * (prefix + suffix) >= old.len().min(new.len());
+    if is_similar { prefix + suffix } else { 0 }
 }
 
 impl<'p> Pairing<'p> {
@@ -123,10 +138,10 @@ impl<'p> Pairing<'p> {
         for hunk in &hunks {
             let (old, new) = self.leftovers(hunk);
             let is_same_place = old.len() == new.len();
-            for (old, new) in old.into_iter().zip(new) {
+            for (old, new) in self.pair_in_order(&old, &new) {
                 let is_edit = match (is_scalar(self.old[old]), &mut evidence) {
-                    _ if !is_same_place || !self.keeps_key(old, new) => false,
                     (true, _) => is_scalar(self.new[new]),
+                    _ if !is_same_place || !self.keeps_key(old, new) => false,
                     (false, Some(evidence)) => evidence.is_edit_in_place(old, self.new[new]),
                     (false, None) => false,
                 };
@@ -134,6 +149,27 @@ impl<'p> Pairing<'p> {
             }
         }
         self.sources
+    }
+
+    /// Pairs each element of a hunk's shorter side with one of the other side, in order. Where there is a choice,
+    /// a string gets the most similar one, and any other value the first.
+    fn pair_in_order(&self, old: &[usize], new: &[usize]) -> Vec<(usize, usize)> {
+        let (count, surplus) = (old.len().min(new.len()), old.len().abs_diff(new.len()));
+        let pair = |index: usize, skipped: usize| match old.len() < new.len() {
+            true => (old[index], new[index + skipped]),
+            false => (old[index + skipped], new[index]),
+        };
+        let (mut pairs, mut skipped) = (Vec::with_capacity(count), 0);
+        for index in 0..count {
+            let choices = skipped..=surplus.min(skipped + MAX_SKIPPED);
+            if skipped < surplus {
+                let score = |(old, new): (usize, usize)| similarity(self.old[old], self.new[new]);
+                skipped =
+                    choices.min_by_key(|it| Reverse(score(pair(index, *it)))).unwrap_or(skipped);
+            }
+            pairs.push(pair(index, skipped));
+        }
+        pairs
     }
 
     /// Returns the elements of a hunk that may still be paired. A new element may have gained a key.

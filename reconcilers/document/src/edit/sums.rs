@@ -55,7 +55,7 @@ impl<'a> Editor<'a, '_> {
             Some(Candidate::Sum) => (Sum::default(), self.view.sum(node)),
             _ => self.start_sum(node, old)?,
         };
-        // Include the concurrent changes, because the new entry replaces theirs.
+        // Include the concurrent changes, because the new entry supersedes their parts.
         for entry in &node.entries {
             if let Content::Sum(sum) = &entry.content {
                 sum.parts.iter().for_each(|part| total.include(*part));
@@ -66,7 +66,9 @@ impl<'a> Editor<'a, '_> {
         }
         total.add(self.stamp, amount.wrapping_sub(seen));
         self.changes_sum |= amount != seen;
-        self.remove_entries(node, |entry| matches!(entry.content, Content::Sum(_)));
+        let is_sum = |entry: &Entry<'a>| matches!(entry.content, Content::Sum(_));
+        let kept = self.newest_unseen(node, is_sum);
+        self.remove_entries(node, |entry| is_sum(entry) && !kept.contains(&entry.stamp));
         self.remove_value(node);
         self.add(node, Content::Sum(Box::new(total)));
         Ok(())

@@ -4,7 +4,7 @@ use kinfold_reconciler::document::{Details, Format};
 use serde_json::json;
 
 use crate::merges::check;
-use crate::replica::{Replica, details, set_fields};
+use crate::replica::{Replica, details, parse, set_fields};
 
 #[test]
 fn edit_follows_an_element_with_a_key() {
@@ -278,4 +278,48 @@ fn equal_insertions_of_one_attempt_are_all_kept() {
     attempt(&mut replica, patch, 1, true);
     attempt(&mut replica, &appends(&["1"; 300]), 2, true);
     assert_eq!(replica.json()["log"].as_array().unwrap().len(), 303);
+}
+
+#[test]
+fn lines_appended_after_a_changed_line_follow_it() {
+    let mut replica = Replica::with(r#"["import","load"]"#);
+    let seen = replica.context.clone();
+    for id in 0..12 {
+        let lines = serde_json::json!(["import", "load\n", format!("line {id}")]).to_string();
+        let details = Details { operation_id: Some(id * 0x1234_5678), ..details(Some(&seen)) };
+        replica.write_with(Format::Whole, &lines, Some(&seen), &details).unwrap();
+    }
+    let lines = replica.json();
+    assert_eq!((lines[1].as_str(), lines.as_array().unwrap().len()), (Some("load\n"), 14));
+}
+
+#[test]
+fn changed_string_conflicts_with_its_own_counterpart() {
+    check(
+        [
+            r#"["a","lr = 0.1","z"]"#,
+            r##"["a","# tuned","lr = 0.2","z"]"##,
+            r#"["a","lr = 0.3","z"]"#,
+        ],
+        r##"["a","# tuned","lr = 0.3","z"]"##,
+        r#"[{"path":"/2","values":["lr = 0.3","lr = 0.2"]}]"#,
+    );
+    check(
+        [r##"["# old","lr = 0.1"]"##, r#"["lr = 0.2"]"#, r##"["# old","lr = 0.3"]"##],
+        r#"["lr = 0.3"]"#,
+        r#"[{"path":"/0","values":["lr = 0.3","lr = 0.2"]}]"#,
+    );
+}
+
+#[test]
+fn concurrently_created_coordinates_are_a_conflict() {
+    let mut replica = check(
+        ["{}", r#"{"at":[9.1,47.1]}"#, r#"{"at":[9.2,-47.2]}"#],
+        r#"{"at":[9.1,47.1,9.2,-47.2]}"#,
+        r#"[{"path":"/at","values":[[9.1,47.1,9.2,-47.2],[9.2,-47.2],[9.1,47.1]]}]"#,
+    );
+    replica.patch(r#"{"at":[9.1,47.1]}"#);
+    assert_eq!((replica.text(), replica.conflicts()), (r#"{"at":[9.1,47.1]}"#.into(), parse("[]")));
+    check(["{}", r#"{"at":[1,2]}"#, r#"{"at":[1,2]}"#], r#"{"at":[1,2]}"#, "[]");
+    check(["{}", r#"{"ratings":[4]}"#, r#"{"ratings":[5]}"#], r#"{"ratings":[4,5]}"#, "[]");
 }

@@ -308,3 +308,65 @@ fn rule_decides_only_the_view() {
     assert_eq!((&view.body[..], view.conflicts), (&br#"{"n":2,"title":"long"}"#[..], 1));
     testing::check_editable_by_meaning::<Document<Longest>>();
 }
+
+#[test]
+fn max_and_min_compare_timestamps_as_times() {
+    set_fields(r#"{"/last":"max","/first":"min"}"#);
+    for [earlier, later] in [
+        ["2027-01-05T12:00:00Z", "2027-01-05T12:00:00.500000Z"],
+        ["2027-01-05T12:00:00.25Z", "2027-01-05T12:00:00.3+00:00"],
+        ["2027-01-05T12:00:00+01:00", "2027-01-05T11:30:00Z"],
+        ["2028-03-01T00:30:00+01:00", "2028-02-29 23:45:00Z"],
+        ["2027-01-01T01:00:00Z", "2026-12-31T20:30:00-05:00"],
+        // Other strings are compared as text.
+        ["2027-01-05T12:00:00Z", "never"],
+        ["2027-01-05", "2027-01-06"],
+    ] {
+        let [one, other] = [earlier, later].map(|it| json!({"first": it, "last": it}).to_string());
+        let expected = json!({"first": earlier, "last": later}).to_string();
+        check(["{}", &one, &other], &expected, "[]");
+        check(["{}", &other, &one], &expected, "[]");
+    }
+}
+
+#[test]
+fn removal_after_an_own_edit_conflicts_with_an_unseen_edit_of_a_text_or_sum() {
+    set_fields(r#"{"/cell/text":"text","/cell/sum":"sum"}"#);
+    for (field, [base, unseen, own, merged]) in [
+        (
+            "text",
+            ["one two", "one two three", "zero one two", "zero one two three"].map(Value::from),
+        ),
+        ("sum", [10, 15, 7, 12].map(Value::from)),
+    ] {
+        let document = |value: &Value| json!({"cell": {field: value}}).to_string();
+        let mut replica = Replica::with(&document(&base));
+        let mut seen = replica.context.clone();
+        replica.put(&document(&unseen), &seen);
+        seen.insert(replica.put(&document(&own), &seen));
+        replica.put("{}", &seen);
+        let conflict = json!({"path": "/cell", "removed": 0, "values": [null, {field: merged}]});
+        assert_eq!((replica.json(), replica.conflicts()), (json!({}), json!([conflict])));
+    }
+}
+
+#[test]
+fn stale_saves_of_a_text_stay_small_and_each_version_stays_usable() {
+    set_fields(r#"{"/t":"text"}"#);
+    let base = "word ".repeat(2_000);
+    let document = |text: &str| json!({"t": text}).to_string();
+    let mut replica = Replica::with(&document(&base));
+    let (first, mut reads) = (replica.context.clone(), Vec::new());
+    for number in 0..20 {
+        replica.put(&document(&format!("{base}<{number}> ")), &first);
+        reads.push((replica.context.clone(), replica.json()));
+    }
+    for (number, (seen, read)) in reads.iter().enumerate() {
+        replica.put(&document(&format!("[{number}] {}", read["t"].as_str().unwrap())), seen);
+    }
+    let text = replica.text();
+    for mark in (0..20).flat_map(|number| [format!("<{number}>"), format!("[{number}]")]) {
+        assert_eq!(text.matches(&mark).count(), 1, "{mark}");
+    }
+    assert!(replica.bytes().len() < 5 * base.len(), "{}", replica.bytes().len());
+}
