@@ -114,3 +114,22 @@ fn replay_merges_many_value_files() {
     orders[7] = REFUNDS[0].to_owned();
     replay(ORDERS, &orders).assert_code_only(1).assert_stderr_contains("failed the law check");
 }
+
+#[test]
+fn validator_receives_the_options_of_its_reconciler() {
+    let cluster = Cluster::start(1, ClusterConfig::default());
+    let (client, path) = (cluster.client(0), item_url("bids", "lamp"));
+    client.upload_module("bids", "test/accounts/limited.wasm");
+    client.create_table(
+        "bids",
+        json!({"n": 1, "reconciler": "bids", "reconciler_options": {"limit": 10}}),
+    );
+    client.put(&path, r#"{"amount":11}"#).assert_status(204);
+    let set = |flags: &[&str]| {
+        cluster.nodes[0].cli(&[&["table", "set", "bids", "--validator", "bids"], flags].concat())
+    };
+    set(&[]).assert_stderr_contains("the limit is 10");
+    set(&["--yes"]).assert_exit_code(0);
+    client.put(&path, r#"{"amount":10}"#).assert_status(204);
+    client.put(&path, r#"{"amount":12}"#).assert_error(422, "value_refused");
+}

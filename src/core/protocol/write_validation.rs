@@ -180,8 +180,10 @@ impl WriteChecks {
             new: self.change.new.as_ref().map(|(value, _)| plain(value)),
             ttl_ms: self.change.expiry.map(|expiry| expiry.ttl_us.div_ceil(1_000)),
         };
-        let request =
-            ModuleRequest::validate(validator.digest, name.clone(), self.key.clone(), write);
+        let request = ModuleRequest {
+            options: definition.validator_options(),
+            ..ModuleRequest::validate(validator.digest, name.clone(), self.key.clone(), write)
+        };
         self.call(CheckCall::Module(Box::new(request)))
     }
 

@@ -60,6 +60,12 @@ function expect(actual, start) {
   if (!actual.startsWith(start)) throw new Error(`expected ${start}, but got ${actual}`);
 }
 
+expect(attempt(() => '1.9'.localeCompare('1.10', 'en', { numeric: true })), 'Error: localeCompare() accepts no');
+expect(attempt(() => new Date(0).toLocaleDateString('de')), 'Error: toLocaleDateString() accepts no');
+expect(attempt(() => `${'a'.localeCompare('b')}${'a'.toLocaleUpperCase()}`), '-1A');
+// As in Luxon, one guard does not cover the other uses. The transcript expects a warning.
+globalThis.timeZone = () => (typeof Intl === 'undefined' ? 'no guard for the rest' : '') + Intl.DateTimeFormat();
+
 const nested = (depth) => `{"extra":${'['.repeat(depth - 1)}${']'.repeat(depth - 1)}}`;
 for (const unchanged of [
   '{"count":9007199254740991,"id":9007199254740993}',

@@ -5,18 +5,28 @@
 //! be known nevertheless, as an alias, an omitted default or an entry that was cut off. To check, the
 //! value is parsed once more with nonsense in that field, which only an ignored field tolerates.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+
+use crate::bytes::hash;
 
 /// The maximum number of candidates to test in one value, because each test parses all of it.
 const MAX_CANDIDATES: usize = 32;
 
-/// A field's depth, the name of the field that contains it, and its own name. Array indexes are left
-/// out, because a set reorders its elements.
-type Field<'a> = (usize, &'a str, &'a str);
+/// The number of an object's names that identify its variant. A larger object is a map.
+const MAX_NEIGHBOURS: usize = 32;
+
+/// An occurrence of a field.
+struct Field<'a, 'p> {
+    /// A hash of the path and of a scalar value. Array indexes are left out, because a set reorders its elements.
+    identity: u64,
+    name: &'a str,
+    parent: &'a Map<String, Value>,
+    path: &'p [Step<'a>],
+}
 
 /// Returns the JSON Pointer of a field in `json` that was ignored when it was parsed as `parsed`.
 pub(super) fn find<T: Serialize + DeserializeOwned>(json: &[u8], parsed: &T) -> Option<String> {
@@ -29,19 +39,32 @@ pub(super) fn find<T: Serialize + DeserializeOwned>(json: &[u8], parsed: &T) -> 
     if input == output {
         return None;
     }
-    let mut kept_fields = BTreeSet::new();
-    visit(&output, "", &mut Vec::new(), &mut |field, _| {
-        kept_fields.insert(field);
-    });
+    candidates(&input, &output).find(|pointer| is_ignored::<T>(&input, pointer, &output))
+}
 
-    let (mut names, mut candidates) = (BTreeSet::new(), Vec::new());
-    visit(&input, "", &mut Vec::new(), &mut |field @ (depth, _, name), path| {
-        let is_candidate = !kept_fields.contains(&field) && names.insert((depth, name));
-        if is_candidate && candidates.len() < MAX_CANDIDATES {
-            candidates.push(String::from_iter(path.iter().map(Step::to_pointer)));
+/// Returns the JSON Pointers of up to [`MAX_CANDIDATES`] fields that `output` lacks: one for each name at
+/// each depth, and then one for each other set of neighbours, which may be another variant of an enum.
+fn candidates(input: &Value, output: &Value) -> impl Iterator<Item = String> {
+    let mut lost = BTreeMap::<u64, i64>::new();
+    for (value, change) in [(input, 1), (output, -1)] {
+        visit(value, 0, &mut Vec::new(), &mut |field| {
+            *lost.entry(field.identity).or_default() += change
+        });
+    }
+    let (mut seen, mut by_name, mut by_variant) = (BTreeSet::new(), Vec::new(), Vec::new());
+    visit(input, 0, &mut Vec::new(), &mut |field| {
+        if lost[&field.identity] <= 0 {
+            return;
+        }
+        let name = hash(field.path.len() as u64, field.name.as_bytes());
+        let neighbours = field.parent.keys().take(MAX_NEIGHBOURS);
+        let variant = neighbours.fold(name, |seed, other| hash(seed, other.as_bytes()));
+        let list = if seen.insert(name) { &mut by_name } else { &mut by_variant };
+        if seen.insert(variant) && list.len() < MAX_CANDIDATES {
+            list.push(String::from_iter(field.path.iter().map(Step::to_pointer)));
         }
     });
-    candidates.into_iter().find(|pointer| is_ignored::<T>(&input, pointer, &output))
+    by_name.into_iter().chain(by_variant).take(MAX_CANDIDATES)
 }
 
 /// One step on the way to a nested value.
@@ -59,23 +82,35 @@ impl Step<'_> {
     }
 }
 
-/// Calls `on_field` with each field in `value`, and its path.
+/// Calls `on_field` with each field in `value`, whose path has the hash `path_hash`.
 fn visit<'a>(
     value: &'a Value,
-    parent: &'a str,
+    path_hash: u64,
     path: &mut Vec<Step<'a>>,
-    on_field: &mut dyn FnMut(Field<'a>, &[Step<'a>]),
+    on_field: &mut dyn FnMut(Field<'a, '_>),
 ) {
-    for (name, field) in value.as_object().into_iter().flatten() {
-        path.push(Step::Field(name));
-        on_field((path.len(), parent, name), path);
-        visit(field, name, path, on_field);
-        path.pop();
-    }
-    for (index, element) in value.as_array().into_iter().flatten().enumerate() {
-        path.push(Step::Element(index));
-        visit(element, parent, path, on_field);
-        path.pop();
+    match value {
+        Value::Object(parent) => {
+            for (name, field) in parent {
+                let path_hash = hash(path_hash, name.as_bytes());
+                let identity = match field {
+                    Value::Object(_) | Value::Array(_) => path_hash,
+                    scalar => hash(!path_hash, scalar.to_string().as_bytes()),
+                };
+                path.push(Step::Field(name));
+                on_field(Field { identity, name, parent, path });
+                visit(field, path_hash, path, on_field);
+                path.pop();
+            }
+        }
+        Value::Array(elements) => {
+            for (index, element) in elements.iter().enumerate() {
+                path.push(Step::Element(index));
+                visit(element, path_hash, path, on_field);
+                path.pop();
+            }
+        }
+        _ => {}
     }
 }
 
@@ -95,8 +130,6 @@ fn is_ignored<T: Serialize + DeserializeOwned>(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use serde::Deserialize;
 
     use super::*;
@@ -105,6 +138,8 @@ mod tests {
     #[serde(tag = "type")]
     enum Prize {
         Coins { amount: u32 },
+        Badge { name: String },
+        Title { name: String, amount: u32 },
     }
 
     #[derive(Default, Serialize, Deserialize)]
@@ -133,6 +168,24 @@ mod tests {
             (r#"{"friends":{"a/b":{"stage":1,"nick":null}}}"#, "/friends/a~1b/nick"),
         ] {
             assert_eq!(unknown_field(json).as_deref(), Some(pointer), "{json}");
+        }
+    }
+
+    #[test]
+    fn field_that_only_another_variant_has_is_found() {
+        let (coins, title) = (
+            json!({"type": "Coins", "amount": 1}),
+            json!({"type": "Title", "name": "", "amount": 2}),
+        );
+        let badge = json!({"type": "Badge", "name": "", "amount": 1});
+        for (player, pointer) in [
+            (json!({"prizes": [coins, title, badge]}), "/prizes/2/amount"),
+            (
+                json!({"friends": {"a": {"prizes": [coins]}, "b": {"prizes": [badge]}}}),
+                "/friends/b/prizes/0/amount",
+            ),
+        ] {
+            assert_eq!(unknown_field(&player.to_string()).as_deref(), Some(pointer), "{player}");
         }
     }
 

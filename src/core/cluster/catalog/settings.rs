@@ -430,6 +430,11 @@ pub const SETTINGS: &[SettingInfo] = &[
 const MAX_SIBLINGS: u64 = 10_000;
 
 impl TableDefinition {
+    /// Returns the options that the validator receives: the reconciler's, if both are one module.
+    pub fn validator_options(&self) -> Option<ModuleOptions> {
+        self.reconciler_options.clone().filter(|_| self.validator == self.reconciler)
+    }
+
     /// Returns whether deletion protection is enabled, through either API.
     pub fn is_deletion_protected(&self) -> bool {
         self.schema.as_ref().map_or(self.deletion_protection, |schema| schema.is_protected)

@@ -76,5 +76,15 @@ globalThis.Date = new Proxy(Date, {
   construct: (target, args, newTarget) =>
     args.length > 0 ? Reflect.construct(target, args, newTarget) : unavailable('new Date()')(),
 });
+// QuickJS ignores locales and options, and would return another result than Node.js and browsers do.
+for (const { prototype } of [String, Number, BigInt, Date, Array]) {
+  for (const name of Object.getOwnPropertyNames(prototype).filter((name) => /locale/i.test(name))) {
+    const [method, operandCount] = [prototype[name], name === 'localeCompare' ? 1 : 0];
+    prototype[name] = function (...args) {
+      if (args.slice(operandCount).every((argument) => argument === undefined)) return method.apply(this, args);
+      throw new Error(`${name}() accepts no locale or options, because Intl is not available`);
+    };
+  }
+}
 // Otherwise, assigning to the key "__proto__" would drop the entry and replace the prototype.
 delete Object.prototype.__proto__;

@@ -44,8 +44,10 @@ export async function polyfillsFor(entry) {
   const code = await bundle({ entryPoints: [entry], define, format: 'esm', external: ['wasi:*'] });
   const used = names.filter((name) => new RegExp(`${MARKER}${name}\\b`).test(code));
 
-  // Code that tests for a global, or defines it, presumably works without it.
+  // Code that tests for a global, or defines it, presumably works without it. Date libraries such as
+  // Luxon test for a part of Intl, and need the rest.
   const isHandled = (name) =>
+    name !== 'Intl' &&
     new RegExp(`typeof ${MARKER}${name}\\b|(globalThis\\.|${MARKER})${name} [?|]*= `).test(code);
   const unavailable = used.filter((name) => !POLYFILLS[name] && !isHandled(name));
   if (unavailable.length > 0) {

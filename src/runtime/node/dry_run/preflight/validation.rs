@@ -235,7 +235,10 @@ impl SampleChecker {
         let value = Some(Bytes::from(table.definition.plain_value(value).into_owned()));
         let check = |old| {
             let write = ValidatedWrite { old, new: value.clone(), ttl_ms: None };
-            let request = ModuleRequest::validate(digest, table.name.clone(), key.clone(), write);
+            let request = ModuleRequest {
+                options: table.definition.validator_options(),
+                ..ModuleRequest::validate(digest, table.name.clone(), key.clone(), write)
+            };
             match self.execute(&request) {
                 ModuleResponse::Done { .. } => Ok(()),
                 ModuleResponse::Rejected(message) => Err(message),
