@@ -79,3 +79,19 @@ fn restore_preserves_strict_item_versions() {
     assert_eq!(repaired_item.text(), "second");
     assert!(item_version(&repaired_item) > item_version(&recreated_item));
 }
+
+#[test]
+fn restore_into_a_live_table_keeps_the_lower_bound_of_a_counter() {
+    let config = "[tables.stock]\nconsistency = \"strict\"\nreconciler = \"counter\"\n";
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(config));
+    let (node, fixture, item) =
+        (cluster.client(0), BackupFixture::new(&cluster), item_url("stock", "lamp"));
+    let operate = |operation: &'static str| node.post(&format!("{item}/operations"), operation);
+    operate(r#"{"set":2,"min":0}"#).assert_status(200);
+    fixture.run(&["backup", "all.backup"], 0);
+    node.delete(&item).assert_status(204);
+    fixture
+        .run(&["restore", "all.backup", "--table", "stock", "--key", "lamp", "--into", "stock"], 0);
+    operate(r#"{"add":-3}"#).assert_error(409, "operation_refused");
+    assert_eq!(operate(r#"{"add":-2}"#).assert_status(200).text(), "0");
+}

@@ -194,3 +194,36 @@ def test_seed_data_is_loaded_once(tmp_path):
     with standalone_node(*arguments) as endpoint:
         assert scan_sorted(client(endpoint), "First") == []
         assert scan_sorted(client(endpoint), "Second") == [item(pk="a", n=1)]
+
+
+def test_corrected_operations_are_not_applied_twice(cluster, run, tmp_path):
+    run("table", "set", "tally", "--reconciler", "pn-counter")
+    command = ["import", "tally", "in.ndjson", "--operations"]
+
+    def write(*operations):
+        records = [{"partition_key": key, "value": value} for key, value in operations]
+        (tmp_path / "in.ndjson").write_text("\n".join(map(json.dumps, records)))
+
+    write(("a", {"add": 5}), ("b", {"ad": 1}), ("c", {"add": 1}))
+    assert "was rejected" in run(*command, fails=True)
+    write(("a", {"add": 5}), ("b", {"add": 1}), ("c", {"add": 1}))
+    assert "has applied its first 3 records, except number 2;" in run(*command, fails=True)
+    assert http(f"{cluster.endpoints[0]}/v1/tables/tally/items/a")[2] == b"5"
+
+
+def test_import_resumes_after_the_table_accepts_a_rejected_item(cluster, run, tmp_path):
+    def allow(*states):
+        options = {"fields": {"/state": {"order": states}, "/visits": "sum"}}
+        settings = ["--reconciler", "json", "--reconciler-options", json.dumps(options)]
+        run("table", "set", "members", *settings, "--yes")
+
+    lines = ['{"id":"ada","state":"new","visits":1}', '{"id":"bob","state":"banned"}']
+    (tmp_path / "in.ndjson").write_text("\n".join(lines))
+    command = ["import", "members", "in.ndjson", "--partition-key", "id", "--json"]
+    allow("new", "active")
+    assert "was rejected" in run(*command, fails=True)
+    allow("new", "active", "banned")
+    assert "keep the fields that their records lack" in json.loads(run(*command))["warnings"][0]
+    items = f"{cluster.endpoints[0]}/v1/tables/members/items"
+    for key, line in zip(["ada", "bob"], lines, strict=True):
+        assert json.loads(http(f"{items}/{key}")[2]) == json.loads(line)

@@ -140,6 +140,9 @@ impl ExportSource<'_> {
         if !item_fields.contains_key("value") && !item_fields.contains_key("value_base64") {
             return Err(format!("the item {key} has unresolved siblings; resolve them first"));
         }
+        if item_fields.contains_key("conflicts") {
+            diagnostics.warn("only the winning values of a document's conflicts are exported", key);
+        }
         if self.args.partition_key.is_none() {
             let exported_fields = ["partition_key", "sort_key", "value", "content_type", "expires"];
             item_fields

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use hyper::StatusCode;
+use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
 use super::definition::Definition;
@@ -17,7 +18,7 @@ use super::read::{self, ReadOptions};
 use super::rules::Rules;
 use super::source::{ParseArgs, Source};
 use super::target::{DynamoDbTarget, NativeTarget, Target};
-use super::{Checkpoint, find_table, progress_bar, usage_error};
+use super::{Checkpoint, find_table, progress_bar, table_path, usage_error};
 use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 use crate::cli::output::{array_field, cell};
@@ -27,13 +28,17 @@ PATH is a file or a directory: a DynamoDB S3 export, `aws dynamodb scan` output,
 requests, a JSON array, NDJSON or CSV. Files may be gzipped. A missing table is created from
 describe-table output or a CreateTable request, if the directory contains one. A native table
 stores each item as JSON, keyed by the --partition-key field. Existing items are replaced; in
-an eventual table they become siblings. Rerun the command to resume an interrupted import.
+an eventual table they become siblings, or keep the other fields of a json document.
+Rerun the command to resume an interrupted import.
 
 Examples:
   kinfold import Orders ./AWSDynamoDB/01712345678901-a1b2c3d4
   kinfold import Orders results.csv --infer-types
   kinfold import profiles people.csv --partition-key email
   kinfold import events events.ndjson --partition-key customer --sort-key at";
+
+const KEEPS_FIELDS: &str = "the table has documents, which keep the fields that their records lack; \
+    to replace a document, delete it first";
 
 /// Import items from files into a table
 #[derive(Args, Debug)]
@@ -125,6 +130,13 @@ impl ImportArgs {
     }
 }
 
+/// Returns false if the table is empty, or if the caller may not scan it.
+async fn has_items(client: &Client, table: &str) -> bool {
+    let scan = Request::get(format!("{}/items", table_path(table))).query("limit", "1");
+    let page = client.send(scan).await.ok().and_then(|reply| reply.json::<Value>().ok());
+    page.is_some_and(|page| !array_field(&page, "items").is_empty())
+}
+
 pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> {
     let (output, client) = (global_args.output(), global_args.client()?);
     let mut files = InputFiles::discover(&args.path, args.description.as_deref())?;
@@ -139,6 +151,9 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
         task: task_digest(&format!("{} {args:?}", global_args.endpoint), &files.data),
     };
     let table_exists = table.is_some();
+    if args.operations && table_exists {
+        Progress::check_no_other_operations(&checkpoint)?;
+    }
     let progress = Progress::resume(&checkpoint, table_exists);
     let target = match (&table, &definition) {
         (_, Some(definition)) if progress.creates_table && !args.has_native_flags() => {
@@ -152,6 +167,12 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
     let already_imported = progress.items;
     let load = Load { source, definition, table_exists, checkpoint, progress };
     let (load, mut summary) = load.validate(progress_bar(&output, "checking", None)).await?;
+    let has_documents =
+        |table: &Value| table["reconciler"] == "json" && table["consistency"] != "strict";
+    let sets_fields = table.as_ref().is_some_and(has_documents) && !args.operations;
+    if sets_fields && already_imported == 0 && has_items(&client, &args.table).await {
+        summary.warnings.push(KEEPS_FIELDS.to_owned());
+    }
     print_warnings(&args.table, &summary.warnings);
     let bar = progress_bar(&output, "writing", Some(summary.items)).with_position(already_imported);
     load.write(&client, &mut summary, bar).await?;

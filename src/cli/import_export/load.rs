@@ -3,7 +3,7 @@
 //! Guarantees: items with the same key are written in order. Rerunning an interrupted load resumes
 //! it, repeating at most one round of writes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use indicatif::ProgressBar;
 use kinfold_client::{Client, Reply, Request};
@@ -39,7 +39,27 @@ pub struct Progress {
     run: u64,
     /// Whether this import creates the table, and is responsible for its TTL and indexes.
     pub creates_table: bool,
+    /// Whether the records are operations, which count again under other idempotency keys.
+    #[serde(default)]
+    has_operations: bool,
+    /// How often each item after `items` was rejected. Nodes remember the outcome for an idempotency key, so
+    /// each rejection needs a new one.
+    #[serde(default)]
+    rejections: Rejections,
+    /// Set if the latest run has ended with a rejection.
+    #[serde(default)]
+    last_round: Option<RejectedRound>,
 }
+
+/// A round that has written the items up to the number `end`, except the `rejected` ones.
+#[derive(Serialize, Deserialize)]
+struct RejectedRound {
+    end: u64,
+    rejected: Vec<u64>,
+}
+
+/// A count by item number. It has at most one round's items.
+type Rejections = BTreeMap<u64, u32>;
 
 impl Progress {
     /// Returns the progress of an interrupted import into an existing table, or starts a new import.
@@ -49,7 +69,41 @@ impl Progress {
             items: 0,
             run: kinfold_base::clock::SeededRng::from_system().next_u64(),
             creates_table: !table_exists,
+            has_operations: false,
+            rejections: Rejections::new(),
+            last_round: None,
         })
+    }
+
+    /// Records that a round has written all of its items but the `rejected` ones.
+    fn record_rejections(&mut self, mut rejected: Vec<u64>, round_end: u64) {
+        rejected.sort_unstable();
+        rejected.iter().for_each(|number| *self.rejections.entry(*number).or_default() += 1);
+        self.last_round = Some(RejectedRound { end: round_end, rejected });
+    }
+
+    /// Fails if an unfinished import of operations cannot be resumed, because its input or arguments have
+    /// changed. Starting again would apply some of them twice.
+    pub fn check_no_other_operations(checkpoint: &Checkpoint) -> Result<(), CliError> {
+        let other = checkpoint.read_any().filter(|(_, is_same_task)| !is_same_task);
+        let other = other.and_then(|(saved, _)| Progress::deserialize(saved).ok());
+        let Some(other) = other.filter(|other| other.has_operations) else { return Ok(()) };
+        let applied = match &other.last_round {
+            Some(RejectedRound { end, rejected }) => {
+                let rejected = Vec::from_iter(rejected.iter().map(u64::to_string));
+                format!("its first {end} records, except number {}", rejected.join(", "))
+            }
+            None => format!(
+                "its first {} records, and possibly some of the next {MAX_ITEMS_PER_ROUND}",
+                other.items
+            ),
+        };
+        Err(super::usage_error(format!(
+            "an unfinished import of operations with other input or arguments has applied {applied}; \
+             importing them again would apply them twice, so remove them from the input, delete {}, and \
+             repeat the command",
+            checkpoint.path.display()
+        )))
     }
 }
 
@@ -133,6 +187,9 @@ impl Load {
     ) -> Result<(), CliError> {
         let Load { source, definition, table_exists, checkpoint, mut progress } = self;
         let definition = definition.filter(|_| progress.creates_table);
+        progress.has_operations =
+            matches!(&source.target, Target::Native(target) if target.is_operations);
+        progress.last_round = None;
         checkpoint.write(json!(progress))?;
         if let Some(definition) = &definition {
             if !table_exists
@@ -161,13 +218,20 @@ impl Load {
         let ((sender, mut rounds), start) = (mpsc::channel(1), progress.items);
         let reader = spawn_blocking(move || read_rounds(&source, start, &sender));
         let mut written = 0;
-        while let Some(round) = rounds.recv().await {
-            progress.items += round.len() as u64;
+        while let Some(mut round) = rounds.recv().await {
+            let round_end = progress.items + round.len() as u64;
+            for item in &mut round {
+                item.rejections = progress.rejections.get(&item.number).copied().unwrap_or(0);
+            }
             let outcome = writer.write_round(round, warnings).await?;
             written += outcome.written;
             if let Some(rejection) = outcome.rejection {
+                progress.record_rejections(outcome.rejected, round_end);
+                checkpoint.write(json!(progress))?;
                 return Err(rejection.with_written_count(written));
             }
+            progress.items = round_end;
+            progress.rejections.clear();
             checkpoint.write(json!(progress))?;
             bar.set_position(progress.items);
         }
@@ -186,6 +250,8 @@ struct NumberedItem {
     /// The file and line.
     position: String,
     item: PreparedItem,
+    /// How often earlier runs have had it rejected.
+    rejections: u32,
 }
 
 /// The result of writes that the table has either stored or rejected.
@@ -194,6 +260,8 @@ struct Outcome {
     written: u64,
     /// The first rejected item in the source.
     rejection: Option<Rejection>,
+    /// The numbers of all rejected items.
+    rejected: Vec<u64>,
     warnings: Vec<WriteWarning>,
 }
 
@@ -209,6 +277,7 @@ impl Outcome {
     fn add(&mut self, other: Outcome) {
         self.written += other.written;
         self.warnings.extend(other.warnings);
+        self.rejected.extend(other.rejected);
         let rejections = self.rejection.take().into_iter().chain(other.rejection);
         self.rejection = rejections.min_by_key(|rejection| rejection.number);
     }
@@ -221,6 +290,7 @@ impl Outcome {
                 let item = format!("{}: the item {}", numbered.position, numbered.item.name());
                 Ok(Outcome {
                     rejection: Some(Rejection { number: numbered.number, item, error }),
+                    rejected: vec![numbered.number],
                     ..Outcome::default()
                 })
             }
@@ -265,7 +335,7 @@ fn read_rounds(
             (keys, bytes) = (BTreeSet::new(), item.json.len());
         }
         keys.insert(item.key.clone());
-        round.push(NumberedItem { number, position: diagnostics.position(), item });
+        round.push(NumberedItem { number, position: diagnostics.position(), item, rejections: 0 });
         Ok(())
     })?;
     send(round).map_err(super::usage_error)
@@ -357,9 +427,12 @@ impl Writer {
         if live_items.is_empty() {
             return Ok(Outcome::default());
         }
-        let requests = Vec::from_iter(live_items.iter().map(|NumberedItem { number, item, .. }| {
-            let json = &item.json;
-            format!(r#"{{"{verb}":{{"table":{table},{json},"idempotency_key":"{run:x}-{number}"}}}}"#)
+        let requests = Vec::from_iter(live_items.iter().map(|numbered| {
+            let NumberedItem { number, item: PreparedItem { json, .. }, rejections, .. } = numbered;
+            let run = run.wrapping_add(u64::from(*rejections));
+            format!(
+                r#"{{"{verb}":{{"table":{table},{json},"idempotency_key":"{run:x}-{number}"}}}}"#
+            )
         }));
         let request =
             Request::post("/v1/batch", format!("{{\"requests\":[{}]}}", requests.join(",")));
@@ -372,7 +445,11 @@ impl Writer {
         let warnings = batch_warnings(&reply, &live_items);
         if reply.problem().code != "batch_incomplete" {
             expect_success(reply)?;
-            return Ok(Outcome { written: live_items.len() as u64, rejection: None, warnings });
+            return Ok(Outcome {
+                written: live_items.len() as u64,
+                warnings,
+                ..Outcome::default()
+            });
         }
         let response: Value = reply.json()?;
         let responses = array_field(&response, "answers");

@@ -144,9 +144,14 @@ struct Checkpoint {
 
 impl Checkpoint {
     fn read(&self) -> Option<Value> {
+        self.read_any().and_then(|(state, is_same_task)| is_same_task.then_some(state))
+    }
+
+    /// Returns the saved state, and whether it belongs to this task.
+    fn read_any(&self) -> Option<(Value, bool)> {
         let mut checkpoint: Value =
             serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
-        (checkpoint["task"] == self.task).then(|| checkpoint["reached"].take())
+        Some((checkpoint["reached"].take(), checkpoint["task"] == self.task))
     }
 
     fn write(&self, state: Value) -> Result<(), CliError> {

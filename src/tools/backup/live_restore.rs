@@ -340,8 +340,12 @@ fn restore_with_operations(
         _ => &[],
     };
     let force_write = current_item.found == ItemContent::Absent || !expiry.matches(&current_item);
+    let (key, siblings) = (item.key(), item.sibling_set().unwrap_or_default());
+    let state = siblings.siblings().find_map(|(_, version)| version.value.as_deref());
     let operations =
-        operations::for_restore(resolver, &item.key(), backup_value, current_value, force_write);
+        state.and_then(|state| operations::for_bounded_counter(resolver, &key, state)).or_else(
+            || operations::for_restore(resolver, &key, backup_value, current_value, force_write),
+        );
     let RestoreOperations { operations, keeps_later_changes } = operations.ok_or_else(|| {
         BackupError::Unsupported(format!(
             "the data type of {} accepts none of the operations that would restore {}: specify a \

@@ -54,6 +54,20 @@ pub fn for_restore(
     })
 }
 
+/// Returns the operation that recreates the `state` of a strict counter with a lower bound, which its view does
+/// not show. Returns `None` for any other state.
+pub fn for_bounded_counter(
+    resolver: &ValueResolver,
+    key: &ItemKey,
+    state: &[u8],
+) -> Option<RestoreOperations> {
+    let counter: Value = serde_json::from_slice(state).ok()?;
+    let set = json!({"set": counter["value"].as_i64()?, "min": counter["min"].as_i64()?});
+    let operations = vec![Bytes::from(set.to_string())];
+    let (restored, _) = resolver.apply_operations(key, operations.clone())?;
+    (restored == state).then_some(RestoreOperations { operations, keeps_later_changes: false })
+}
+
 /// Returns whether `current` has a key or an element that `target` lacks. No strategy removes it.
 fn has_additions(target: &Value, current: &Value) -> bool {
     match (target, current) {
