@@ -595,3 +595,56 @@ fn command_line_shows_the_number_of_conflicts() {
         assert_eq!(get(&[]).stderr.contains("1 conflict,"), count == 1);
     }
 }
+
+#[test]
+fn save_with_the_context_of_a_lost_delete_repeats_nothing() {
+    let (cluster, path) = (shared_cluster(), item_url("players", "undone"));
+    let send = |node: usize, request| cluster.client(node).send(request);
+    let copy = json!({"coins": 10, "cards": ["ace"]});
+    send(0, put(&path, copy.clone())).assert_status(204);
+    let start = read(&cluster, &path);
+    send(1, patch(&path, MERGE_PATCH, json!({"name": "A"}))).assert_status(200);
+    let deleted = send(2, after(&start, Request::delete(&path))).assert_status(204);
+    assert!(deleted.header("kinfold-warning").is_some_and(|it| it.starts_with("not_deleted")));
+    send(2, after(&deleted, put(&path, copy))).assert_status(204);
+    assert_eq!(body(&read(&cluster, &path)), json!({"coins": 10, "cards": ["ace"], "name": "A"}));
+}
+
+#[test]
+fn past_expiry_does_not_deny_an_earlier_attempt() {
+    let client = shared_cluster();
+    let client = client.client(0);
+    const PAST: &str = "2020-01-01T00:00:00Z";
+    for table in ["players", "users"] {
+        let single = put(&format!("{}?expires={PAST}", item_url(table, "late")), json!({}));
+        let entry = json!({
+            "table": table, "partition_key": "late", "value": {}, "expires": PAST, "idempotency_key": "k",
+        });
+        let batch = Request::post("/v1/batch", json!({"requests": [{"put": entry}]}).to_string());
+        for request in [with_header(single, "idempotency-key", "k"), batch] {
+            let first = with_header(request.clone(), "kinfold-attempt", "1");
+            assert_eq!(body(&client.send(first).assert_status(400))["stored"], "no", "{table}");
+            assert_eq!(
+                body(&client.send(request).assert_status(400))["stored"],
+                "maybe",
+                "{table}"
+            );
+        }
+    }
+}
+
+#[test]
+fn export_names_a_document_whose_conflicts_it_omits() {
+    let (cluster, dir) = (shared_cluster(), tempfile::tempdir().unwrap());
+    let (client, path) = (cluster.client(0), item_url("drafts", "disputed"));
+    client.create_table("drafts", json!({"reconciler": "json"}));
+    client.send(put(&path, json!({"n": 0}))).assert_status(204);
+    let start = read(&cluster, &path);
+    for n in [1, 2] {
+        client.send(after(&start, put(&path, json!({"n": n})))).assert_status(204);
+    }
+    let file = dir.path().join("drafts.ndjson").display().to_string();
+    let export = cluster.nodes[0].cli(&["export", "drafts", &file, "--json"]).json();
+    let warning = export["warnings"][0].as_str().unwrap_or_default();
+    assert!(warning.contains("conflicts") && warning.contains("disputed"), "{export}");
+}

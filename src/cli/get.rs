@@ -107,6 +107,7 @@ pub async fn run(global_args: &GlobalArgs, args: GetArgs) -> Result<(), CliError
     if let Some(path) = &args.context_file {
         item::write_context(path, &reply)?;
     }
+    item::print_warnings(&reply);
     match reply.status {
         StatusCode::NOT_MODIFIED => Err(CliError::NotModified { item: name.display() }),
         StatusCode::OK if args.siblings => print_siblings(&output, &reply),

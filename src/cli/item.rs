@@ -235,9 +235,7 @@ impl WriteArgs {
         } else {
             client.send(self.idempotency.apply(request)?).await?
         };
-        for warning in reply.headers.get_all(WARNING) {
-            warn(&String::from_utf8_lossy(warning.as_bytes()));
-        }
+        print_warnings(&reply);
         if self.return_current
             && reply.status == StatusCode::PRECONDITION_FAILED
             && let Ok(FailedCondition { item }) = reply.json()
@@ -394,6 +392,13 @@ pub fn with_expiry(request: Request, expires: Option<&str>) -> Request {
     match expires {
         Some(expires) => request.query("expires", expires),
         None => request,
+    }
+}
+
+/// Prints the node's warnings about a request.
+pub fn print_warnings(reply: &Reply) {
+    for warning in reply.headers.get_all(WARNING) {
+        warn(&String::from_utf8_lossy(warning.as_bytes()));
     }
 }
 

@@ -113,7 +113,7 @@ fn retried_save_succeeds_and_only_the_next_use_of_its_context_is_rejected() {
 }
 
 #[test]
-fn each_write_without_its_read_quorum_has_a_warning() {
+fn each_request_without_its_read_quorum_has_a_warning() {
     simulate(1, async |cluster| {
         let site = start_cluster(cluster.clone(), 5).await;
         let operate = |body| site.idempotent("POST", format!("{CART}/operations")).json(body);
@@ -148,6 +148,15 @@ fn each_write_without_its_read_quorum_has_a_warning() {
             send(&site, nodes[4], &Request::get(CART)).await.json(),
             json!({"b": 1, "c": 1})
         );
+        assert_warns(send(&site, nodes[3], &Request::get(CART)).await, 200);
+        assert_warns(
+            send(&site, nodes[3], &Request::get(format!("{CART}?siblings=true"))).await,
+            200,
+        );
+        let get = json!({"get": {"table": "carts", "partition_key": "ada"}});
+        let batch = Request::new("POST", "/v1/batch").json(json!({"requests": [get]}));
+        let batch = send(&site, nodes[2], &batch).await.json();
+        assert!(text(&batch["answers"][0]["warning"]).starts_with("not_current: "), "{batch}");
         let strict = Request::get(format!("{CART}?quorum=strict"));
         assert_eq!(send(&site, nodes[4], &strict).await.status, 503);
         assert_warns(send(&site, nodes[4], &site.idempotent("DELETE", CART)).await, 204);

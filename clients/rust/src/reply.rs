@@ -112,6 +112,12 @@ impl Problem {
             "outcome_forgotten" => true,
             _ => may_be_stored || self.may_be_stored(),
         };
+        if may_be_stored && self.stored == "no" {
+            self.detail.insert_str(
+                0,
+                "another attempt of this write may have been stored; this one failed: ",
+            );
+        }
         let stored = if may_be_stored { "maybe" } else { "no" };
         stored.clone_into(&mut self.stored);
         self

@@ -44,7 +44,7 @@ export class Item<T> {
   readonly version: number | undefined;
   /** The value's content type. Empty unless the item has exactly one sibling. */
   readonly contentType: string;
-  /** The warning about the write that returned this item; see `Written.warning`. */
+  /** The warning about the request that returned this item; see `Written.warning`. */
   readonly warning: string | undefined;
   /** The number of a JSON document's conflicts, which `Table.conflicts` lists. */
   readonly conflicts: number;

@@ -76,7 +76,11 @@ export function errorFromReply(
   const message =
     body.detail === undefined ? fallbackDetail(reply) : errorDetail(body, requestIndexes);
   const [ErrorType, mayBeStored] = ERRORS_BY_CODE.get(code) ?? [Rejected, reply.mayBeStored];
-  return new ErrorType(reply.status, code, message, mayBeStored, table, reply.idempotencyKey);
+  const detail =
+    mayBeStored && body.stored === "no"
+      ? `another attempt of this write may have been stored; this one failed: ${message}`
+      : message;
+  return new ErrorType(reply.status, code, detail, mayBeStored, table, reply.idempotencyKey);
 }
 
 /** Returns a server's error message, with the caller's key syntax and request index. */

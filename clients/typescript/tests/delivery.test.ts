@@ -158,7 +158,11 @@ test("a rejection reports that an earlier attempt may be stored", async () => {
   const { table, sent } = mockClient(() =>
     sent.length === 1 ? connectionReset() : problem(503, "quorum_unmet", { stored: "no" }),
   );
-  await assert.rejects(table.put("k", 1), { status: 503, mayBeStored: true });
+  await assert.rejects(table.put("k", 1), {
+    status: 503,
+    mayBeStored: true,
+    message: /another attempt/,
+  });
   const late = mockClient(() =>
     late.sent.length === 1
       ? problem(504, "quorum_unmet", { stored: "maybe" })

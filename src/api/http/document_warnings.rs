@@ -1,5 +1,5 @@
 //! Describes the warnings of a write's coordinator: a write to a document has not done all that it says
-//! or is not safe to resend, or any write has proceeded without its read quorum.
+//! or is not safe to resend, or any request has proceeded without its read quorum.
 //!
 //! Clients recognize the warnings by the prefixes `not_changed`, `not_idempotent` and `not_current`.
 
@@ -18,8 +18,8 @@ use crate::index_warnings::{self, Warning};
 const MAX_FIELD_CHARS: usize = 100;
 const SUM_WITHOUT_KEY: &str = "not_idempotent: this PUT has changed a sum, and would change it again \
     if it were resent, as many HTTP libraries do; send an Idempotency-Key";
-const PARTIAL_READ: &str = "not_current: too few of the item's primaries responded, so this write \
-    has seen only what the reachable nodes had; a removal covers only that, so read the item again \
+const PARTIAL_READ: &str = "not_current: too few of the item's primaries responded, so this request \
+    has seen only what the reachable nodes had, and a removal covers only that; read the item again \
     once the others are back";
 
 /// Returns the text of a warning.

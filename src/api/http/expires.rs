@@ -76,7 +76,21 @@ pub fn from_request<'a>(
             "Kinfold-Expires is a response header; set a write's TTL with ?expires=30d",
         ));
     }
-    query.get(EXPIRES_PARAM).map(|text| parse_if_supported(node, text)).transpose()
+    let Some(text) = query.get(EXPIRES_PARAM) else { return Ok(None) };
+    parse_if_supported(node, text).map(Some).map_err(|problem| {
+        let is_first = headers.get(headers::ATTEMPT).is_some_and(|attempt| attempt == "1");
+        let may_be_retry = headers.contains_key(headers::IDEMPOTENCY_KEY) && !is_first;
+        if may_be_retry && has_passed(node, text) {
+            problem.with_unknown_outcome()
+        } else {
+            problem
+        }
+    })
+}
+
+/// Returns whether an expiry is a time in the past. An earlier attempt of its write may have been valid.
+pub fn has_passed(node: &Node, text: &str) -> bool {
+    parse_timestamp(text.trim()).is_some_and(|time_us| time_us <= node.cluster.cluster_time_us())
 }
 
 /// Parses an item's expiry, which may be [`KEEP_EXPIRY_US`]. Any other fails unless every node in the

@@ -65,7 +65,7 @@ pub(crate) fn attach(
     mut response: Response<Body>,
     warnings: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Response<Body> {
-    if response.status().is_success() {
+    if response.status().is_success() || response.status().is_redirection() {
         for warning in warnings {
             let value =
                 HeaderValue::from_str(warning.as_ref()).expect("a warning is printable ASCII");

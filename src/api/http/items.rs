@@ -253,7 +253,8 @@ impl ItemTarget<'_> {
         quorum: &mut QuorumOptions,
     ) -> Result<u64, Problem> {
         self.reserve_memory(node, permit, quorum).await?;
-        match self.submit(node, *quorum, ItemOperation::Get { raw: false }).await {
+        match self.submit(node, *quorum, ItemOperation::Get { raw: false }).await.split_warnings().0
+        {
             NodeResponse::Value(merged) => Ok(merged.value.len() as u64),
             NodeResponse::Rejected(rejection) => Err(rejection.into()),
             _ => Ok(0),
@@ -308,7 +309,7 @@ async fn get(
     let item_op = if is_explain { ItemOperation::Explain } else { ItemOperation::Get { raw } };
     target.reserve_memory(node, permit, &mut quorum).await?;
     permit.wait_for_turn(&mut quorum.timeout_ms).await?;
-    let mut result = target.submit(node, quorum, item_op).await;
+    let (mut result, warnings) = target.submit(node, quorum, item_op).await.split_warnings();
     if wants_conflicts {
         result =
             Box::pin(documents::read_conflicts(node, &target.table, &target.key, result)).await;
@@ -327,7 +328,9 @@ async fn get(
         }
         _ => {}
     }
-    to_http_response(target, header_flags, &parts.headers, result, AccessKind::Read)
+    let response =
+        to_http_response(target, header_flags, &parts.headers, result, AccessKind::Read)?;
+    Ok(index_warnings::attach(response, warnings.iter().map(document_warnings::describe)))
 }
 
 async fn put(

@@ -168,6 +168,11 @@ impl QuorumRead {
         self.replicas.iter().filter(has_responded).map(|replica| (replica.node, replica.is_primary))
     }
 
+    /// Returns whether the result includes fewer than `r` primaries.
+    pub fn lacks_primaries(&self) -> bool {
+        self.responders().filter(|(_, is_primary)| *is_primary).count() < self.r
+    }
+
     /// Returns the primaries whose state the result lacks, and the fallbacks that have yet to respond.
     pub fn missing_nodes(&self) -> impl Iterator<Item = NodeId> {
         let is_missing = |replica: &&Replica| {

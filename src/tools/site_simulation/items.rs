@@ -113,7 +113,7 @@ pub async fn read_eventual(node: &Node, items: &[ItemId]) -> Result<Vec<SiblingS
     let requests =
         items.iter().map(|item| eventual_request(node, *item, ItemOperation::Get { raw: true }));
     let responses = node.requests.execute_items(requests.collect::<Result<_>>()?).await;
-    let sets = responses.into_iter().map(|response| match response {
+    let sets = responses.into_iter().map(|response| match response.split_warnings().0 {
         Response::Absent { .. } => Ok(SiblingSet::new()),
         Response::Siblings { set, .. } => Ok(set),
         response => bail!("a read failed: {response:?}"),
@@ -206,7 +206,7 @@ pub async fn write_strict(node: &Node, items: &[ItemId], value: Option<u64>) -> 
 pub async fn write_eventual(node: &Node, item: ItemId, value: Option<u64>) -> Result<()> {
     let read = eventual_request(node, item, ItemOperation::Get { raw: true })?;
     let read = ItemRequest { r: read.w, ..read };
-    let client_context = match node.requests.execute_item(read.clone()).await {
+    let client_context = match node.requests.execute_item(read.clone()).await.split_warnings().0 {
         Response::Siblings { set, .. } => set.context().clone(),
         Response::Absent { context } => context.unwrap_or_default(),
         response => bail!("{response:?}"),

@@ -166,6 +166,8 @@ def error_from_reply(reply: Reply, request_indexes: Sequence[int] = ()) -> Rejec
     is_unknown = reply.may_be_stored and reply.status >= 429
     default = UnknownRefused if is_unknown else Rejected, reply.may_be_stored
     error_type, may_be_stored = ERRORS_BY_CODE.get(code, default)
+    if may_be_stored and body.get("stored") == "no":
+        detail = f"another attempt of this write may have been stored; this one failed: {detail}"
     error = error_type(reply.status, code, detail, reply.table, may_be_stored)
     if isinstance(error, OutcomeUnknown):
         error.idempotency_key = reply.idempotency_key

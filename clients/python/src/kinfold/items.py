@@ -25,7 +25,7 @@ class Item:
     context: str = field(default="", repr=False)
     """The causal context. A write that passes it replaces exactly the siblings read here."""
     expires: datetime | None = None
-    """The expiry time, if the item has one."""
+    """The expiry time, if the item has one. In a strict table, only a read reports it."""
     etag: str = field(default="", repr=False)
     """The ETag, which identifies the item's state."""
     version: int | None = field(default=None, repr=False)
@@ -34,7 +34,7 @@ class Item:
     reason: str = field(default="", repr=False)
     """The reason why the reconciler failed to merge the siblings, if any."""
     warning: str = field(default="", repr=False)
-    """The warning about the write that returned this item; see `Written.warning`."""
+    """The warning about the request that returned this item; see `Written.warning`."""
     conflicts: int = 0
     """The number of a JSON document's conflicts, which `Table.conflicts` lists."""
 

@@ -154,6 +154,9 @@ async fn error_kind_reflects_outcome_of_all_attempts() {
         let (actual_kind, problem) = failed_put(responses).await;
         assert_eq!((actual_kind, problem.may_be_stored()), (kind, may_be_stored), "{problem}");
     }
+    let unavailable = || mock_response(503, &[], r#"{"code":"quorum_unmet","stored":"no"}"#);
+    let (_, problem) = failed_put(vec![outcome_unknown, unavailable]).await;
+    assert!(problem.to_string().contains("another attempt"), "{problem}");
 }
 
 #[tokio::test]

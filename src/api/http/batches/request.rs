@@ -303,10 +303,16 @@ fn validate_entry(
     let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
     let partition = node.cluster.partition(&table.name, &partition_key);
     let node_request = if table.definition.is_strict() {
-        fields.to_strict_request(node, retry_info, kind, &table, (partition, &key))?
+        fields.to_strict_request(node, retry_info, kind, &table, (partition, &key))
     } else {
-        fields.to_eventual_request(node, kind, &table, (partition, &key))?
+        fields.to_eventual_request(node, kind, &table, (partition, &key))
     };
+    let node_request = node_request.map_err(|problem| {
+        let has_passed =
+            fields.expires.as_deref().is_some_and(|text| expires::has_passed(node, text));
+        let may_be_retry = fields.idempotency_key.is_some() && !retry_info.is_first();
+        if may_be_retry && has_passed { problem.with_unknown_outcome() } else { problem }
+    })?;
     Ok(ValidatedEntry {
         kind,
         may_read_value: kind.is_read_only() || caller.is_allowed(Action::Read, scope),

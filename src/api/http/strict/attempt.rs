@@ -51,6 +51,11 @@ impl RetryInfo {
         Ok(RetryInfo { attempt_number, first_sent_us })
     }
 
+    /// Returns whether the client has said that this is its first attempt.
+    pub fn is_first(self) -> bool {
+        self.attempt_number == Some(1)
+    }
+
     /// Builds the request id and fingerprint that deduplicate a write, or returns `None` if the
     /// idempotency `key` is absent. `fingerprint_parts` must be identical on every retry.
     pub fn attempt(
@@ -79,7 +84,7 @@ impl RetryInfo {
             // Use 0 if the client sent no `Kinfold-Sent` header, which tells the Raft group that
             // the send time is unknown.
             sent_us: self.first_sent_us.unwrap_or_default(),
-            is_first: self.attempt_number == Some(1),
+            is_first: self.is_first(),
         }))
     }
 }

@@ -89,7 +89,7 @@ pub enum WriteWarning {
     FieldKept(String),
     /// A PUT without an idempotency key has changed a sum, so a resent one would change it again.
     SumWithoutKey,
-    /// The write has proceeded without its read quorum. This can happen in any table.
+    /// The write has proceeded without its read quorum. This can happen in any table, and to a get too.
     PartialRead,
 }
 

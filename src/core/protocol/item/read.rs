@@ -10,6 +10,7 @@ use super::envelope::{Envelope, Origin, READ_HEDGE_MS, Target, Timeout, quorum_u
 use super::partial_read::ReadPolicy;
 use super::rendering::{RenderStep, merged_response, render_item};
 use super::replica_read::{Lookup, ReadInput, ReadStep, ReplicaRead};
+use crate::editing::documents::WriteWarning;
 use crate::effect::ModuleResponse;
 use crate::io::{Io, Job};
 use crate::message::{ItemOperation, ItemRequest, Rejection, Response};
@@ -32,6 +33,10 @@ pub(super) struct Read {
     replicas: ReplicaRead,
     /// The siblings that the module is merging.
     merging: Option<SiblingSet>,
+    /// Whether the response goes to a client of this node.
+    is_for_client: bool,
+    /// Whether fallbacks have stood in for primaries, so that the item may lack most of its contents.
+    is_partial: bool,
 }
 
 impl Read {
@@ -59,7 +64,15 @@ impl Read {
         };
         let (replicas, step) = ReplicaRead::start(io, &mut envelope, lookup, trace);
         let origin = Some(origin);
-        let mut read = Box::new(Read { envelope, origin, form, replicas, merging: None });
+        let mut read = Box::new(Read {
+            envelope,
+            origin,
+            form,
+            replicas,
+            merging: None,
+            is_for_client: !is_internal && origin.is_some_and(Origin::is_client),
+            is_partial: false,
+        });
         read.on_read_step(io, step);
         read
     }
@@ -119,6 +132,7 @@ impl Read {
 
     fn on_quorum(&mut self, io: &mut Io<'_>, set: SiblingSet, hash: StateHash) {
         io.counters.quorum_met += 1;
+        self.is_partial = self.is_for_client && self.replicas.lacks_primaries();
         let table = &self.envelope.target.table;
         let response = match self.form {
             Form::Siblings if set.is_empty() || table.has_expired(&set, io.cluster_time_us()) => {
@@ -155,8 +169,12 @@ impl Read {
 
     fn respond_once(&mut self, io: &mut Io<'_>, response: Response) {
         let Some(origin) = self.origin.take() else { return };
+        let has_item = matches!(response, Response::Value(_) | Response::Siblings { .. });
         let response = match self.replicas.trace.take() {
             Some(trace) => trace.explain(io, &self.envelope.target, response),
+            None if self.is_partial && has_item => {
+                response.with_warnings(vec![WriteWarning::PartialRead])
+            }
             None => response,
         };
         origin.respond(io, response);

@@ -188,6 +188,11 @@ impl ReplicaRead {
         self.timer.is_running()
     }
 
+    /// Returns whether fewer primaries than its quorum have contributed to the result.
+    pub fn lacks_primaries(&self) -> bool {
+        self.quorum.as_ref().is_some_and(QuorumRead::lacks_primaries)
+    }
+
     /// Returns whether no replica has yet to respond.
     pub fn is_finished(&self) -> bool {
         self.quorum.as_ref().is_none_or(QuorumRead::is_finished)

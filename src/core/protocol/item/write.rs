@@ -23,6 +23,7 @@ mod reads;
 
 use std::mem;
 
+use kinfold_causality::context::Context;
 use kinfold_causality::siblings::SiblingSet;
 
 use self::forward::{FORWARD_HEDGE_MS, ForwardBackoff, Routing};
@@ -128,6 +129,8 @@ pub(super) struct Write {
     conflict_count: u32,
     /// Whether the write has proceeded without its read quorum.
     pub has_partial_read: bool,
+    /// The client's context, if a delete has dropped it because the item has edits that it lacks.
+    unused_context: Option<Context>,
     /// What this write adds to the in-flight bytes. Its group takes them over with the commit.
     payload_bytes: usize,
 }
@@ -144,6 +147,7 @@ impl Write {
             routing: Routing::default(),
             conflict_count: 0,
             has_partial_read: false,
+            unused_context: None,
         })
     }
 
@@ -499,6 +503,7 @@ impl Write {
                 }
                 response => self.mark_if_indeterminate(response),
             };
+            let response = self.add_unused_context(response);
             origin.respond(io, self.warn_if_partial(io, response));
         }
     }

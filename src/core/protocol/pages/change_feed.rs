@@ -8,7 +8,7 @@
 //! poll.
 //!
 //! Guarantees: a cursor covers exactly the changes that were delivered. A consumer receives every
-//! write since it subscribed, or an error if no primary retains them.
+//! write since it subscribed, or an error if no primary retains them or too few can be reached.
 
 mod fetcher;
 
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use fetcher::ChangeFetcher;
 use kinfold_causality::id::{NodeId, Partition, TableId};
-use kinfold_cluster::catalog::Table;
+use kinfold_cluster::catalog::{Table, TableDefinition};
 
 use super::renderer::PageRenderer;
 use crate::changes::{
@@ -323,6 +323,9 @@ impl ChangeFeedCoordinator {
         let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
             return;
         };
+        if let Err(rejection) = consumer.check_caught_up(io) {
+            return self.finish_request(io, consumer_id, Err(rejection));
+        }
         let mut renderer = PageRenderer::default();
         for ChangedRow { key, state, set } in std::mem::take(&mut consumer.rows) {
             renderer.add_item(io, &consumer.table, (key, state, set), consumer.params.raw);
@@ -520,6 +523,28 @@ impl FeedConsumer {
             }
             source.log_start = ChangeLogStart::After(batch.position);
         }
+    }
+
+    /// Rejects an empty page unless each partition has a read quorum. The page would tell a client that it has
+    /// all changes, while the other side of a network partition accepts writes. A replication has its lag instead.
+    fn check_caught_up(&self, io: &Io<'_>) -> Result<(), Rejection> {
+        let ChangeFeedRequest { start, raw, limit, .. } = &self.params;
+        let only_subscribes = matches!(start, ChangeFeedStart::Now) || *limit == 0;
+        let claims_no_changes = self.rows.is_empty() && !only_subscribes && !raw;
+        let Some(ring) = io.cluster.read_ring().filter(|_| claims_no_changes) else {
+            return Ok(());
+        };
+        let is_up = |node: &&NodeId| io.cluster.is_up(**node);
+        let TableDefinition { n, r, .. } = self.table.definition;
+        for partition in (0..ring.layout().partitions()).map(Partition) {
+            let nodes = ring.preference_list(partition);
+            let (n, r) = io.cluster.read_quorum(&self.table, nodes, r.resolve(n).unwrap_or(n));
+            let (needed, live) = (r.min(n), nodes[..n].iter().filter(is_up).count());
+            if live < needed {
+                return Err(Rejection::quorum_unmet(needed as u32, live as u32, false));
+            }
+        }
+        Ok(())
     }
 
     /// Records that a primary rejected the fetch.

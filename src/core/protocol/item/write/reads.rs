@@ -1,6 +1,8 @@
 //! The quorum reads of a write: before a delete of an editable item, and after a put or a
 //! repeated operation whose response has the item.
 
+use std::mem;
+
 use kinfold_causality::incarnation::INCARNATION_ACTOR;
 use kinfold_causality::siblings::SiblingSet;
 
@@ -100,11 +102,22 @@ impl Write {
             let read = if context.is_empty() { set.context() } else { &*context };
             let mut incarnation = read.clone();
             incarnation.retain(|actor| actor == INCARNATION_ACTOR);
-            *context = incarnation;
+            self.unused_context = Some(mem::replace(context, incarnation));
         }
         self.has_partial_read = self.read.as_ref().is_some_and(|read| read.partial.is_some());
         self.envelope.rearm_hedge(io);
         self.start(io, shared)
+    }
+
+    /// Completes the context in the response to a delete that has lost to an edit. Without what the client had
+    /// read, its next save would count as a second creation, and repeat the sums and texts of its copy.
+    pub(super) fn add_unused_context(&self, response: Response) -> Response {
+        let Some(unused) = &self.unused_context else { return response };
+        let (mut response, warnings) = response.split_warnings();
+        if let Response::Written { context } = &mut response {
+            context.join(unused);
+        }
+        response.with_warnings(warnings)
     }
 
     fn on_response_read_step(&mut self, io: &mut Io<'_>, (result, repairs): ReadStep) {

@@ -64,3 +64,25 @@ fn old_consumer_fails_over_although_most_partitions_are_idle() {
     let page = read_changes(&mut sim, 0, ChangeFeedStart::After(cursor), 10_000);
     assert_eq!(page.items, []);
 }
+
+#[test]
+fn node_without_a_quorum_does_not_claim_that_there_are_no_changes() {
+    let mut sim = start_cluster();
+    let cursor = read_changes(&mut sim, 0, ChangeFeedStart::Now, 10_000).cursor;
+    put(&mut sim, 0, ("raw", "new"), None);
+    sim.pause(1);
+    sim.pause(2);
+    sim.run(30_000);
+    let page = read_changes(&mut sim, 0, ChangeFeedStart::After(cursor), 10_000);
+    assert_eq!(page.items.len(), 1, "the node returns the changes that it has");
+
+    let (table, start) =
+        (sim.table_id("raw").expect("table exists"), ChangeFeedStart::After(page.cursor));
+    let id = sim.request_changes(
+        0,
+        ChangeFeedRequest { table, start, limit: 10, wait_ms: 1_000, raw: false },
+    );
+    assert!(sim.run_until(10_000, |sim| sim.change_feed_responses.contains_key(&id)));
+    let response = sim.change_feed_responses.remove(&id).expect("response arrived");
+    assert_eq!(response.err(), Some(Rejection::quorum_unmet(2, 1, false)));
+}
