@@ -90,7 +90,11 @@ function stringify(value: unknown): string | undefined {
   }
 }
 
-function rejectLossyValues(_name: string, value: unknown): unknown {
+function rejectLossyValues(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  // `toJSON` has already turned an invalid date into null.
+  if (value === null && this[name] instanceof Date) {
+    throw new TypeError("JSON cannot represent an invalid Date");
+  }
   if (typeof value === "number" && !Number.isFinite(value)) {
     throw new TypeError(`JSON cannot represent ${value}`);
   }

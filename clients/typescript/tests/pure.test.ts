@@ -97,7 +97,7 @@ test("values round-trip", () => {
 
 test("values that JSON would silently lose are rejected", () => {
   const lossy = [undefined, () => 1, new Set([1]), { a: new Map() }, [Number.NaN], 1n];
-  for (const value of [...lossy, Promise.resolve(1), { a: Uint8Array.of(1) }]) {
+  for (const value of [...lossy, Promise.resolve(1), { a: Uint8Array.of(1) }, [new Date("?")]]) {
     assert.throws(() => encode(value), TypeError);
   }
   assert.throws(() => encode({}, "text/html"), /text and bytes/);

@@ -33,6 +33,17 @@ impl ElementKey<'_> {
         keys.min().map(|(_, value)| value)
     }
 
+    /// Returns the key for comparing these elements: `_id` or `uuid`, if all have that and only some have an `id`.
+    /// An element thus keeps its identity when a client adds or drops its `id`.
+    pub fn common_to<'e>(self, elements: impl Iterator<Item = &'e str> + Clone) -> Self {
+        let is_common = |name: &&'static str| {
+            elements.clone().all(|element| ElementKey(Some(name)).of(element).is_some())
+        };
+        let [id, others @ ..] = DEFAULT_KEYS;
+        let other = others.into_iter().filter(|_| self.0.is_none()).find(is_common);
+        other.filter(|_| !is_common(&id)).map_or(self, |name| ElementKey(Some(name)))
+    }
+
     /// Returns false if no array in `json` has an element with a default key other than `id`.
     pub fn may_occur_in(json: &str) -> bool {
         json.contains('[') && DEFAULT_KEYS[1..].iter().any(|name| json.contains(name))
@@ -185,6 +196,13 @@ impl Options {
         self.fields.iter().flat_map(|(_, policy)| match policy {
             Policy::Order(values) => &values[..],
             _ => &[],
+        })
+    }
+
+    /// Returns whether a value inside the one at `path` has the policy `sum`.
+    pub fn has_sum_below(&self, path: &[Step<'_>]) -> bool {
+        self.fields.iter().any(|(pattern, policy)| {
+            *policy == Policy::Sum && pattern.len() > path.len() && matches(pattern, path)
         })
     }
 

@@ -18,7 +18,8 @@ pub fn id(entry: &str) -> Option<&str> {
     (id != "null").then_some(id)
 }
 
-/// Applies the top-level fields that differ between the objects `base` and `ours` to `theirs`.
+/// Applies the top-level fields that differ between the objects `base` and `ours` to `theirs`. A null
+/// for a missing field, as a typed model writes it, replaces nothing.
 pub fn merge<'a>(base: &'a str, ours: &'a str, theirs: &'a str) -> Cow<'a, str> {
     if ours == base || ours == theirs {
         return theirs.into();
@@ -30,7 +31,8 @@ pub fn merge<'a>(base: &'a str, ours: &'a str, theirs: &'a str) -> Cow<'a, str> 
         }
     }
     let merged = fields.into_iter().filter_map(|(Ordered(name), [base, ours, theirs])| {
-        Some([name, if ours == base { theirs? } else { ours? }].join(":"))
+        let is_filler = base.is_none() && ours == Some("null") && theirs.is_some();
+        Some([name, if ours == base || is_filler { theirs? } else { ours? }].join(":"))
     });
     ["{", &merged.collect::<Vec<_>>().join(","), "}\n"].concat().into()
 }

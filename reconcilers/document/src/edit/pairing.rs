@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use kinfold_reconciler::json::text;
 use kinfold_sequence::embedded::diff_lines;
 
 use super::evidence::Evidence;
@@ -37,6 +38,10 @@ fn is_scalar(json: &str) -> bool {
     Container::of(json).is_none()
 }
 
+fn is_number(json: &str) -> bool {
+    json.starts_with(|first: char| first == '-' || first.is_ascii_digit())
+}
+
 /// Returns the length of the common prefix and suffix of two strings, if that is at least half of the shorter.
 /// Otherwise, and for other values, returns 0.
 fn similarity(old: &str, new: &str) -> usize {
@@ -51,6 +56,7 @@ fn similarity(old: &str, new: &str) -> usize {
 
 impl<'p> Pairing<'p> {
     pub fn new(old: &'p [&'p str], new: &'p [&'p str], key: ElementKey<'p>) -> Self {
+        let key = key.common_to(old.iter().chain(new).copied());
         let (mut ids, mut repeated) = (BTreeMap::<_, [Option<usize>; 2]>::new(), Vec::new());
         for (side, values) in [old, new].into_iter().enumerate() {
             for (index, json) in values.iter().enumerate() {
@@ -114,7 +120,8 @@ impl<'p> Pairing<'p> {
 
     /// Infers the sources from the values. `view` is at the array.
     pub fn infer(mut self, view: &mut View<'p, '_>) -> Vec<Source> {
-        let (hunks, is_fixed_layout) = self.align();
+        let has_sums = view.options.has_sum_below(&view.path);
+        let (hunks, is_fixed_layout) = self.align(has_sums);
         let end = (self.old.len()..self.old.len(), self.new.len()..self.new.len());
         let mut next = (0, 0);
         for (removed, inserted) in hunks.iter().chain([&end]) {
@@ -126,6 +133,9 @@ impl<'p> Pairing<'p> {
         self.pair_by_key();
         if !is_fixed_layout {
             self.pair_moved_values();
+        }
+        if has_sums {
+            self.pair_renamed_elements();
         }
 
         let (old, new) = self.leftovers(&(0..self.old.len(), 0..self.new.len()));
@@ -182,7 +192,8 @@ impl<'p> Pairing<'p> {
 
     /// Returns the places in which the arrays differ, apart from edits of elements with a key. Also returns
     /// whether the array has a *fixed layout*, like a seating plan or a grid, in which an index is a place.
-    fn align(&self) -> (Vec<Hunk>, bool) {
+    /// So has an array of numbers if it `has_sums`.
+    fn align(&self, has_sums: bool) -> (Vec<Hunk>, bool) {
         // No JSON value starts with `#`.
         let line = |json: &'p str| self.unique_id(json).map_or((None, json), |id| (Some('#'), id));
         let [old, new] = [self.old, self.new].map(|values| {
@@ -205,19 +216,24 @@ impl<'p> Pairing<'p> {
         };
         let changed = Vec::from_iter((0..self.old.len()).filter(is_changed));
         let shifted: usize = hunks.iter().map(|(old, new)| old.len().max(new.len())).sum();
-        // Among rows, vacancies and repeated values, a diff finds moves that no client has made.
+        // Among numbers, rows, vacancies and repeated values, a diff finds moves that no client has made.
         let is_place = |json: &str| json.starts_with('[') || json.contains("null");
         let has_repeats = || {
             let mut values = self.old.to_vec();
             values.sort_unstable();
             values.windows(2).any(|pair| pair[0] == pair[1])
         };
+        let are_numbers = self.old.iter().chain(self.new).all(|json| is_number(json));
         let is_ambiguous = || {
-            changed.iter().any(|index| is_place(self.old[*index]) || is_place(self.new[*index]))
+            are_numbers
+                || changed
+                    .iter()
+                    .any(|index| is_place(self.old[*index]) || is_place(self.new[*index]))
                 || has_repeats()
         };
         // A single change cannot be a move.
-        if changed.len() > shifted || changed.len() < 2 || !is_ambiguous() {
+        let is_shift = changed.len() > shifted && !(are_numbers && has_sums);
+        if is_shift || changed.len() < 2 || !is_ambiguous() {
             return (hunks, false);
         }
         let runs =
@@ -243,6 +259,31 @@ impl<'p> Pairing<'p> {
                 && let Some(old) = indexes.pop()
             {
                 self.assign(new, Source::Kept(old));
+            }
+        }
+    }
+
+    /// Lets a new element replace a removed one that differs only in its key. As an insertion, it would add its
+    /// sums to those of another client that makes the same correction.
+    fn pair_renamed_elements(&mut self) {
+        let other_fields = |json: &'p str, id: &str| {
+            Vec::from_iter(text::members(json).filter(|(_, value)| *value != id))
+        };
+        let mut removed = BTreeMap::new();
+        for (id, indexes) in &self.ids {
+            if let [Some(old), None] = *indexes {
+                removed.insert(other_fields(self.old[old], id), old);
+            }
+        }
+        let added = self
+            .ids
+            .iter()
+            .filter_map(|(id, [old, new])| Some((*id, new.filter(|_| old.is_none())?)));
+        for (id, new) in Vec::from_iter(added) {
+            if let Some(old) = removed.remove(&other_fields(self.new[new], id))
+                && self.sources[new] == Source::New
+            {
+                self.assign(new, Source::Replaces(old));
             }
         }
     }

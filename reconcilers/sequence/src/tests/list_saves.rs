@@ -15,6 +15,7 @@ fn concurrent_changes_to_one_entry_merge() {
         [[done, "7,8"], ["7,8", open], ["7,8", done]],
         [[done, "7,8"], [more, "7,8"], [both, "7,8"]],
         [[done, "7,8"], ["7,8", more], ["7,8", both]],
+        [[done, "7,8"], [r#"{"done":null,"id":1,"n":2}"#, "7,8"], [both, "7,8"]],
         [[done, "7,8"], ["7", "8"], [done, "7,8"]],
         [[done, "7,8"], [open, "6,7,8"], [done, "6,7,8"]],
     ] {

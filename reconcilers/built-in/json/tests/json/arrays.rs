@@ -323,3 +323,39 @@ fn concurrently_created_coordinates_are_a_conflict() {
     check(["{}", r#"{"at":[1,2]}"#, r#"{"at":[1,2]}"#], r#"{"at":[1,2]}"#, "[]");
     check(["{}", r#"{"ratings":[4]}"#, r#"{"ratings":[5]}"#], r#"{"ratings":[4,5]}"#, "[]");
 }
+
+#[test]
+fn changed_numbers_are_not_taken_for_a_shift() {
+    check(["[10,20]", "[20,30]", "[10,25]"], "[20,25]", r#"[{"path":"/1","values":[25,30]}]"#);
+    set_fields(r#"{"/*":"sum"}"#);
+    check(["[3,4,9]", "[4,5,9]", "[4,5,9]"], "[5,6,9]", "[]");
+    check(["[1,2,3,4]", "[2,3,4,5]", "[1,2,3,5]"], "[2,3,4,6]", "[]");
+}
+
+#[test]
+fn equal_corrections_of_a_key_do_not_double_a_sum() {
+    set_fields(r#"{"":{"key":"name"},"/*/g":"sum"}"#);
+    let corrected = r#"[{"g":100,"name":"flour"}]"#;
+    check([r#"[{"g":100,"name":"flor"}]"#, corrected, corrected], corrected, "[]");
+    check(["[]", corrected, corrected], r#"[{"g":200,"name":"flour"}]"#, "[]");
+}
+
+#[test]
+fn element_keeps_its_identity_when_it_gains_or_loses_an_id() {
+    set_fields(r#"{"/*/n":"sum"}"#);
+    check(
+        [
+            r#"[{"n":5,"note":"x","uuid":"u"}]"#,
+            r#"[{"id":1,"n":6,"uuid":"u"}]"#,
+            r#"[{"id":1,"n":6,"note":"x","uuid":"u"}]"#,
+        ],
+        r#"[{"id":1,"n":7,"uuid":"u"}]"#,
+        "[]",
+    );
+    let without_id = r#"[{"n":6,"uuid":"u"}]"#;
+    check(
+        [r#"[{"id":1,"n":5,"uuid":"u"}]"#, without_id, without_id],
+        r#"[{"n":7,"uuid":"u"}]"#,
+        "[]",
+    );
+}
