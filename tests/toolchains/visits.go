@@ -2,6 +2,7 @@
 package main
 
 import (
+	"encoding/json"
 	"maps"
 	"slices"
 	"strings"
@@ -15,6 +16,19 @@ import (
 type Visits struct {
 	Days  []string
 	Guest *Visits `json:",omitempty"`
+	Place *Place  `json:",omitempty"`
+}
+
+// Place sets a default in the usual way, which lets encoding/json ignore unknown fields.
+type Place struct {
+	Floor int `json:",omitempty"`
+	At    [2]int
+}
+
+func (place *Place) UnmarshalJSON(encoded []byte) error {
+	type plain Place
+	place.At = [2]int{1, 1}
+	return json.Unmarshal(encoded, (*plain)(place))
 }
 
 type Options struct{ Mistake string }

@@ -148,62 +148,116 @@ func decode(encoded []byte, value any) error {
 	if _, err := decoder.Token(); err != io.EOF {
 		return errors.New("there is more text after the JSON value")
 	}
-	return checkFieldNames(encoded, encode(value))
+	return checkNothingIsLost(encoded, encode(value))
 }
 
-// checkFieldNames fails if a field has changed its case, which encoding/json ignores when it decodes.
-func checkFieldNames(before, after []byte) error {
-	if bytes.Equal(before, after) {
-		return nil
-	}
-	oldNames, newNames := fieldNames(before), fieldNames(after)
-	slices.Sort(oldNames)
-	slices.Sort(newNames)
-	if slices.Equal(oldNames, newNames) {
+// checkNothingIsLost fails if decoding and encoding a value has dropped or renamed a part of it.
+// encoding/json ignores the case of names, the excess elements of an array and a null number, and
+// allows unknown fields inside an UnmarshalJSON method.
+func checkNothingIsLost(before, after []byte) error {
+	if bytes.Equal(before, after) || outline(before).equals(outline(after)) {
 		return nil
 	}
 	var oldValue, newValue any
 	if json.Unmarshal(before, &oldValue) != nil || json.Unmarshal(after, &newValue) != nil {
 		return nil
 	}
-	return findRenamedField(oldValue, newValue)
+	return findLoss(oldValue, newValue)
 }
 
-// findRenamedField compares two generic values. A field that merely vanishes is an omitted default.
-func findRenamedField(before, after any) error {
-	oldList, _ := before.([]any)
-	newList, _ := after.([]any)
-	for index := range min(len(oldList), len(newList)) {
-		if err := findRenamedField(oldList[index], newList[index]); err != nil {
-			return err
+// findLoss compares two generic values. A type may change its form, such as from a list to a string.
+func findLoss(before, after any) error {
+	oldList, wasList := before.([]any)
+	if newList, isList := after.([]any); wasList && isList {
+		err := findLostElement(oldList, newList)
+		// A set may sort its elements, and drop duplicates.
+		if err != nil && containsAll(newList, oldList) {
+			return nil
 		}
+		return err
 	}
 	oldObject, _ := before.(map[string]any)
-	newObject, _ := after.(map[string]any)
-	for _, name := range slices.Sorted(maps.Keys(oldObject)) {
-		if value, isKept := newObject[name]; isKept {
-			if err := findRenamedField(oldObject[name], value); err != nil {
-				return err
-			}
-			continue
+	if newObject, isObject := after.(map[string]any); isObject {
+		return findLostField(oldObject, newObject)
+	}
+	return nil
+}
+
+func findLostElement(before, after []any) error {
+	if len(after) < len(before) {
+		return fmt.Errorf("a merge would keep only %d of an array's %d elements", len(after), len(before))
+	}
+	for index, element := range before {
+		if element == nil && after[index] != nil {
+			return fmt.Errorf("a merge would turn a null element into %v; use a pointer type", after[index])
 		}
-		for newName := range newObject {
-			if strings.EqualFold(name, newName) {
-				const format = "a merge would rename the field %q to %q; give it the tag `json:%[1]q`"
-				return fmt.Errorf(format, name, newName)
-			}
+		if err := findLoss(element, after[index]); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// fieldNames returns the keys of all objects in valid JSON, without decoding their escapes.
-func fieldNames(encoded []byte) (names []string) {
+func findLostField(before, after map[string]any) error {
+	for _, name := range slices.Sorted(maps.Keys(before)) {
+		if value, isKept := after[name]; isKept {
+			if err := findLoss(before[name], value); err != nil {
+				return err
+			}
+			continue
+		}
+		for newName := range after {
+			if strings.EqualFold(name, newName) {
+				const format = "a merge would rename the field %q to %q; give it the tag `json:%[1]q`"
+				return fmt.Errorf(format, name, newName)
+			}
+		}
+		if !isOmittedDefault(before[name]) {
+			return fmt.Errorf("a merge would drop the field %q; add it to the type", name)
+		}
+	}
+	return nil
+}
+
+// isOmittedDefault reports whether `omitempty` or `omitzero` could leave out this value.
+func isOmittedDefault(value any) bool {
+	switch value := value.(type) {
+	case []any:
+		return !slices.ContainsFunc(value, func(element any) bool { return !isOmittedDefault(element) })
+	case map[string]any:
+		return isOmittedDefault(slices.Collect(maps.Values(value)))
+	}
+	return value == nil || value == false || value == 0.0 || value == "" || value == "0001-01-01T00:00:00Z"
+}
+
+func containsAll(list, elements []any) bool {
+	present := map[string]bool{}
+	for _, element := range list {
+		present[string(encode(element))] = true
+	}
+	return !slices.ContainsFunc(elements, func(element any) bool { return !present[string(encode(element))] })
+}
+
+// A jsonOutline is what a loss would change in a JSON text. It costs much less than decoding the text.
+type jsonOutline struct {
+	names         []string // sorted, and with their escapes
+	commas, nulls int
+}
+
+func (one jsonOutline) equals(other jsonOutline) bool {
+	return one.commas == other.commas && one.nulls == other.nulls && slices.Equal(one.names, other.names)
+}
+
+func outline(encoded []byte) (result jsonOutline) {
 	start, end := 0, 0
 	for index := 0; index < len(encoded); index++ {
 		switch encoded[index] {
+		case ',':
+			result.commas++
+		case 'n':
+			result.nulls++
 		case ':':
-			names = append(names, string(encoded[start:end]))
+			result.names = append(result.names, string(encoded[start:end]))
 		case '"':
 			start = index + 1
 			for index++; encoded[index] != '"'; index++ {
@@ -214,7 +268,8 @@ func fieldNames(encoded []byte) (names []string) {
 			end = index
 		}
 	}
-	return names
+	slices.Sort(result.names)
+	return result
 }
 
 // encode returns compact JSON, with the keys of maps sorted.
