@@ -365,7 +365,7 @@ impl Machine {
         };
         self.misplaced_handoff.tick(io!(self), &self.tree_loader.trees, has_pending_hints);
         self.tombstone_gc.tick(io!(self));
-        self.expired_items.tick(io!(self));
+        self.expired_items.tick(io!(self), &self.tombstone_gc);
         self.scans.tick(io!(self));
         self.bucket_hashes.tick(io!(self));
         self.change_feed.tick(io!(self));

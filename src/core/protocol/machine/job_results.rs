@@ -100,7 +100,9 @@ impl Machine {
                 let reply = reply.map(StoreReply::into_payload);
                 self.scrubber.on_reply(io!(self), &mut self.tree_loader.trees, reply)
             }
-            Job::ReadDueRows(DueKind::Expiry) => self.expired_items.on_due_rows(io!(self), reply),
+            Job::ReadDueRows(DueKind::Expiry) => {
+                self.expired_items.on_due_rows(io!(self), &self.tombstone_gc, reply)
+            }
             Job::ReadDueRows(DueKind::Tombstone) => self.tombstone_gc.on_due_rows(io!(self), reply),
             Job::Session(id) => {
                 let trees = &self.tree_loader.trees;

@@ -10,7 +10,9 @@
 //! The first live primary of a partition finds expired rows with [sweeps](super::due_sweeps), which
 //! also retry the items whose removal failed.
 //!
-//! Guarantees: one wrong clock cannot remove an item, and concurrent writes survive.
+//! Guarantees: one wrong clock cannot remove an item, and concurrent writes survive. An item of a linked
+//! table stays until the sites have exchanged their changes up to its expiry time, because another site may
+//! have changed that time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +22,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::budget::{BackgroundTask, StepTiming};
 use super::due_sweeps::{DueSweeps, TablePartition};
+use super::tombstone_gc::TombstoneGc;
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
     RESPONSE_TIMEOUT_MS, estimate_rows_bytes,
@@ -97,7 +100,7 @@ impl ExpiredItems {
     }
 
     /// Queues the expired items among a page of due rows.
-    pub fn on_due_rows(&mut self, io: &mut Io<'_>, reply: StoreResult) {
+    pub fn on_due_rows(&mut self, io: &mut Io<'_>, gc: &TombstoneGc, reply: StoreResult) {
         // The store lists both of an item's expiry times, but only one applies to its table.
         let is_due = |io: &Io<'_>, at_us, leaf: &MerkleLeaf| {
             expires_at_us(io, &leaf.key, leaf.expiry) == Some(at_us)
@@ -114,18 +117,20 @@ impl ExpiredItems {
             });
             self.queued_count += usize::from(queue.items.insert(leaf.key, expired_at_us).is_none());
         }
-        self.tick(io);
+        self.tick(io, gc);
     }
 
     /// Times out the current batch, starts the next one and looks for more expired items.
-    pub fn tick(&mut self, io: &mut Io<'_>) {
+    pub fn tick(&mut self, io: &mut Io<'_>, gc: &TombstoneGc) {
         let now_ms = io.now.monotonic_ms;
         if self.batch.as_ref().is_some_and(|batch| now_ms >= batch.deadline_ms) {
             self.finish_phase(io);
         }
         self.start_batch(io);
         if self.queued_count < MAX_QUEUED_ITEMS {
-            self.sweeps.request_page(io, (DueKind::Expiry, SWEEP_PAUSE_MS), removable_until_us);
+            self.sweeps.request_page(io, (DueKind::Expiry, SWEEP_PAUSE_MS), |io, rows| {
+                removable_until_us(io, gc, rows)
+            });
         }
     }
 
@@ -337,7 +342,11 @@ fn expires_at_us(io: &Io<'_>, key: &ItemKey, expiry: ItemExpiry) -> Option<u64> 
 
 /// Returns the latest expiry time at which these rows may be removed now. Returns `None` unless this
 /// node is their first live primary, and enough primaries are up for a vote.
-fn removable_until_us(io: &Io<'_>, (partition, table): TablePartition) -> Option<u64> {
+fn removable_until_us(
+    io: &Io<'_>,
+    gc: &TombstoneGc,
+    (partition, table): TablePartition,
+) -> Option<u64> {
     let replication_factor = io.cluster.replication_factor_of(table);
     let primaries = primaries(io.cluster.stable_ring()?, partition, replication_factor);
     let live_primaries =
@@ -345,7 +354,8 @@ fn removable_until_us(io: &Io<'_>, (partition, table): TablePartition) -> Option
     let is_coordinator = replication_factor != UNKNOWN_REPLICATION_FACTOR
         && live_primaries().next() == Some(&io.me)
         && live_primaries().count() > primaries.len() / 2;
-    io.cluster_time_us().checked_sub(CLOCK_SKEW_GRACE_US).filter(|_| is_coordinator)
+    let until_us = io.cluster_time_us().min(gc.hold_us(io, table).unwrap_or(u64::MAX));
+    until_us.checked_sub(CLOCK_SKEW_GRACE_US).filter(|_| is_coordinator)
 }
 
 fn send_to_pending_nodes(io: &mut Io<'_>, batch: &ExpiryBatch, request: &AntiEntropyRequest) {

@@ -98,22 +98,28 @@ impl TombstoneGc {
         self.holds = Some(holds);
     }
 
+    /// Returns the cluster time up to which a table and its linked clusters have exchanged their changes, or
+    /// `None` if it has no links.
+    pub fn hold_us(&self, io: &Io<'_>, table: TableId) -> Option<u64> {
+        let Some(holds) = &self.holds else {
+            // Any table with a change feed may be replicated.
+            let may_be_linked = io.cluster.membership.catalog().min_format_version()
+                >= REPLICATION_FORMAT_VERSION
+                && io.cluster.table(table).is_some_and(|table| table.definition.changes.is_some());
+            return may_be_linked.then_some(0);
+        };
+        holds.get(&table).copied().filter(|_| !is_planted(PlantedBug::TombstoneHoldIgnored))
+    }
+
     /// Returns whether a linked cluster may lack a tombstone that all primaries had at its last
     /// vote. The tombstone's own timestamp proves nothing, because it may have arrived much later.
     fn is_held(&self, io: &Io<'_>, table: TableId, history: VoteHistory) -> bool {
-        let Some(holds) = &self.holds else {
-            // Any table with a change feed may be replicated.
-            return io.cluster.membership.catalog().min_format_version()
-                >= REPLICATION_FORMAT_VERSION
-                && io.cluster.table(table).is_some_and(|table| table.definition.changes.is_some());
-        };
         let vote_age_us = io.now.monotonic_ms.saturating_sub(history.last_vote_ms) * 1_000;
         let now_us = change_log::now_us(io);
         let voted_at_us = now_us.saturating_sub(vote_age_us);
         // A time in the future is from a clock that was ahead. Once the clock reaches it, it allows
         // one more vote, but a purge needs two.
-        holds.get(&table).is_some_and(|until_us| *until_us <= voted_at_us || *until_us > now_us)
-            && !is_planted(PlantedBug::TombstoneHoldIgnored)
+        self.hold_us(io, table).is_some_and(|until_us| until_us <= voted_at_us || until_us > now_us)
     }
 
     /// Records that one of these rows became a tombstone at `deleted_at_us`.

@@ -8,6 +8,7 @@ use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 
 use super::expiry::put;
 use crate::Simulation;
+use crate::disk::read_sibling_set;
 use crate::expiry::to_expiry_us;
 use crate::settings::{FAST_REPAIR, SimSettings};
 use crate::tables::RAW_TABLE;
@@ -39,14 +40,14 @@ fn tombstone_is_purged_only_after_linked_clusters_have_applied_it() {
         };
         let mut sim = Simulation::new(7, settings);
         assert!(sim.run_until(60_000, Simulation::is_stable));
-        // The first acknowledgement is later than the tombstone's timestamp, which is that of the
-        // write, but earlier than the expiry.
+        // The second acknowledgement allows the removal of the expired item. It is later than the
+        // tombstone's timestamp, which is that of the write, but earlier than the tombstone.
         put(&mut sim, 0, (RAW_TABLE, "k"), Some(1_000));
         sim.run(500);
-        [(); 3].map(|()| is_purged_after_acknowledgement(&mut sim))
+        [(); 4].map(|()| is_purged_after_acknowledgement(&mut sim))
     };
-    assert!(matches!(run(), [false, _, true]));
-    assert_eq!(with_bug(PlantedBug::TombstoneHoldIgnored, run), [true; 3]);
+    assert!(matches!(run(), [false, false, _, true]));
+    assert_eq!(with_bug(PlantedBug::TombstoneHoldIgnored, run), [true; 4]);
 }
 
 #[test]
@@ -87,5 +88,23 @@ fn tombstone_is_kept_until_the_node_has_read_the_replications() {
     put(&mut sim, 0, (RAW_TABLE, "k"), Some(1_000));
     sim.run(TOMBSTONE_EXTRA_RETENTION_MS + 120_000);
     assert!(sim.has_row(0, RAW_TABLE, b"k"));
-    assert!(matches!([(); 2].map(|()| is_purged_after_acknowledgement(&mut sim)), [_, true]));
+    assert!(matches!([(); 3].map(|()| is_purged_after_acknowledgement(&mut sim)), [_, _, true]));
+}
+
+#[test]
+fn expired_item_keeps_its_value_until_linked_clusters_have_caught_up() {
+    let settings =
+        SimSettings { mixed_versions: false, repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
+    let mut sim = Simulation::new(7, settings);
+    assert!(sim.run_until(60_000, Simulation::is_stable));
+    let has_value_after_a_minute = |sim: &mut Simulation| {
+        sim.run(60_000);
+        let (partition, key) = sim.locate_item(RAW_TABLE, b"k").expect("the table exists");
+        read_sibling_set(&sim.nodes[0].disk, partition, &key).expect("readable").has_versions()
+    };
+    put(&mut sim, 0, (RAW_TABLE, "k"), Some(1_000));
+    acknowledge(&mut sim, 0);
+    assert!(has_value_after_a_minute(&mut sim), "another site may have extended the TTL");
+    acknowledge(&mut sim, 0);
+    assert!(!has_value_after_a_minute(&mut sim));
 }
