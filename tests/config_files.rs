@@ -209,6 +209,12 @@ fn reverting_a_partial_file_restores_only_what_it_declared() {
     cluster.wait_for_table("t", &expected);
     run("diff", "tables.toml", good).assert_exit_code(0);
     assert_eq!(cluster.nodes[0].metric("kinfold_config_drift "), 0.0);
+
+    // A restore creates its tables like this, without the file that had declared them.
+    cluster.client(0).create_table("restored", json!({"n": 1, "expire_after": "1h"}));
+    run("apply", "earlier.toml", "tables.restored.n = 1").assert_stderr_contains(
+        "tables.restored.expire_after was set through the API or by a restore",
+    );
 }
 
 #[test]

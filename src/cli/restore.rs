@@ -234,6 +234,10 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
         let keys = pluralize(report.restored_access_keys as u64, "access key");
         output.line(&format!("{keys} restored"))?;
     }
+    if report.skipped_access_keys > 0 {
+        let keys = pluralize(report.skipped_access_keys as u64, "access key");
+        output.line(&format!("skipped: {keys} that the cluster has, or has revoked"))?;
+    }
     if let Some(reason) = &report.access_key_error {
         output.line(&format!(
             "some access keys were not restored: {reason}; fix the cause and rerun with --keys, \

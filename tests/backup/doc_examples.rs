@@ -143,6 +143,15 @@ fn documented_disaster_recovery_restores_cluster() {
     assert!(denial_message.contains("read:carts_again"), "{denial_message}");
     let (succeeded, output_text) = run(&format!("{export_key}\nkinfold restore all.backup --keys"));
     assert!(succeeded, "{output_text}");
+    let (_, output_text) = run(&format!(
+        "{export_key}
+         kinfold access create lead --allow read,grant:* > lead.key
+         kinfold --key-file lead.key access create child --allow read:carts > child.key
+         kinfold backup keys.backup
+         kinfold restore keys.backup --keys"
+    ));
+    assert!(output_text.contains("skipped: 4 access keys"), "{output_text}");
+    assert!(!output_text.contains("keys restored"), "{output_text}");
     let (succeeded, output_text) = run(&format!("{export_key}\n{cleanup_step}"));
     assert!(succeeded, "{cleanup_step}: {output_text}");
     let kill_command = format!("kill -- -{}", nodes.id());

@@ -204,11 +204,18 @@ def test_corrected_operations_are_not_applied_twice(cluster, run, tmp_path):
         records = [{"partition_key": key, "value": value} for key, value in operations]
         (tmp_path / "in.ndjson").write_text("\n".join(map(json.dumps, records)))
 
+    write(("a", {"ad": 5}))
+    assert "was rejected" in run(*command, fails=True)
     write(("a", {"add": 5}), ("b", {"ad": 1}), ("c", {"add": 1}))
     assert "was rejected" in run(*command, fails=True)
     write(("a", {"add": 5}), ("b", {"add": 1}), ("c", {"add": 1}))
     assert "has applied its first 3 records, except number 2;" in run(*command, fails=True)
     assert http(f"{cluster.endpoints[0]}/v1/tables/tally/items/a")[2] == b"5"
+
+    (tmp_path / "tally.import").unlink()
+    (tmp_path / "in.csv").write_text("id,add\na,2\n")
+    run("import", "tally", "in.csv", "--operations", "--partition-key", "id", "--infer-types")
+    assert http(f"{cluster.endpoints[0]}/v1/tables/tally/items/a")[2] == b"7"
 
 
 def test_import_resumes_after_the_table_accepts_a_rejected_item(cluster, run, tmp_path):

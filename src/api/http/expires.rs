@@ -13,10 +13,10 @@ use kinfold_node::Node;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::headers;
 use crate::path::truncate;
 use crate::problem::Problem;
 use crate::query::Query;
+use crate::{headers, idempotency};
 
 /// The query parameter that sets a written item's expiry.
 pub const EXPIRES_PARAM: &str = "expires";
@@ -78,9 +78,7 @@ pub fn from_request<'a>(
     }
     let Some(text) = query.get(EXPIRES_PARAM) else { return Ok(None) };
     parse_if_supported(node, text).map(Some).map_err(|problem| {
-        let is_first = headers.get(headers::ATTEMPT).is_some_and(|attempt| attempt == "1");
-        let may_be_retry = headers.contains_key(headers::IDEMPOTENCY_KEY) && !is_first;
-        if may_be_retry && has_passed(node, text) {
+        if idempotency::may_be_retry(headers) && has_passed(node, text) {
             problem.with_unknown_outcome()
         } else {
             problem

@@ -27,6 +27,12 @@ pub fn record_from_headers(
     Ok(key.map(|key| build_record(key, item_key, fingerprint_parts, expires)))
 }
 
+/// Returns whether a write has an idempotency key, and does not say that it is the first attempt.
+pub fn may_be_retry(headers: &HeaderMap) -> bool {
+    let is_first = headers.get(headers::ATTEMPT).is_some_and(|attempt| attempt == "1");
+    headers.contains_key(headers::IDEMPOTENCY_KEY) && !is_first
+}
+
 /// Returns the unquoted `Idempotency-Key` header, or `None` if it is absent.
 pub fn key_from_headers(
     header_flags: HeaderFlags,

@@ -84,7 +84,10 @@ pub async fn handle(
 ) -> ApiResult {
     let is_read = matches!(request.parts.method, Method::GET | Method::HEAD);
     if !is_read {
-        write_checks::ensure_writable(&table)?;
+        write_checks::ensure_writable(&table).map_err(|problem| {
+            let may_be_retry = idempotency::may_be_retry(&request.parts.headers);
+            if may_be_retry { write_checks::for_possible_retry(problem) } else { problem }
+        })?;
     }
     let target = parse_target(table, keys, &request.parts.method)?;
     let access = if is_read { KeyAccess::Read } else { KeyAccess::Write };

@@ -112,6 +112,21 @@ pub fn ensure_still_writable(node: &Node, table: &Table) -> Result<(), Problem> 
     }
 }
 
+/// Adapts an error of [`ensure_writable`] to a write that may be a retry. Neither the successor of a table nor
+/// a promoted standby has its idempotency keys, so they would apply the write again.
+pub fn for_possible_retry(problem: Problem) -> Problem {
+    let detail = format!(
+        "{}; if an earlier attempt may have been stored, read the item before you send it elsewhere, where it \
+         would count again",
+        problem.detail()
+    );
+    match problem.code() {
+        ErrorCode::TableMoved => problem.with_detail(detail).with_unknown_outcome(),
+        ErrorCode::ReadOnly => problem.with_detail(detail),
+        _ => problem,
+    }
+}
+
 fn moved_error(table: &Table, successor: &str) -> Problem {
     let detail = format!(
         "{} is read-only because the table {successor} has replaced it: send writes there",

@@ -102,8 +102,9 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
             && !args.is_confirmed(name)
         {
             return Err(CliError::Usage(format!(
-                "{} is an earlier version of the module {name}, so nothing was changed; replace it \
-                 with the current version, or go back to it with --yes or --confirm {name}",
+                "{0} is an earlier version of the module {name}, so nothing was changed; replace it \
+                 with the current version, or go back to it with --yes or --confirm {name}. That also \
+                 accepts changed reads, which `kinfold reconciler dry-run {0} --table TABLE` lists",
                 path.display()
             )));
         }
@@ -245,6 +246,12 @@ impl Comparison {
                 continue;
             }
             let governed = self.patch(name);
+            for setting in self.undeclared_settings(name, &governed) {
+                output::warn(&format!(
+                    "tables.{name}.{setting} was set through the API or by a restore, so this file \
+                     leaves it alone; `kinfold table set` can reset it"
+                ));
+            }
             let kept = declared.settings_of_other_files();
             for (setting, file) in kept.filter(|(setting, _)| !governed.contains_key(*setting)) {
                 output::warn(&match file {
@@ -260,6 +267,18 @@ impl Comparison {
             }
         }
         Ok(())
+    }
+
+    /// Returns the settings that a table has beyond its section, if no file has declared any of its settings.
+    /// A backup does not record the files, so the operator may expect an earlier version of this one to reset them.
+    fn undeclared_settings(&self, name: &str, governed: &SettingsPatch) -> Vec<String> {
+        let table = self.tables.get(name).filter(|table| table.declaration.is_empty());
+        let expected = self.file.tables[name].definition().to_json();
+        let settings = table.into_iter().flat_map(|table| table.definition.to_json());
+        let is_extra = |(setting, value): &(String, Value)| {
+            !governed.contains_key(setting) && expected.get(setting) != Some(value)
+        };
+        settings.filter(is_extra).map(|(setting, _)| setting).collect()
     }
 
     fn current(&self, name: &str) -> Option<&TableDefinition> {

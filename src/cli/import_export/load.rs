@@ -89,6 +89,7 @@ impl Progress {
         let other = other.and_then(|(saved, _)| Progress::deserialize(saved).ok());
         let Some(other) = other.filter(|other| other.has_operations) else { return Ok(()) };
         let applied = match &other.last_round {
+            Some(RejectedRound { end, rejected }) if rejected.len() as u64 == *end => return Ok(()),
             Some(RejectedRound { end, rejected }) => {
                 let rejected = Vec::from_iter(rejected.iter().map(u64::to_string));
                 format!("its first {end} records, except number {}", rejected.join(", "))
@@ -100,7 +101,7 @@ impl Progress {
         };
         Err(super::usage_error(format!(
             "an unfinished import of operations with other input or arguments has applied {applied}; \
-             importing them again would apply them twice, so remove them from the input, delete {}, and \
+             importing them again would apply them twice, so remove the applied ones from the input, delete {}, and \
              repeat the command",
             checkpoint.path.display()
         )))

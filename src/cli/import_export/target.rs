@@ -276,7 +276,15 @@ impl NativeTarget {
                 .filter_map(|name| Some((name, members.get(name)?.get().to_owned())))
                 .collect());
         }
-        let mut fields = BTreeMap::from([("value", json.to_owned())]);
+        let value = if self.is_operations {
+            // A data type would reject the keys as unknown fields of its operation.
+            let mut operation = members.clone();
+            operation.retain(|name, _| !self.key_fields.contains(name));
+            serde_json::to_string(&operation).map_err(|error| error.to_string())?
+        } else {
+            json.to_owned()
+        };
+        let mut fields = BTreeMap::from([("value", value)]);
         for (field, name) in self.key_fields.iter().zip(["partition_key", "sort_key"]) {
             let key =
                 members.get(field).ok_or_else(|| missing_key_error(field, members.keys()))?.get();

@@ -3,6 +3,9 @@
 //! Guarantees: the file contains only the hashes of secrets. A restore does not change keys that
 //! the cluster already has.
 
+use std::collections::BTreeMap;
+use std::iter;
+
 use serde_json::Value;
 
 use crate::BackupError;
@@ -40,15 +43,17 @@ pub fn restore_access_keys(
         let mut keys = file.connection.prepare("SELECT key FROM access_keys ORDER BY id")?;
         keys.query_map([], |row| row.get(0))?.collect()
     };
-    for access_key in file.with_path_context(keys())? {
-        let access_key: Value = serde_json::from_str(&access_key).unwrap_or_default();
+    let keys = file.with_path_context(keys())?;
+    let keys = Vec::from_iter(keys.iter().map(|key| serde_json::from_str(key).unwrap_or_default()));
+    for access_key in creators_first(&keys) {
         // Skip expired access keys.
         let expires_at_us = access_key["expires"].as_str().and_then(parse_time_us);
         if expires_at_us.is_some_and(|expires_at_us| expires_at_us <= clock.now_us()) {
             continue;
         }
-        match cluster_client.restore_access_key(&access_key) {
-            Ok(()) => report.restored_access_keys += 1,
+        match cluster_client.restore_access_key(access_key) {
+            Ok(true) => report.restored_access_keys += 1,
+            Ok(false) => report.skipped_access_keys += 1,
             Err(BackupError::Rejected { problem, .. }) => {
                 report.access_key_error = Some(problem.to_string());
             }
@@ -56,4 +61,17 @@ pub fn restore_access_keys(
         }
     }
     Ok(())
+}
+
+/// Orders access keys so that each follows the key that has created it.
+fn creators_first(keys: &[Value]) -> Vec<&Value> {
+    let by_id = BTreeMap::from_iter(keys.iter().map(|key| (key["id"].as_str(), key)));
+    let mut ordered = Vec::from_iter(keys);
+    ordered.sort_by_cached_key(|key| {
+        let chain =
+            iter::successors(Some(*key), |key| by_id.get(&key["made_by"].as_str()).copied());
+        // A damaged file could have a cycle.
+        chain.take(keys.len()).count()
+    });
+    ordered
 }

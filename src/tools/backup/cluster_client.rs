@@ -574,21 +574,27 @@ impl ClusterClient {
         Ok(response["keys"].as_array().cloned().unwrap_or_default())
     }
 
-    /// Recreates a backed-up access key. If the cluster already has that access key, it is left
-    /// unchanged.
-    pub fn restore_access_key(&self, key: &Value) -> Result<(), BackupError> {
+    /// Recreates a backed-up access key. Returns false if the cluster already has it, or has revoked it.
+    pub fn restore_access_key(&self, key: &Value) -> Result<bool, BackupError> {
         let id = key["id"].as_str().unwrap_or_default();
         let mut body = Map::new();
-        for name in ["name", "allow", "expires", "limits", "hash"] {
+        for name in ["name", "allow", "expires", "limits", "hash", "made_by"] {
             body.insert(name.to_owned(), key[name].clone());
         }
         body.extend(key.get("signing").map(|signing| ("signing".into(), signing.clone())));
         let path = format!("/v1/access/keys/{}", segment(id.as_bytes()));
-        let request = Request::put(path, Value::Object(body).to_string());
         let operation = format!("restoring the access key {}", key["name"]);
-        match self.send(&operation, request.content_type("application/json")?) {
-            Err(BackupError::Rejected { problem, .. }) if problem.code == "key_exists" => Ok(()),
-            result => result.map(drop),
+        loop {
+            let request = Request::put(path.clone(), Value::Object(body.clone()).to_string());
+            match self.send(&operation, request.content_type("application/json")?) {
+                Err(BackupError::Rejected { problem, .. }) if problem.code == "key_exists" => {
+                    return Ok(false);
+                }
+                // Releases before 0.8 reject this field.
+                Err(BackupError::Rejected { problem, .. })
+                    if problem.code == "bad_request" && body.remove("made_by").is_some() => {}
+                result => return result.map(|_| true),
+            }
         }
     }
 

@@ -158,7 +158,8 @@ pub fn restore_items(
             .and_then(|expiry| parse_time_us(expiry.0?));
         let is_expiring =
             expires_at_us.is_some_and(|at_us| expiry::is_imminent(at_us, clock.now_us()));
-        results.push(ItemRestoreResult { name: item.name(), action, is_expiring });
+        let name = crate::item::item_name(&plan.target_table, &item.key());
+        results.push(ItemRestoreResult { name, action, is_expiring });
         on_progress(&crate::Progress {
             stage: plan.target_table.clone(),
             items: results.len() as u64,

@@ -132,6 +132,8 @@ pub struct RestoreReport {
     pub warnings: Vec<String>,
     /// Number of access keys restored.
     pub restored_access_keys: usize,
+    /// The number of access keys that the cluster already has, or has revoked.
+    pub skipped_access_keys: usize,
     /// The error, if some access keys could not be restored.
     pub access_key_error: Option<String>,
 }

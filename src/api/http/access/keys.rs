@@ -54,6 +54,8 @@ struct AccessKeyRequest {
     aws: bool,
     /// The encrypted DynamoDB signing secret, when restoring from a backup.
     signing: Option<Value>,
+    /// The id of the key's original creator, when restoring from a backup.
+    made_by: Option<String>,
 }
 
 fn deserialize_present<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
@@ -210,6 +212,17 @@ impl KeyIssuer {
         key.map(|key| (id, key)).ok_or_else(not_found)
     }
 
+    /// Returns the creator of a restored key: its `original` one if that is a descendant of the caller, and
+    /// otherwise the caller. Revoking the caller therefore revokes the key in either case.
+    fn restored_creator(&self, catalog: &Catalog, original: Option<&str>) -> KeyCreator {
+        let is_descendant = |id: &KeyId| match self.creator {
+            KeyCreator::ClusterSecret => true,
+            KeyCreator::Key(caller) => catalog.with_descendants([caller]).contains(id),
+        };
+        let original = original.and_then(|id| Some(self.find(catalog, id).ok()?.0));
+        original.filter(is_descendant).map_or(self.creator, KeyCreator::Key)
+    }
+
     /// Fails if `key` has more permissions, higher rate limits or a later expiry than the caller.
     fn check_delegation(&self, key: &AccessKey) -> Result<(), Problem> {
         check_delegation(&self.grants, &key.grants)
@@ -323,7 +336,7 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
             Some(value) => parse_expiry(&value, now_us)?,
             None => None,
         },
-        created_by: issuer.creator,
+        created_by: issuer.restored_creator(&node.catalog(), key_request.made_by.as_deref()),
         created_at_us: now_us,
         limits: key_request.limits.flatten().unwrap_or_default(),
         is_revoked: false,

@@ -275,6 +275,7 @@ fn validate_entry(
         .cloned()
         .ok_or_else(|| blocked_table(node, &fields.table).unwrap_or_else(|| no_such_table(node)))?;
     write_checks::ensure_not_restoring(&table)?;
+    let may_be_retry = fields.idempotency_key.is_some() && !retry_info.is_first();
     if !table.definition.is_strict() && !matches!(mode, BatchMode::Batch) {
         return Err(Problem::new(
             ErrorCode::NotStrict,
@@ -288,6 +289,9 @@ fn validate_entry(
     match kind {
         EntryKind::Get => {}
         EntryKind::Check => write_checks::ensure_native_and_not_moved(&table)?,
+        _ if may_be_retry => {
+            write_checks::ensure_writable(&table).map_err(write_checks::for_possible_retry)?
+        }
         _ => write_checks::ensure_writable(&table)?,
     }
     match (&sort_key, table.definition.sort_keys) {
@@ -310,7 +314,6 @@ fn validate_entry(
     let node_request = node_request.map_err(|problem| {
         let has_passed =
             fields.expires.as_deref().is_some_and(|text| expires::has_passed(node, text));
-        let may_be_retry = fields.idempotency_key.is_some() && !retry_info.is_first();
         if may_be_retry && has_passed { problem.with_unknown_outcome() } else { problem }
     })?;
     Ok(ValidatedEntry {

@@ -595,3 +595,21 @@ async fn backed_up_access_key_works_in_another_cluster() {
         other_server.send_with_key(Method::GET, item_path, &shop_key, "").await;
     authorized_response.assert_problem(404, "not_found");
 }
+
+#[tokio::test]
+async fn restored_key_keeps_a_creator_that_descends_from_the_caller() {
+    let server = serve_with_access_control(access_control_with_mode(AuthMode::Enforce)).await;
+    let caller = server.create_key(1, &["read,grant:*"]).await;
+    let stranger = server.create_key(2, &["read,grant:*"]).await;
+    let restore = async |id: &str, made_by: &str| {
+        let hash = format!("{}=", "A".repeat(43));
+        let body = json!({"name": id, "allow": ["read,grant:*"], "hash": hash, "made_by": made_by});
+        let path = format!("{ACCESS_KEYS_PATH}/{id}");
+        let response = server.send_with_key(Method::PUT, &path, &caller, &body.to_string()).await;
+        response.json()["made_by"].clone()
+    };
+    let [lead, child, other] = ["a", "b", "c"].map(|letter| letter.repeat(16));
+    assert_eq!(restore(&lead, "secret").await, caller[3..19]);
+    assert_eq!(restore(&child, &lead).await, lead);
+    assert_eq!(restore(&other, &stranger[3..19]).await, caller[3..19]);
+}

@@ -188,6 +188,12 @@ async fn moved_table_rejects_writes_and_names_destination() {
     let rejected_response = server.put(item, &[], "two").await;
     rejected_response.assert_problem(503, "moved");
     assert_eq!(rejected_response.json()["moved_to"], "firm");
+    assert_eq!(rejected_response.json()["stored"], "no");
+    let retry = server.put(item, &[("idempotency-key", "k")], "two").await;
+    assert_eq!(retry.json()["stored"], "maybe");
+    let keyed = json!({"table": "raw", "partition_key": "a", "value": 1, "idempotency_key": "k"});
+    let retry = server.post("/v1/batch", json!({"requests": [{"put": keyed}]}).to_string()).await;
+    assert_eq!(retry.json()["stored"], "maybe");
     let put = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
     let get = json!({"get": {"table": "raw", "partition_key": "a"}});
     let batch = |requests| json!({ "requests": [requests] }).to_string();

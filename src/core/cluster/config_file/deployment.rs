@@ -40,6 +40,11 @@ impl Declaration {
         declaration
     }
 
+    /// Returns whether no file declares any setting.
+    pub fn is_empty(&self) -> bool {
+        self.settings.is_empty()
+    }
+
     /// Returns the settings that an earlier version of `file` has declared. All nodes' files count as one.
     pub fn settings_of(&self, file: &DeclaringFile) -> impl Iterator<Item = &String> {
         self.settings.keys().filter(|name| match self.files.get(*name) {

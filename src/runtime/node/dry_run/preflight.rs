@@ -363,8 +363,13 @@ fn describe_impact(report: &DryRunReport) -> String {
         if report.table.definition.is_strict() { " and may become unwritable" } else { "" };
     let reason = failures.iter().max_by_key(|(_, failures)| failures.count);
     let reason = reason.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
+    // A read of a single value does not call a merge function.
+    let only_merges =
+        report.candidate.as_ref().is_some_and(|module| !module.kind.takes_operations())
+            && !report.table.is_data_type();
+    let verb = if only_merges { "merged" } else { "read" };
     let parts = [
-        (*regressions, format!("{regressions} could not be read any more{reason}{consequence}")),
+        (*regressions, format!("{regressions} could not be {verb} any more{reason}{consequence}")),
         (operation_count, format!("{operation_count} would respond differently to an operation")),
         (changed_count, format!("{changed_count} would return a different value")),
     ];

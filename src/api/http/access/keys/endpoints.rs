@@ -233,6 +233,10 @@ impl Endpoint {
         "expires": {"type": ["string", "null"], "format": "date-time"},
         "limits": {"$ref": "Limits"},
         "signing": {"type": "object", "description": "As returned by `hashes=true`."},
+        "made_by": {
+          "type": "string",
+          "description": "The key's creator. It counts if the caller has created or restored it."
+        },
         "hash": {
           "type": "string",
           "description": "SHA-256 of the secret, in base64; only with `hashes=true`."
