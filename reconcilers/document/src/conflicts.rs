@@ -90,6 +90,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
     }
 
     fn visit(&mut self, node: &Node<'a>, mut rivals: Rivals) -> Result<(), Fault> {
+        rivals.values.extend(self.joined_tuples(node)?);
         if !rivals.values.is_empty() {
             let mut known = BTreeSet::from_iter(self.view.json(node)?);
             rivals.values.retain(|json| known.insert(json.clone()));
@@ -100,9 +101,6 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let resolution = self.view.resolve(node)?;
         let has_orphans =
             [Container::Object, Container::Array].iter().any(|kind| self.has_orphans(node, *kind));
-        if resolution.container() == Some(Container::Array) {
-            rivals.values.extend(self.joined_tuples(node)?);
-        }
         let has_change = node.entries.iter().any(|entry| entry.is_value() && !entry.is_filler());
         rivals.is_removed |= has_change && node.is_removed();
         if !resolution.losers.is_empty()
@@ -126,27 +124,37 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         }
     }
 
-    /// Returns the concurrent creations of an array, newest first, if they look like *tuples*: different rows of
-    /// equally many numbers, such as coordinates. The array has the elements of all, which no client may have meant.
+    /// Returns the concurrent creations of an array, newest first, if they look like *tuples*, in which an index is a
+    /// place: equally many numbers, such as coordinates, or values among vacancies, or sums. The array has the
+    /// elements of all, which no client may have meant.
     fn joined_tuples(&mut self, node: &Node<'a>) -> Result<Vec<String>, Fault> {
         let creations = self.view.creations(node);
-        if creations.len() < 2 {
+        if creations.len() < 2
+            || *self.view.policy() == Policy::Set
+            || self.view.resolve(node)?.container() != Some(Container::Array)
+        {
             return Ok(Vec::new());
         }
-        let mut tuples = Vec::new();
+        let mut arrays = Vec::new();
         for creation in creations.into_iter().rev() {
             let mut created = node.clone();
             created.retain(&|entry| entry.stamp.is_same_write(creation));
-            tuples.extend(self.view.json(&created)?.filter(|json| !tuples.contains(json)));
+            arrays.extend(
+                self.view.json(&created)?.filter(|json| json != "[]" && !arrays.contains(json)),
+            );
         }
-        let length = text::items(&tuples[0]).count();
-        let is_tuple = |json: &String| {
-            let has_only_numbers = json.bytes().all(|byte| b"[],+-.0123456789e".contains(&byte));
-            has_only_numbers && text::items(json).count() == length
-        };
-        let are_tuples = tuples.len() > 1 && length > 1 && tuples.iter().all(is_tuple);
-        let is_set = *self.view.policy() == Policy::Set;
-        Ok(if are_tuples && !is_set { tuples } else { Vec::new() })
+        let lengths = BTreeSet::from_iter(arrays.iter().map(|json| text::items(json).count()));
+        let are_numbers = arrays
+            .iter()
+            .flat_map(|json| json.bytes())
+            .all(|byte| b"[],+-.0123456789e".contains(&byte));
+        let is_vacancy = |json: &str| matches!(json, "null" | r#""""#);
+        let has_vacancy = arrays.iter().any(|json| text::items(json).any(is_vacancy));
+        let have_one_shape = lengths.len() == 1 && !lengths.contains(&1);
+        let are_sums = are_numbers && self.view.options.has_sum_below(&self.view.path);
+        let are_tuples =
+            arrays.len() > 1 && (are_sums || have_one_shape && (are_numbers || has_vacancy));
+        Ok(if are_tuples { arrays } else { Vec::new() })
     }
 
     fn visit_elements(&mut self, node: &Node<'a>) -> Result<(), Fault> {

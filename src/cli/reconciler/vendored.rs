@@ -117,6 +117,7 @@ pub const DOCUMENT_CRATES: &[VendoredFile] = files! {
         "src/history/log.rs"
         "src/history/records.rs"
         "src/history/removals.rs"
+        "src/instant.rs"
         "src/lib.rs"
         "src/options.rs"
         "src/orphans.rs"

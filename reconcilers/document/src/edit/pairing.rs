@@ -192,7 +192,6 @@ impl<'p> Pairing<'p> {
 
     /// Returns the places in which the arrays differ, apart from edits of elements with a key. Also returns
     /// whether the array has a *fixed layout*, like a seating plan or a grid, in which an index is a place.
-    /// So has an array of numbers if it `has_sums`.
     fn align(&self, has_sums: bool) -> (Vec<Hunk>, bool) {
         // No JSON value starts with `#`.
         let line = |json: &'p str| self.unique_id(json).map_or((None, json), |id| (Some('#'), id));
@@ -207,38 +206,51 @@ impl<'p> Pairing<'p> {
             lines
         });
         let hunks = diff_lines(&old, &new);
-        if self.old.len() != self.new.len() {
-            return (hunks, false);
+        match self.align_by_index(&hunks, has_sums, |old, new| old == new || line(old) == line(new))
+        {
+            Some(hunks) => (hunks, true),
+            None => (hunks, false),
         }
-        let is_changed = |index: &usize| {
-            let (old, new) = (self.old[*index], self.new[*index]);
-            old != new && line(old) != line(new)
-        };
-        let changed = Vec::from_iter((0..self.old.len()).filter(is_changed));
-        let shifted: usize = hunks.iter().map(|(old, new)| old.len().max(new.len())).sum();
-        // Among numbers, rows, vacancies and repeated values, a diff finds moves that no client has made.
-        let is_place = |json: &str| json.starts_with('[') || json.contains("null");
-        let has_repeats = || {
-            let mut values = self.old.to_vec();
-            values.sort_unstable();
-            values.windows(2).any(|pair| pair[0] == pair[1])
-        };
-        let are_numbers = self.old.iter().chain(self.new).all(|json| is_number(json));
-        let is_ambiguous = || {
-            are_numbers
-                || changed
-                    .iter()
-                    .any(|index| is_place(self.old[*index]) || is_place(self.new[*index]))
-                || has_repeats()
-        };
+    }
+
+    /// Returns the hunks of a comparison by index, if that explains the change better than the `diff` does. Among
+    /// numbers, rows, vacancies and repeated values, a diff finds moves that no client has made.
+    fn align_by_index(
+        &self,
+        diff: &[Hunk],
+        has_sums: bool,
+        is_same: impl Fn(&'p str, &'p str) -> bool,
+    ) -> Option<Vec<Hunk>> {
+        let (old, new) = (self.old, self.new);
+        let appended = new.len().checked_sub(old.len())?;
+        let changed =
+            Vec::from_iter((0..old.len()).filter(|index| !is_same(old[*index], new[*index])));
         // A single change cannot be a move.
-        let is_shift = changed.len() > shifted && !(are_numbers && has_sums);
-        if is_shift || changed.len() < 2 || !is_ambiguous() {
-            return (hunks, false);
+        if changed.is_empty() || changed.len() + appended < 2 {
+            return None;
         }
+        let sorted = |values: &[&'p str]| {
+            let mut values = values.to_vec();
+            values.sort_unstable();
+            values
+        };
+        let are_edited_numbers =
+            old.iter().chain(new).all(|json| is_number(json)) && sorted(old) != sorted(new);
+        let are_edited_sums = are_edited_numbers && has_sums && appended == 0;
+        let diff_cost: usize = diff.iter().map(|(old, new)| old.len().max(new.len())).sum();
+        // In an array that grows, only plain values are places. A record may have moved aside for a new one.
+        let may_be_places = appended == 0 || old.iter().chain(new).all(|json| is_scalar(json));
+        if !may_be_places || changed.len() + appended > diff_cost && !are_edited_sums {
+            return None;
+        }
+        let is_place = |json: &str| json.starts_with('[') || json.contains("null");
+        let is_ambiguous = are_edited_numbers
+            || changed.iter().any(|index| is_place(old[*index]) || is_place(new[*index]))
+            || sorted(old).windows(2).any(|pair| pair[0] == pair[1]);
         let runs =
             changed.chunk_by(|one, next| one + 1 == *next).map(|run| run[0]..run[0] + run.len());
-        (runs.map(|run| (run.clone(), run)).collect(), true)
+        let tail = (appended > 0).then(|| (old.len()..old.len(), old.len()..new.len()));
+        is_ambiguous.then(|| runs.map(|run| (run.clone(), run)).chain(tail).collect())
     }
 
     /// Pairs values that were removed in one place and inserted in another. A scalar must occur only once,

@@ -359,3 +359,40 @@ fn element_keeps_its_identity_when_it_gains_or_loses_an_id() {
         "[]",
     );
 }
+
+#[test]
+fn reordered_numbers_are_moves() {
+    let mut replica = Replica::with("[11,22,33]");
+    let seen = replica.context.clone();
+    replica.put("[22,11,33]", &seen);
+    replica.put("[11,33,22]", &seen);
+    let mut ids: Vec<u64> = serde_json::from_value(replica.json()).unwrap();
+    ids.sort_unstable();
+    assert_eq!(ids, [11, 22, 33]);
+    set_fields(r#"{"/*":"sum"}"#);
+    check(["[5,9,2]", "[2,5,9]", "[6,9,2]"], "[2,6,9]", "[]");
+}
+
+#[test]
+fn places_keep_their_index_when_the_array_grows() {
+    check(["[2,0]", "[3,0,0]", "[2,1]"], "[3,1,0]", "[]");
+}
+
+#[test]
+fn two_creations_with_vacancies_or_sums_are_a_conflict() {
+    set_fields(r#"{"/votes/*":"sum"}"#);
+    for (field, creations) in
+        [("forms", [r#"["one",""]"#, r#"["","many"]"#]), ("votes", ["[1,0]", "[0,1,0]"])]
+    {
+        let mut replica = Replica::with("{}");
+        let seen = replica.context.clone();
+        creations
+            .iter()
+            .for_each(|array| _ = replica.put(&format!(r#"{{"{field}":{array}}}"#), &seen));
+        let conflicts = replica.conflicts();
+        let values = conflicts[0]["values"].as_array().expect("a conflict");
+        for array in creations.map(parse) {
+            assert_eq!(values.iter().filter(|value| **value == array).count(), 1, "{conflicts}");
+        }
+    }
+}
