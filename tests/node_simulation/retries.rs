@@ -160,6 +160,28 @@ fn each_request_without_its_read_quorum_has_a_warning() {
         let strict = Request::get(format!("{CART}?quorum=strict"));
         assert_eq!(send(&site, nodes[4], &strict).await.status, 503);
         assert_warns(send(&site, nodes[4], &site.idempotent("DELETE", CART)).await, 204);
+        assert_warns(send(&site, nodes[4], &Request::get(CART)).await, 404);
+    });
+}
+
+#[test]
+fn read_has_no_warning_while_a_quorum_of_primaries_is_up() {
+    simulate(1, async |cluster| {
+        let site = start_cluster(cluster.clone(), 5).await;
+        cluster.crash(0, Crash::Process);
+        for observer in 1..5 {
+            site.wait_for_peer(observer, 0, false).await;
+        }
+        for number in 0..20 {
+            let cart = format!("{CART}{number}");
+            let add =
+                site.idempotent("POST", format!("{cart}/operations")).json(json!({"add": "a"}));
+            assert_eq!(send(&site, 1, &add).await.status, 200);
+            for node in 1..5 {
+                let read = send(&site, node, &Request::get(&cart)).await;
+                assert_eq!((read.status, read.header("kinfold-warning")), (200, None), "{read}");
+            }
+        }
     });
 }
 

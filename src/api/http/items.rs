@@ -331,9 +331,14 @@ async fn get(
         }
         _ => {}
     }
-    let response =
-        to_http_response(target, header_flags, &parts.headers, result, AccessKind::Read)?;
-    Ok(index_warnings::attach(response, warnings.iter().map(document_warnings::describe)))
+    let warnings = warnings.iter().map(document_warnings::describe);
+    match to_http_response(target, header_flags, &parts.headers, result, AccessKind::Read) {
+        Ok(response) => Ok(index_warnings::attach(response, warnings)),
+        // The unreachable primaries may have a newer item than the one that was deleted or has expired.
+        Err(problem) => Err(warnings.fold(problem, |problem, warning| {
+            problem.with_header(headers::WARNING, headers::sanitized_value(&warning))
+        })),
+    }
 }
 
 async fn put(

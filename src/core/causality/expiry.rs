@@ -8,7 +8,8 @@
 //! Guarantees: an expired value is never resurrected. A write to an expired item supersedes the
 //! existing versions and records when the item was re-created. A replica that receives the write
 //! drops all values that had expired by then, even those that the write did not see. An operation
-//! that keeps the expiry never undoes a concurrent one that [changes](ExpiryChange) it.
+//! that keeps the expiry never undoes a concurrent one that [changes](ExpiryChange) it, unless it is
+//! written after the new expiry time.
 
 use serde::{Deserialize, Serialize};
 
@@ -111,7 +112,13 @@ impl ItemExpiry {
             let set_at_us = version.expiry_change().map_or(0, |change| change.set_at_us);
             changes.is_none_or(|changes| set_at_us > changes.replaces_us)
         };
-        let latest_expiry_us = siblings.values().filter(is_current).filter_map(expiry_us).max();
+        let current_expiry_us = siblings.values().filter(is_current).filter_map(expiry_us).max();
+        // A write that has missed the change, but follows its time, would otherwise be lost at once.
+        let is_later = |version: &&Version<V, T>| {
+            current_expiry_us.is_some_and(|at_us| version.written_at_us >= at_us)
+        };
+        let later_expiry_us = siblings.values().filter(is_later).filter_map(expiry_us).max();
+        let latest_expiry_us = current_expiry_us.max(later_expiry_us);
         let last_write = siblings
             .iter()
             .rev()
@@ -223,6 +230,22 @@ mod tests {
             7_000_000,
             "a local clock jump must not affect the cluster clock"
         );
+    }
+
+    #[test]
+    fn write_that_has_missed_a_ttl_outlives_it_only_if_it_is_later() {
+        let expiry_with_write_at = |written_at_us| {
+            let change = Some(ExpiryChange { set_at_us: 10, replaces_us: 0 });
+            let ttl = Some(Expiry { at_us: 50, created_at_us: 10, change });
+            let mut set = SiblingSet::new();
+            for (node, written_at_us, expires) in [(1, 10, ttl), (2, written_at_us, None)] {
+                let value = Version::new(Some(bytes::Bytes::new()), "".into(), written_at_us);
+                let actor = Actor { node: NodeId(node), epoch: Epoch(1) };
+                set.put(&Context::new(), Dot { actor, counter: 1 }, Version { expires, ..value });
+            }
+            set.expires_at_us()
+        };
+        assert_eq!((expiry_with_write_at(49), expiry_with_write_at(50)), (Some(50), None));
     }
 
     #[test]

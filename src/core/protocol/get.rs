@@ -168,9 +168,14 @@ impl QuorumRead {
         self.replicas.iter().filter(has_responded).map(|replica| (replica.node, replica.is_primary))
     }
 
-    /// Returns whether the result includes fewer than `r` primaries.
+    /// Returns whether fewer than `r` primaries have responded or still can. A fallback that is merely
+    /// faster than a live primary does not count as an outage.
     pub fn lacks_primaries(&self) -> bool {
-        self.responders().filter(|(_, is_primary)| *is_primary).count() < self.r
+        let is_available = |replica: &&Replica| {
+            self.is_joined(replica) || replica.is_up && replica.status != ReplicaReadStatus::Failed
+        };
+        self.replicas.iter().filter(|replica| replica.is_primary).filter(is_available).count()
+            < self.r
     }
 
     /// Returns the primaries whose state the result lacks, and the fallbacks that have yet to respond.

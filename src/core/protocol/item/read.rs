@@ -169,10 +169,10 @@ impl Read {
 
     fn respond_once(&mut self, io: &mut Io<'_>, response: Response) {
         let Some(origin) = self.origin.take() else { return };
-        let has_item = matches!(response, Response::Value(_) | Response::Siblings { .. });
+        let is_result = !matches!(response, Response::Rejected(_));
         let response = match self.replicas.trace.take() {
             Some(trace) => trace.explain(io, &self.envelope.target, response),
-            None if self.is_partial && has_item => {
+            None if self.is_partial && is_result => {
                 response.with_warnings(vec![WriteWarning::PartialRead])
             }
             None => response,

@@ -188,9 +188,9 @@ impl ReplicaRead {
         self.timer.is_running()
     }
 
-    /// Returns whether fewer primaries than its quorum have contributed to the result.
+    /// Returns whether the result lacks its quorum of primaries because of an outage.
     pub fn lacks_primaries(&self) -> bool {
-        self.quorum.as_ref().is_some_and(QuorumRead::lacks_primaries)
+        self.partial.is_some() || self.quorum.as_ref().is_some_and(QuorumRead::lacks_primaries)
     }
 
     /// Returns whether no replica has yet to respond.

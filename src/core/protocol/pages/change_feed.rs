@@ -525,7 +525,7 @@ impl FeedConsumer {
         }
     }
 
-    /// Rejects an empty page unless each partition has a read quorum. The page would tell a client that it has
+    /// Rejects an empty page unless each partition has a read quorum. The page would imply that the client has
     /// all changes, while the other side of a network partition accepts writes. A replication has its lag instead.
     fn check_caught_up(&self, io: &Io<'_>) -> Result<(), Rejection> {
         let ChangeFeedRequest { start, raw, limit, .. } = &self.params;

@@ -249,7 +249,7 @@ fn take_reply(sim: &mut Simulation, id: RequestId) -> Option<Reply> {
             other => Reply::Failure(format!("{other:?}")),
         });
     }
-    Some(match sim.responses.remove(&id)? {
+    Some(match sim.responses.remove(&id)?.split_warnings().0 {
         Response::Written { .. } | Response::Siblings { .. } => Reply::Success,
         Response::Absent { .. } => Reply::NotFound,
         other => Reply::Failure(format!("{other:?}")),

@@ -108,11 +108,15 @@ fn concurrent_puts_during_an_outage_are_all_merged() {
     }
 }
 
-/// Returns the response of a write that has proceeded without its read quorum.
+/// Returns the response of a request that has proceeded without its read quorum.
 #[track_caller]
 fn expect_warning(response: Response) -> Response {
     let (response, warnings) = response.split_warnings();
-    assert_eq!(warnings, [WriteWarning::PartialRead], "{response:?}");
+    assert_eq!(
+        warnings,
+        [WriteWarning::PartialRead],
+        "expected a value with a warning: {response:?}"
+    );
     response
 }
 
@@ -186,7 +190,7 @@ fn use_item_in_outage(seed: u64, reconciler: &str, down_count: usize, is_old: bo
     };
 
     if is_old && down_count < 3 {
-        assert_eq!(text(send(&mut sim, 1, GET)), r#"{"a":1}"#);
+        assert_eq!(text(expect_warning(send(&mut sim, 1, GET))), r#"{"a":1}"#);
     } else {
         assert_unavailable(send(&mut sim, 1, GET));
         assert_unavailable(send(&mut sim, 1, DELETE));
@@ -202,7 +206,7 @@ fn use_item_in_outage(seed: u64, reconciler: &str, down_count: usize, is_old: bo
         text(expect_warning(send(&mut sim, number, add(name))));
     }
     for number in 0..3 {
-        assert!(text(send(&mut sim, number, GET)).ends_with(r#""b":1,"c":1}"#));
+        assert!(text(expect_warning(send(&mut sim, number, GET))).ends_with(r#""b":1,"c":1}"#));
     }
     let expected = if is_old { r#"{"a":1,"b":1,"c":1}"# } else { r#"{"b":1,"c":1}"# };
     assert_eq!(final_value(&mut sim, "items"), expected);
