@@ -295,3 +295,8 @@ def test_invalid_header_value_is_rejected() -> None:
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
     with Client(endpoint) as client, pytest.raises(ValueError, match="idempotency-key"):
         client.table("t").put("a", 1, idempotency_key="a\nb")
+
+
+def test_datetime_is_no_bound_of_a_range() -> None:
+    with pytest.raises(TypeError, match="isoformat"):
+        with_query("/p", start=datetime(2027, 1, 5, 8, tzinfo=timezone.utc))

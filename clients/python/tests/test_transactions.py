@@ -120,3 +120,13 @@ def test_insert_of_item_read_as_present_fails_once_reads_are_validated() -> None
     assert not simulation.run(commit(simulation.delivery, transaction, 1), script)
     with pytest.raises(PreconditionFailed):
         simulation.run(commit(simulation.delivery, transaction, 2), script)
+
+
+def test_write_keeps_its_value_if_the_caller_changes_it() -> None:
+    _, transaction = begin(iter([]))
+    value = {"months": [1]}
+    transaction.put("t", "a", value)
+    transaction.operate("t", "b", value)
+    value["months"].append(2)
+    put, operation = transaction._entries(transaction._writes)
+    assert put.fields["value"] == operation.fields["body"] == {"months": [1]}

@@ -67,6 +67,8 @@ export interface PendingResult<T> {
 interface CommitEntry extends ReturnType<typeof requestFields> {
   request: TransactionRequest;
   result?: RequestResult;
+  /** The JSON of a buffered write's value or operation, which the caller may change later. */
+  snapshot?: { field: "value" | "body"; json: string };
 }
 
 interface ItemAccess {
@@ -145,6 +147,10 @@ export class Transaction {
         Object.assign(entry.fields, { value: undefined, value_base64: toBase64(toBytes(exact)) });
       }
     }
+    const field = entry.verb === "operation" ? "body" : "value";
+    if (typeof entry.fields[field] === "object") {
+      entry.snapshot = { field, json: toJson(entry.fields[field]) };
+    }
     access.write = entry;
     return {
       get result() {
@@ -172,6 +178,7 @@ export class Transaction {
     if (accesses.length === 0) return true;
     const entries = accesses.map(({ table, key, read, write }) => {
       const entry = write && !unmet ? write : toEntry({ check: { table, key } });
+      restoreSnapshot(entry);
       if (read)
         Object.assign(entry.fields, read.exists ? { if_match: read.etag } : { if_none_match: "*" });
       return entry;
@@ -194,6 +201,13 @@ function toEntry(request: TransactionRequest): CommitEntry {
   if (isNoOp(request))
     throw new TypeError("a delete in a transaction has an empty context: pass that of a read");
   return { request, ...requestFields(request) };
+}
+
+/** Undoes what the caller has done to a value since writing it. Parsing could round its numbers. */
+function restoreSnapshot({ fields, snapshot }: CommitEntry): void {
+  if (!snapshot || toJson(fields[snapshot.field]) === snapshot.json) return;
+  const { field, json } = snapshot;
+  Object.assign(fields, { [field]: undefined, [`${field}_base64`]: toBase64(toBytes(json)) });
 }
 
 /** Returns the error for a write whose condition is false for the item read, if any. */

@@ -86,3 +86,17 @@ test("an insert of an item read as present fails once the reads are validated", 
   const requests = [{ check: { table: "t", partition_key_base64: "YQ==", if_match: '"7"' } }];
   assert.deepEqual(sent, [{ requests }, { requests }]);
 });
+
+test("a write keeps its value if the caller changes it", async () => {
+  const { client, sent } = mockClient();
+  await client.transact((t) => {
+    const value = { months: [1] };
+    t.put("t", "a", value);
+    t.operate("t", "b", value);
+    value.months.push(2);
+  });
+  const [table, json] = ["t", btoa('{"months":[1]}')];
+  const put = { table, partition_key_base64: btoa("a"), content_type: "application/json" };
+  const operation = { table, partition_key_base64: btoa("b"), body_base64: json };
+  assert.deepEqual(sent, [{ requests: [{ put: { ...put, value_base64: json } }, { operation }] }]);
+});

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from urllib.parse import quote
 
 from .values import utf8
@@ -62,4 +63,7 @@ def with_query(path: str, **parameters: object) -> str:
 def _query_value(value: object) -> bytes:
     if value is True:
         return b"true"
+    if isinstance(value, datetime):
+        # `str` puts a space before the time, which sorts before the T of every ISO 8601 key.
+        raise TypeError(f"invalid bound {value!r}: pass the text of a key, as from `isoformat()`")
     return value if isinstance(value, bytes) else str(value).encode()

@@ -6,6 +6,7 @@ with the reads as preconditions, so nothing is applied if an item has changed si
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -67,7 +68,8 @@ class _Entry:
             raise ValueError("a delete in a transaction has an empty context: pass that of a read")
         self.request = request
         self.item_id = to_item_id(request.table, request.key)
-        self.verb, self.fields = request_fields(request)
+        # The caller may change its value before the commit.
+        self.verb, self.fields = copy.deepcopy(request_fields(request))
         self.pending: PendingResult[Any] = PendingResult()
 
     def accepts(self, item: Item) -> bool:
