@@ -132,4 +132,5 @@ fn validator_receives_the_options_of_its_reconciler() {
     set(&["--yes"]).assert_exit_code(0);
     client.put(&path, r#"{"amount":10}"#).assert_status(204);
     client.put(&path, r#"{"amount":12}"#).assert_error(422, "value_refused");
+    set(&["--reconciler-options", r#"{"limit":5}"#]).assert_stderr_contains("the limit is 5");
 }

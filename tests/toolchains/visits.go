@@ -23,6 +23,7 @@ type Visits struct {
 type Place struct {
 	Floor int `json:",omitempty"`
 	At    [2]int
+	Note  any `json:",omitempty"`
 }
 
 func (place *Place) UnmarshalJSON(encoded []byte) error {

@@ -14,13 +14,13 @@ import schemas from './schemas.js';
  */
 
 /**
- * Always throws, so that the law check must report an exception.
+ * Reads the clock and catches the exception, which the law check must report all the same.
  * @param {Value} a
  * @param {Value} b
  */
 export function merge(a, b) {
   console.log('merging', a, b);
-  return { count: Date.now() };
+  return { count: attempt(Date.now).length };
 }
 
 /**

@@ -10,6 +10,7 @@ import (
 	"io"
 	"maps"
 	"os"
+	"reflect"
 	"runtime"
 	"slices"
 	"strings"
@@ -138,7 +139,15 @@ func (module Module[T]) encodeSamples() [][]byte {
 }
 
 func decode(encoded []byte, value any) error {
-	decoder := json.NewDecoder(bytes.NewReader(bytes.TrimPrefix(encoded, []byte("\uFEFF"))))
+	encoded = bytes.TrimPrefix(encoded, []byte("\uFEFF"))
+	if err := unmarshal(encoded, value); err != nil {
+		return err
+	}
+	return checkNothingIsLost(encoded, value)
+}
+
+func unmarshal(encoded []byte, value any) error {
+	decoder := json.NewDecoder(bytes.NewReader(encoded))
 	// A merge would drop unknown fields, and round large numbers.
 	decoder.DisallowUnknownFields()
 	decoder.UseNumber()
@@ -148,42 +157,67 @@ func decode(encoded []byte, value any) error {
 	if _, err := decoder.Token(); err != io.EOF {
 		return errors.New("there is more text after the JSON value")
 	}
-	return checkNothingIsLost(encoded, encode(value))
+	return nil
 }
 
-// checkNothingIsLost fails if decoding and encoding a value has dropped or renamed a part of it.
-// encoding/json ignores the case of names, the excess elements of an array and a null number, and
-// allows unknown fields inside an UnmarshalJSON method.
-func checkNothingIsLost(before, after []byte) error {
-	if bytes.Equal(before, after) || outline(before).equals(outline(after)) {
+// checkNothingIsLost fails if the decoded value lacks or renames a part of its input. encoding/json
+// ignores the case of names, the excess elements of an array and a null number. Inside an
+// UnmarshalJSON method, it also allows unknown fields and rounds large integers.
+func checkNothingIsLost(input []byte, decoded any) error {
+	output := encode(decoded)
+	if bytes.Equal(input, output) || outline(input).equals(outline(output)) {
 		return nil
 	}
-	var oldValue, newValue any
-	if json.Unmarshal(before, &oldValue) != nil || json.Unmarshal(after, &newValue) != nil {
+	check := lossCheck{valueType: reflect.TypeOf(decoded).Elem(), output: output, declared: map[string]bool{}}
+	var after any
+	if unmarshal(input, &check.input) != nil || unmarshal(output, &after) != nil {
 		return nil
 	}
-	return findLoss(oldValue, newValue)
+	return check.compare(check.input, after)
 }
 
-// findLoss compares two generic values. A type may change its form, such as from a list to a string.
-func findLoss(before, after any) error {
-	oldList, wasList := before.([]any)
-	if newList, isList := after.([]any); wasList && isList {
-		err := findLostElement(oldList, newList)
-		// A set may sort its elements, and drop duplicates.
-		if err != nil && containsAll(newList, oldList) {
+const (
+	// maxProbes bounds the vanished fields to test in one value, because each test decodes all of it.
+	maxProbes = 32
+	// maxExactDigits is the length up to which a float64 holds every integer.
+	maxExactDigits = 15
+)
+
+// A lossCheck compares the generic form of an input with that of its encoded value.
+type lossCheck struct {
+	valueType reflect.Type
+	input     any
+	output    []byte
+	// declared has the names of vanished fields that the type has turned out to know.
+	declared map[string]bool
+}
+
+// compare allows a type to change its form, such as from an object to a string.
+func (check lossCheck) compare(before, after any) error {
+	switch before := before.(type) {
+	case []any:
+		after, isList := after.([]any)
+		if !isList {
 			return nil
 		}
-		return err
-	}
-	oldObject, _ := before.(map[string]any)
-	if newObject, isObject := after.(map[string]any); isObject {
-		return findLostField(oldObject, newObject)
+		// A set may sort its elements, and drop duplicates.
+		if err := check.compareLists(before, after); err != nil && !containsAll(after, before) {
+			return err
+		}
+	case map[string]any:
+		if after, isObject := after.(map[string]any); isObject {
+			return check.compareObjects(before, after)
+		}
+	case json.Number:
+		after, isNumber := after.(json.Number)
+		if isNumber && after != before && len(before) > maxExactDigits && !strings.ContainsAny(string(before), ".eE") {
+			return fmt.Errorf("a merge would round %s to %s; use an integer type or json.Number", before, after)
+		}
 	}
 	return nil
 }
 
-func findLostElement(before, after []any) error {
+func (check lossCheck) compareLists(before, after []any) error {
 	if len(after) < len(before) {
 		return fmt.Errorf("a merge would keep only %d of an array's %d elements", len(after), len(before))
 	}
@@ -191,17 +225,17 @@ func findLostElement(before, after []any) error {
 		if element == nil && after[index] != nil {
 			return fmt.Errorf("a merge would turn a null element into %v; use a pointer type", after[index])
 		}
-		if err := findLoss(element, after[index]); err != nil {
+		if err := check.compare(element, after[index]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func findLostField(before, after map[string]any) error {
+func (check lossCheck) compareObjects(before, after map[string]any) error {
 	for _, name := range slices.Sorted(maps.Keys(before)) {
 		if value, isKept := after[name]; isKept {
-			if err := findLoss(before[name], value); err != nil {
+			if err := check.compare(before[name], value); err != nil {
 				return err
 			}
 			continue
@@ -212,22 +246,28 @@ func findLostField(before, after map[string]any) error {
 				return fmt.Errorf(format, name, newName)
 			}
 		}
-		if !isOmittedDefault(before[name]) {
+		if check.isIgnored(before, name) {
 			return fmt.Errorf("a merge would drop the field %q; add it to the type", name)
 		}
 	}
 	return nil
 }
 
-// isOmittedDefault reports whether `omitempty` or `omitzero` could leave out this value.
-func isOmittedDefault(value any) bool {
-	switch value := value.(type) {
-	case []any:
-		return !slices.ContainsFunc(value, func(element any) bool { return !isOmittedDefault(element) })
-	case map[string]any:
-		return isOmittedDefault(slices.Collect(maps.Values(value)))
+// isIgnored tells an unknown field from an omitted default: only the former tolerates nonsense.
+func (check lossCheck) isIgnored(object map[string]any, name string) bool {
+	if check.declared[name] || len(check.declared) == maxProbes {
+		return false
 	}
-	return value == nil || value == false || value == 0.0 || value == "" || value == "0001-01-01T00:00:00Z"
+	original := object[name]
+	object[name] = [][][]string{{{"?"}}}
+	changed := encode(check.input)
+	object[name] = original
+	probe := reflect.New(check.valueType).Interface()
+	if unmarshal(changed, probe) == nil && bytes.Equal(encode(probe), check.output) {
+		return true
+	}
+	check.declared[name] = true
+	return false
 }
 
 func containsAll(list, elements []any) bool {
@@ -240,7 +280,7 @@ func containsAll(list, elements []any) bool {
 
 // A jsonOutline is what a loss would change in a JSON text. It costs much less than decoding the text.
 type jsonOutline struct {
-	names         []string // sorted, and with their escapes
+	names         []string // sorted, with their escapes, and including long runs of digits
 	commas, nulls int
 }
 
@@ -256,6 +296,14 @@ func outline(encoded []byte) (result jsonOutline) {
 			result.commas++
 		case 'n':
 			result.nulls++
+		case '0', '1', '2', '3', '4', '5', '6', '7', '8', '9':
+			first := index
+			for index+1 < len(encoded) && '0' <= encoded[index+1] && encoded[index+1] <= '9' {
+				index++
+			}
+			if index-first >= maxExactDigits {
+				result.names = append(result.names, string(encoded[first:index+1]))
+			}
 		case ':':
 			result.names = append(result.names, string(encoded[start:end]))
 		case '"':

@@ -13,6 +13,8 @@ const TEXT_MARKER = 0x4b << 24;
 // Zero until a call starts, because top-level code runs during the build, where it cannot print.
 let logBytesLeft = 0;
 let isLoading = true;
+/** The error for a read of the clock. Packages such as Day.js catch it, and return an invalid date. */
+let clockError;
 
 /** Sends at most `limit` bytes of text to the node, and returns their number. */
 function print(text, limit) {
@@ -50,8 +52,11 @@ function sourceLocation(error) {
 export function runCall(call) {
   logBytesLeft = MAX_LOG_BYTES;
   isLoading = false;
+  clockError = undefined;
   try {
-    return call();
+    const result = call();
+    if (clockError) throw clockError;
+    return result;
   } catch (error) {
     try {
       print(`panicked at ${sourceLocation(error)}: ${format(error)}`, MAX_EXCEPTION_BYTES);
@@ -62,7 +67,9 @@ export function runCall(call) {
 }
 
 const unavailable = (name) => () => {
-  throw new Error(`${name} is not available, because every replica must compute the same result`);
+  const error = new Error(`${name} is not available, because every replica must compute the same result`);
+  if (name.includes('Date')) clockError = error;
+  throw error;
 };
 
 globalThis.kinfold = { deleted: Symbol('deleted'), unresolved: Symbol('unresolved') };

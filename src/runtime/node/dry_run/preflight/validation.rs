@@ -113,10 +113,12 @@ impl TableChange {
         schema.is_some() && *schema != self.old_table.definition.json_schema
     }
 
-    /// Returns the digest of the new validator, or `None` if it is unchanged or removed.
+    /// Returns the digest of the new validator, or `None` if it is removed, or it and its options are unchanged.
     fn new_validator(&self) -> Option<Digest> {
         let digest = |table: &Table| table.validator.as_ref().map(|module| module.digest);
-        digest(&self.new_table).filter(|new| Some(*new) != digest(&self.old_table))
+        let [old, new] = [&self.old_table, &self.new_table]
+            .map(|table| (digest(table), table.definition.validator_options()));
+        new.0.filter(|_| new != old)
     }
 }
 
