@@ -91,8 +91,8 @@ fn documented_disaster_recovery_restores_cluster() {
         status_step,
         restore_step,
         inspect_step,
-        backup_step,
         cleanup_step,
+        backup_step,
     ] = &steps[..]
     else {
         panic!("unexpected steps in the page: {steps:?}");
@@ -122,7 +122,7 @@ fn documented_disaster_recovery_restores_cluster() {
             _ => Err(output_text),
         }
     });
-    for step in [restore_step, inspect_step, backup_step] {
+    for step in [restore_step, inspect_step] {
         let (succeeded, output_text) = run(&format!("{export_key}\n{step}"));
         assert!(succeeded, "{step}: {output_text}");
     }
@@ -145,7 +145,7 @@ fn documented_disaster_recovery_restores_cluster() {
     assert!(succeeded, "{output_text}");
     let (_, output_text) = run(&format!(
         "{export_key}
-         kinfold access create lead --allow read,grant:* > lead.key
+         kinfold access create lead --allow read,observe,grant:* > lead.key
          kinfold --key-file lead.key access create child --allow read:carts > child.key
          kinfold backup keys.backup
          kinfold restore keys.backup --keys"
@@ -154,6 +154,9 @@ fn documented_disaster_recovery_restores_cluster() {
     assert!(!output_text.contains("keys restored"), "{output_text}");
     let (succeeded, output_text) = run(&format!("{export_key}\n{cleanup_step}"));
     assert!(succeeded, "{cleanup_step}: {output_text}");
+    let (succeeded, output_text) =
+        run(&format!("export KINFOLD_KEY=$(cat lead.key)\n{backup_step}"));
+    assert!(succeeded, "{backup_step}: {output_text}");
     let kill_command = format!("kill -- -{}", nodes.id());
     run(&kill_command);
     wait_for_child(&mut nodes);

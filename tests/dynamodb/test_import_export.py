@@ -218,6 +218,24 @@ def test_corrected_operations_are_not_applied_twice(cluster, run, tmp_path):
     assert http(f"{cluster.endpoints[0]}/v1/tables/tally/items/a")[2] == b"7"
 
 
+def test_checkpoint_of_a_table_that_was_created_again_is_ignored(cluster, run, tmp_path):
+    def create(*states):
+        options = json.dumps({"fields": {"/state": {"order": states}}})
+        run("table", "set", "fresh", "--reconciler", "json", "--reconciler-options", options)
+
+    # A repeated key starts a new round, so the checkpoint passes the first two records.
+    records = [("a", "new"), ("b", "new"), ("b", "old")]
+    lines = [json.dumps({"id": key, "state": state}) for key, state in records]
+    (tmp_path / "in.ndjson").write_text("\n".join(lines))
+    command = ["import", "fresh", "in.ndjson", "--partition-key", "id", "--json"]
+    create("new")
+    assert "was rejected" in run(*command, fails=True)
+    http(f"{cluster.endpoints[0]}/v1/tables/fresh?confirm=fresh", None, "DELETE")
+    create("new", "old")
+    assert json.loads(run(*command))["before"] == 0
+    assert http(f"{cluster.endpoints[0]}/v1/tables/fresh/items/a")[0] == 200
+
+
 def test_import_resumes_after_the_table_accepts_a_rejected_item(cluster, run, tmp_path):
     def allow(*states):
         options = {"fields": {"/state": {"order": states}, "/visits": "sum"}}

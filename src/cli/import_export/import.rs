@@ -20,7 +20,7 @@ use super::source::{ParseArgs, Source};
 use super::target::{DynamoDbTarget, NativeTarget, Target};
 use super::{Checkpoint, find_table, progress_bar, table_path, usage_error};
 use crate::cli::GlobalArgs;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{array_field, cell};
 
 const EXAMPLES: &str = "\
@@ -130,11 +130,12 @@ impl ImportArgs {
     }
 }
 
-/// Returns false if the table is empty, or if the caller may not scan it.
-async fn has_items(client: &Client, table: &str) -> bool {
+/// Returns whether the table has any item, or `None` if it cannot be scanned.
+async fn has_items(client: &Client, table: &str) -> Option<bool> {
     let scan = Request::get(format!("{}/items", table_path(table))).query("limit", "1");
-    let page = client.send(scan).await.ok().and_then(|reply| reply.json::<Value>().ok());
-    page.is_some_and(|page| !array_field(&page, "items").is_empty())
+    let page: Value = expect_success(client.send(scan).await.ok()?).ok()?.json().ok()?;
+    let has_items = !array_field(&page, "items").is_empty();
+    (has_items || page["cursor"].is_null()).then_some(has_items)
 }
 
 pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> {
@@ -151,10 +152,15 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
         task: task_digest(&format!("{} {args:?}", global_args.endpoint), &files.data),
     };
     let table_exists = table.is_some();
-    if args.operations && table_exists {
+    let has_items = if table_exists { has_items(&client, &args.table).await } else { Some(false) };
+    if args.operations && has_items != Some(false) {
         Progress::check_no_other_operations(&checkpoint)?;
     }
-    let progress = Progress::resume(&checkpoint, table_exists);
+    let mut progress = Progress::resume(&checkpoint, table_exists);
+    if has_items == Some(false) {
+        // The table has been emptied or created again, so it lacks what the checkpoint has.
+        progress = Progress::start(progress.creates_table);
+    }
     let target = match (&table, &definition) {
         (_, Some(definition)) if progress.creates_table && !args.has_native_flags() => {
             Target::DynamoDb(DynamoDbTarget { schema: definition.schema()?, is_new: true })
@@ -170,8 +176,14 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
     let has_documents =
         |table: &Value| table["reconciler"] == "json" && table["consistency"] != "strict";
     let sets_fields = table.as_ref().is_some_and(has_documents) && !args.operations;
-    if sets_fields && already_imported == 0 && has_items(&client, &args.table).await {
+    if sets_fields && already_imported == 0 && has_items == Some(true) {
         summary.warnings.push(KEEPS_FIELDS.to_owned());
+    }
+    if already_imported > 0 {
+        summary.warnings.push(format!(
+            "skipping the first {already_imported} records, which an earlier run has written; if the table \
+             was created again since, import them again"
+        ));
     }
     print_warnings(&args.table, &summary.warnings);
     let bar = progress_bar(&output, "writing", Some(summary.items)).with_position(already_imported);

@@ -65,14 +65,20 @@ impl Progress {
     /// Returns the progress of an interrupted import into an existing table, or starts a new import.
     pub fn resume(checkpoint: &Checkpoint, table_exists: bool) -> Self {
         let saved = checkpoint.read().filter(|_| table_exists);
-        saved.and_then(|saved| serde_json::from_value(saved).ok()).unwrap_or_else(|| Progress {
+        let saved = saved.and_then(|saved| serde_json::from_value(saved).ok());
+        saved.unwrap_or_else(|| Progress::start(!table_exists))
+    }
+
+    /// Returns the progress of an import that has written nothing.
+    pub fn start(creates_table: bool) -> Self {
+        Progress {
             items: 0,
             run: kinfold_base::clock::SeededRng::from_system().next_u64(),
-            creates_table: !table_exists,
+            creates_table,
             has_operations: false,
             rejections: Rejections::new(),
             last_round: None,
-        })
+        }
     }
 
     /// Records that a round has written all of its items but the `rejected` ones.
@@ -102,7 +108,7 @@ impl Progress {
         Err(super::usage_error(format!(
             "an unfinished import of operations with other input or arguments has applied {applied}; \
              importing them again would apply them twice, so remove the applied ones from the input, delete {}, and \
-             repeat the command",
+             repeat the command. If that import went to another cluster, only delete the file",
             checkpoint.path.display()
         )))
     }

@@ -177,6 +177,7 @@ fn csv_types_are_inferred_unless_the_column_has_text() {
         assert_eq!(items[0], format!(r#"{{"id":{{"S":"1.0"}},"x":{expected}}}"#));
     }
     assert_eq!(import("a.csv", "id (S),n (N)\na,5").unwrap().0, [ITEM]);
+    assert!(import("a.csv", "id,n (N)\na,5").unwrap().1.contains("unless every column has one"));
 }
 
 #[test]

@@ -169,6 +169,13 @@ struct Columns {
     unescapes_formulas: bool,
 }
 
+/// Splits a column's name like `total (N)` into the name and the type.
+fn split_type<'n>(name: &'n str, options: ReadOptions<'_>) -> Option<(&'n str, &'static str)> {
+    let name = name.strip_suffix(')').filter(|_| Some(name) != options.partition_key)?;
+    let (name, suffix) = name.rsplit_once(" (")?;
+    Some((name, Value::TYPE_NAMES.into_iter().find(|type_name| *type_name == suffix)?))
+}
+
 impl Columns {
     fn from_header(header: &[Cell], options: ReadOptions<'_>) -> Result<Self, String> {
         let is_quoted = header.iter().all(|cell| cell.is_quoted);
@@ -177,13 +184,7 @@ impl Columns {
             let name = if is_quoted { cell.text.as_str() } else { cell.text.trim() };
             csv_cells::unescape(name).filter(|_| unescapes_formulas).unwrap_or(name)
         }));
-        let typed_names = names.iter().copied().map(|name| {
-            let (name, suffix) = name
-                .strip_suffix(')')
-                .filter(|_| Some(name) != options.partition_key)?
-                .rsplit_once(" (")?;
-            Some((name, Value::TYPE_NAMES.into_iter().find(|type_name| *type_name == suffix)?))
-        });
+        let typed_names = names.iter().map(|name| split_type(name, options));
         let typed_names: Option<(Vec<_>, Vec<_>)> = typed_names.collect();
         let mut types = None;
         if let Some((bare_names, type_names)) = typed_names {
@@ -249,6 +250,11 @@ pub fn read(
         return Ok(());
     };
     let columns = Columns::from_header(&header, options)?;
+    let untyped_names = columns.names.iter().filter(|_| columns.types.is_none());
+    for name in untyped_names.filter(|name| split_type(name, options).is_some()) {
+        diagnostics
+            .warn("a type stays part of its column's name, unless every column has one", name);
+    }
     diagnostics.number_formats.has_semicolons |= parser.delimiter == Some(';');
     let header_texts =
         BTreeSet::from_iter(header.iter().map(|cell| &cell.text).filter(|text| !text.is_empty()));
