@@ -78,7 +78,8 @@ def test_update_that_may_be_stored_is_not_repeated(code: bytes) -> None:
     script: list[ScriptedResult] = [read, response(504, MAYBE_STORED), rejected, read, OK]
     with pytest.raises(Rejected, match=code.decode()) as error:
         simulation.run(update, iter(script))
-    assert error.value.may_be_stored and "another attempt" in str(error.value)
+    assert error.value.may_be_stored
+    assert "another attempt" in str(error.value)
 
 
 def test_rate_limit_backs_off_before_failover() -> None:

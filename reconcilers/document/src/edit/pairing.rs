@@ -249,7 +249,7 @@ impl<'p> Pairing<'p> {
             || sorted(old).windows(2).any(|pair| pair[0] == pair[1]);
         let runs =
             changed.chunk_by(|one, next| one + 1 == *next).map(|run| run[0]..run[0] + run.len());
-        let tail = (appended > 0).then(|| (old.len()..old.len(), old.len()..new.len()));
+        let tail = (appended > 0).then_some((old.len()..old.len(), old.len()..new.len()));
         is_ambiguous.then(|| runs.map(|run| (run.clone(), run)).chain(tail).collect())
     }
 
