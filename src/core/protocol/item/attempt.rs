@@ -235,10 +235,12 @@ impl Attempt {
 
     /// Returns the nodes to ask at once, and the spare.
     fn choose_acceptors(&self, peers: Peers) -> (Vec<NodeId>, Option<NodeId>) {
-        let Peers { mut acceptors, spare, .. } = peers;
-        // With two acceptors, only a faulty coordinator would need the spare, which knows nothing of a
-        // retry that was stored as a plain PUT.
-        let mut spare = spare.filter(|spare| matches!(acceptors[..], [only] if only != *spare));
+        let Peers { primaries, mut acceptors, spare } = peers;
+        // With two other primaries, only a faulty coordinator would need the spare, even if one of them seems
+        // down. That one could store another attempt, or a retry as a plain PUT, of which the spare knows nothing.
+        let mut spare = spare.filter(|spare| {
+            primaries.len() < 2 && matches!(acceptors[..], [only] if only != *spare)
+        });
         // A takeover that is still in flight can displace an attempt that this one knows nothing of.
         if let Some(confirmed) = &self.confirmed
             && !is_planted(PlantedBug::UnconfirmedTakeoverProposes)
