@@ -50,7 +50,7 @@ pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
 /// Number of requests executed at once if the response is predicted to be large. It is lower, so that
-/// few values are read in vain once the response is full.
+/// few unneeded values are read once the response is full.
 const CHUNK_SIZE_FOR_LARGE_VALUES: usize = 16;
 /// Number of batched requests per concurrency permit. This many batched requests cost about as much
 /// as one standalone request.

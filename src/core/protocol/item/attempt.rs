@@ -9,7 +9,7 @@
 //!    It continues without a silent one, which then gets no proposal.
 //! 3. It *proposes* the new row to the other primaries, which store it unless another attempt has
 //!    claimed or stored one of its keys. The first to accept decides, and the coordinator then stores
-//!    it too. If there is only one and it is slow, the first fallback is asked as a *spare*. Every
+//!    it too. If the item has only one and it is slow, the first fallback is asked as a *spare*. Every
 //!    takeover therefore includes that node.
 //!
 //! A request that changes nothing proposes its [outcome](kinfold_causality::outcomes) in the same way.
@@ -236,8 +236,8 @@ impl Attempt {
     /// Returns the nodes to ask at once, and the spare.
     fn choose_acceptors(&self, peers: Peers) -> (Vec<NodeId>, Option<NodeId>) {
         let Peers { primaries, mut acceptors, spare } = peers;
-        // With two other primaries, only a faulty coordinator would need the spare, even if one of them seems
-        // down. That one could store another attempt, or a retry as a plain PUT, of which the spare knows nothing.
+        // With two other primaries, only a faulty coordinator would need the spare. Meanwhile, a primary that
+        // seems down could store a retry, which the spare would not see.
         let mut spare = spare.filter(|spare| {
             primaries.len() < 2 && matches!(acceptors[..], [only] if only != *spare)
         });
