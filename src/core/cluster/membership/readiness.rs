@@ -41,7 +41,10 @@ impl Membership {
         if is_single_node_layout && (has_joining_peers || self.bootstrap.expects_joins(now_ms)) {
             return Err(NotReadyReason::AwaitingLayout);
         }
-        if !self.gossip.is_caught_up() && self.peers().next().is_some() {
+        // An outdated record may predate the other members, so the seeds count too.
+        let may_have_peers =
+            self.peers().next().is_some() || self.bootstrap.seed_addresses().next().is_some();
+        if !self.gossip.is_caught_up() && may_have_peers {
             return Err(NotReadyReason::CatchingUp);
         }
         Ok(())

@@ -116,6 +116,30 @@ fn last_surviving_node_becomes_ready() {
 }
 
 #[test]
+fn node_restored_from_before_the_first_join_is_not_ready_alone() {
+    let mut network = TestCluster::new(5, NetworkFaults::default());
+    network.add_nodes(&THREE_NODES, &THREE_NODES);
+    network.start("a");
+    network.run_for(3_000);
+    let disk_of_only_member = network.disk("a");
+    ["b", "c"].iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 6_000).expect("the nodes converge");
+
+    network.stop("a");
+    network.restore_disk("a", disk_of_only_member.clone());
+    network.start("a");
+    assert_eq!(network.node("a").is_ready(network.now_ms()), Err(NotReadyReason::CatchingUp));
+    network.run_until_converged(&THREE_NODES, 9_000).expect("it learns of its peers");
+
+    // If no seed responds, it may indeed be the only member.
+    THREE_NODES.iter().for_each(|name| network.stop(name));
+    network.restore_disk("a", disk_of_only_member);
+    network.start("a");
+    network.run_for(5_000);
+    assert_eq!(network.node("a").is_ready(network.now_ms()), Ok(()));
+}
+
+#[test]
 fn two_clusters_never_mix() {
     let mut network = TestCluster::new(9, NetworkFaults::default());
     network.add_nodes(&["a", "b"], &["a", "b"]);
