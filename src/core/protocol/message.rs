@@ -608,6 +608,14 @@ pub enum Message {
         key: ItemKey,
         hash_only: bool,
     },
+    /// Like a `ContestedReadResponse` to a `TakeOver`, from a replica that has proposed one of the keys
+    /// itself and does not know the result. `key_hashes` may be empty.
+    InDoubtReadResponse {
+        #[serde(serialize_with = "format::only_since::<10, _, _>")]
+        id: MessageId,
+        response: Box<ReadResponse>,
+        key_hashes: Vec<u64>,
+    },
 }
 
 impl Message {
@@ -625,6 +633,7 @@ impl Message {
             | Message::PeerRequest { id, .. } => Some(*id),
             Message::ReadResponse { .. }
             | Message::ContestedReadResponse { .. }
+            | Message::InDoubtReadResponse { .. }
             | Message::WriteResponse { .. }
             | Message::ForwardResponse { .. }
             | Message::Probe { .. }

@@ -161,6 +161,12 @@ pub enum PlantedBug {
     OverlappingAttemptProposes,
     /// A coordinator hands over a key without saying that its own proposal may be stored.
     DoubtHandedOverSilently,
+    /// A replica hands over a key without saying that another node has taken it over.
+    TakeoverDisplacedSilently,
+    /// An attempt continues although several live nodes have not responded to its takeover.
+    TakeoverMissesTwoNodes,
+    /// A takeover joins the state of every replica, including its stale attempts of other writes.
+    EveryHandoverJoined,
     /// An attempt proposes to a replica that has not responded to its takeover.
     UnconfirmedTakeoverProposes,
     /// A delayed takeover replaces the claim of a later attempt from the same node.

@@ -36,7 +36,8 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::Propose { set, key_hashes, .. } => {
             key_hashes.len() <= MAX_GROUP_SIZE && set.is_well_formed()
         }
-        Message::ContestedReadResponse { response, key_hashes, .. } => {
+        Message::ContestedReadResponse { response, key_hashes, .. }
+        | Message::InDoubtReadResponse { response, key_hashes, .. } => {
             key_hashes.len() <= MAX_GROUP_SIZE
                 && !matches!(&**response, ReadResponse::State(set) if !set.is_well_formed())
         }

@@ -6,7 +6,8 @@
 //! 1. Its quorum read [claims](super::claims) the idempotency keys on each replica. Two majorities
 //!    intersect, so a second attempt finds either the first one's key or its claim.
 //! 2. A claim makes the key *contested*. The attempt must then *take it over* on every primary, or wait.
-//!    It continues without a silent one, which then gets no proposal.
+//!    It continues without one silent node, or those that are down, which then get no proposal.
+//!    If a node's own proposal is *in doubt*, a silent node may have stored it, so all must respond.
 //! 3. It *proposes* the new row to the other primaries, which store it unless another attempt has
 //!    claimed or stored one of its keys. The first to accept decides, and the coordinator then stores
 //!    it too. If the item has only one and it is slow, the first fallback is asked as a *spare*. Every
@@ -29,7 +30,7 @@ use kinfold_causality::context::Context;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 
-use super::claims::{Claimant, KeyClaims};
+use super::claims::{Claimant, KeyClaims, Rivals};
 use crate::message::Rejection;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::put::{PutAction, QuorumWrite};
@@ -84,8 +85,19 @@ pub(super) struct Peers {
     pub primaries: Vec<NodeId>,
     /// Those that get the proposal at once.
     pub acceptors: Vec<NodeId>,
-    /// The item's first fallback.
+    /// The item's first fallback, unless it seems down.
     pub spare: Option<NodeId>,
+    pub is_spare_down: bool,
+}
+
+impl Peers {
+    /// Returns how many of the primaries and the spare may ignore a takeover. One fault explains one silent
+    /// node. If two are silent, one may be coordinating an attempt that the other accepts.
+    fn max_silent_count(&self) -> usize {
+        let down_primaries = self.primaries.iter().filter(|node| !self.acceptors.contains(node));
+        // A spare that seems down is not asked, but it is a silent node too.
+        down_primaries.count().max(usize::from(!self.is_spare_down))
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -94,6 +106,8 @@ enum Phase {
     TakingOver {
         keys: Vec<IdempotencyRecord>,
         holder_count: usize,
+        max_silent_count: usize,
+        is_peer_in_doubt: bool,
         is_outage: bool,
     },
     Planning,
@@ -119,6 +133,8 @@ pub(super) struct Attempt {
     confirmed: Option<BTreeSet<NodeId>>,
     /// The nodes that have stored the proposal.
     stored: Vec<NodeId>,
+    /// How many nodes have been sent the proposal, and have not rejected it.
+    possible_acceptor_count: usize,
     has_proposed: bool,
 }
 
@@ -136,14 +152,18 @@ impl Attempt {
             pending: Vec::new(),
             confirmed: None,
             stored: Vec::new(),
+            possible_acceptor_count: 0,
             has_proposed: false,
         }
     }
 
-    /// Records the contested keys of a replica's response to the read or the takeover.
-    pub fn on_contested(&mut self, key_hashes: Vec<u64>) {
+    /// Records what a replica's response to the read or the takeover says about other attempts.
+    pub fn on_rivals(&mut self, rivals: Rivals) {
         if matches!(self.phase, Phase::Reading | Phase::TakingOver { .. }) {
-            self.contested.extend(key_hashes);
+            self.contested.extend(rivals.contested);
+        }
+        if let Phase::TakingOver { is_peer_in_doubt, .. } = &mut self.phase {
+            *is_peer_in_doubt |= rivals.is_in_doubt;
         }
     }
 
@@ -169,13 +189,20 @@ impl Attempt {
             return Step::Plan;
         }
         self.contested.extend(local.claims.take_over(local.claimant, &keys, local.lease_ms));
+        let peers = peers();
+        let max_silent_count = peers.max_silent_count();
         // Any of them may have accepted another attempt.
-        let Peers { primaries, acceptors, spare } = peers();
+        let Peers { primaries, acceptors, spare, .. } = peers;
         let spare = spare.filter(|_| !is_planted(PlantedBug::TakeoverSkipsSpare));
         let holders = BTreeSet::from_iter(primaries.into_iter().chain(acceptors).chain(spare));
         (self.pending, self.confirmed) = (holders.into_iter().collect(), Some(BTreeSet::new()));
-        self.phase =
-            Phase::TakingOver { keys: keys.clone(), holder_count: self.pending.len(), is_outage };
+        self.phase = Phase::TakingOver {
+            keys: keys.clone(),
+            holder_count: self.pending.len(),
+            max_silent_count,
+            is_peer_in_doubt: false,
+            is_outage,
+        };
         Step::TakeOver(self.pending.clone(), keys)
     }
 
@@ -191,18 +218,21 @@ impl Attempt {
 
     /// Stops waiting for the slow nodes.
     pub fn on_timeout(&mut self, claims: &KeyClaims) -> Step {
-        let Phase::TakingOver { keys, holder_count, is_outage } = &self.phase else {
+        let Phase::TakingOver { keys, holder_count, max_silent_count, is_peer_in_doubt, is_outage } =
+            &self.phase
+        else {
             return self.ask_spare().unwrap_or(Step::Wait);
         };
-        // The node that has not responded is normally the failed coordinator. If that was this node,
-        // it may be the one that has its proposal.
         self.pending.clear();
-        let is_complete = self.confirmed.as_ref().is_some_and(|nodes| nodes.len() == *holder_count);
-        if !is_complete
-            && !is_outage
-            && claims.is_in_doubt(keys)
-            && !is_planted(PlantedBug::DoubtIgnored)
-        {
+        let silent_count = holder_count - self.confirmed.as_ref().map_or(0, BTreeSet::len);
+        let has_missed_too_many =
+            silent_count > *max_silent_count && !is_planted(PlantedBug::TakeoverMissesTwoNodes);
+        // The silent node is normally the failed coordinator. If another node is in doubt, the silent one
+        // may have its proposal.
+        let is_in_doubt = *is_peer_in_doubt || claims.is_in_doubt(keys);
+        let may_miss_proposal =
+            silent_count > 0 && is_in_doubt && !is_planted(PlantedBug::DoubtIgnored);
+        if (has_missed_too_many || may_miss_proposal) && !is_outage {
             self.contested.extend(keys.iter().map(|key| key.key_hash()));
         }
         self.phase = Phase::Planning;
@@ -230,12 +260,13 @@ impl Attempt {
         }
         (self.phase, self.has_proposed) = (Phase::Proposing { spare }, true);
         self.pending.clone_from(&acceptors);
+        self.possible_acceptor_count = acceptors.len();
         Step::Propose(acceptors)
     }
 
     /// Returns the nodes to ask at once, and the spare.
     fn choose_acceptors(&self, peers: Peers) -> (Vec<NodeId>, Option<NodeId>) {
-        let Peers { primaries, mut acceptors, spare } = peers;
+        let Peers { primaries, mut acceptors, spare, .. } = peers;
         // With two other primaries, only a faulty coordinator would need the spare. Meanwhile, a primary that
         // seems down could store a retry, which the spare would not see.
         let mut spare = spare.filter(|spare| {
@@ -256,6 +287,9 @@ impl Attempt {
 
     /// Handles a node's response to the proposal, or its failure.
     pub fn on_verdict(&mut self, from: NodeId, verdict: Verdict) -> Step {
+        if verdict == Verdict::Rejected && self.pending.contains(&from) {
+            self.possible_acceptor_count -= 1;
+        }
         self.pending.retain(|node| *node != from);
         self.stored.extend((verdict == Verdict::Stored).then_some(from));
         if !matches!(self.phase, Phase::Proposing { .. }) {
@@ -276,6 +310,7 @@ impl Attempt {
         let Phase::Proposing { spare } = &mut self.phase else { return None };
         let spare = spare.take().filter(|_| !is_planted(PlantedBug::ProposalNotHedged))?;
         self.pending.push(spare);
+        self.possible_acceptor_count += 1;
         Some(Step::Propose(vec![spare]))
     }
 
@@ -288,10 +323,10 @@ impl Attempt {
     /// Records that the local store will not get the row. Returns whether another replica may have it.
     pub fn abandon(&mut self, claims: &mut KeyClaims) -> bool {
         let key_hashes = mem::take(&mut self.storing);
-        if self.has_proposed {
-            claims.mark_in_doubt(&key_hashes);
-        } else {
+        if self.possible_acceptor_count == 0 {
             claims.end_write(&key_hashes, false);
+        } else {
+            claims.mark_in_doubt(&key_hashes);
         }
         self.has_proposed
     }

@@ -20,6 +20,8 @@ use crate::planted_bugs::{PlantedBug, is_planted};
 pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
 /// The first format version with takeovers and proposals.
 pub(super) const PROPOSAL_MIN_VERSION: u32 = 9;
+/// The first format version in which a replica reports [`Rivals::is_in_doubt`].
+pub(crate) const DOUBT_MIN_VERSION: u32 = 10;
 /// Maximum number of claims, which take about 8 MB. Only those of failed, rejected and taken-over
 /// operations accumulate, and the oldest is dropped first.
 const MAX_CLAIMS: usize = 65_536;
@@ -52,6 +54,22 @@ impl Claimant {
     }
 }
 
+/// What a replica reports about other attempts at the keys of a read or a takeover.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Rivals {
+    /// The hashes of the keys that another attempt may have claimed.
+    pub contested: Vec<u64>,
+    /// Whether the replica has proposed one of the keys, which any other replica may have stored.
+    pub is_in_doubt: bool,
+}
+
+impl Rivals {
+    /// Returns a report of contested keys, without doubt.
+    pub fn contesting(contested: Vec<u64>) -> Self {
+        Rivals { contested, is_in_doubt: false }
+    }
+}
+
 /// The state of a key on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Claim {
@@ -62,7 +80,8 @@ enum Claim {
     TakenOver,
     /// The store is committing a write with the key.
     Storing { was_first: bool },
-    /// This node has proposed the key, and does not know which replicas have accepted.
+    /// This node has proposed the key, and does not know which replicas have accepted. The claim outlasts
+    /// a takeover, which must then reach every replica.
     InDoubt,
 }
 
@@ -123,11 +142,11 @@ impl KeyClaims {
         let is_contested = |key_hash: &u64| {
             let entry = self.get_or_insert(*key_hash, new);
             let is_own = entry.holder.node == new.node;
-            // The other replicas may have responded to this takeover before they accepted this node's
-            // proposal, so it must ask them again.
-            let must_repeat = entry.claim == Claim::InDoubt
-                && !is_own
-                && !is_planted(PlantedBug::DoubtHandedOverSilently);
+            // The other replicas may have responded to this takeover before the displaced attempt's
+            // proposal or takeover reached them, so it must ask them again.
+            let must_repeat = !is_own
+                && entry.claim != Claim::First
+                && !is_planted(PlantedBug::TakeoverDisplacedSilently);
             entry.claim = match entry.claim {
                 Claim::Storing { .. } if !is_planted(PlantedBug::StoringClaimTakenOver) => {
                     return true;
@@ -139,7 +158,9 @@ impl KeyClaims {
                 {
                     return true;
                 }
-                Claim::InDoubt if is_own => Claim::InDoubt,
+                Claim::InDoubt if is_own || !is_planted(PlantedBug::DoubtHandedOverSilently) => {
+                    Claim::InDoubt
+                }
                 _ => Claim::TakenOver,
             };
             entry.holder = new;
@@ -218,7 +239,7 @@ impl KeyClaims {
     }
 
     /// Returns whether one of the keys is [in doubt](Claim::InDoubt).
-    pub(super) fn is_in_doubt(&self, keys: &[IdempotencyRecord]) -> bool {
+    pub fn is_in_doubt(&self, keys: &[IdempotencyRecord]) -> bool {
         let mut entries = keys.iter().filter_map(|key| self.by_key_hash.get(&key.key_hash()));
         entries.any(|entry| entry.claim == Claim::InDoubt)
     }
@@ -275,6 +296,29 @@ mod tests {
             claims.end_write(&storing, true);
             assert!(!claims.accept(at(A, 1), &[2, 1]));
         }
+    }
+
+    #[test]
+    fn takeover_that_displaces_another_must_be_repeated() {
+        let mut claims = KeyClaims::default();
+        assert!(claims.take_over(at(A, 0), &[key(1)], LEASE_MS).is_empty());
+        assert_eq!(claims.take_over(at(B, 20), &[key(1)], LEASE_MS), [1]);
+        assert!(!claims.accept(at(A, 21), &[1]));
+        assert!(claims.take_over(at(B, 40), &[key(1)], LEASE_MS).is_empty());
+    }
+
+    #[test]
+    fn doubt_outlasts_takeovers_until_the_key_is_stored() {
+        let mut claims = KeyClaims::default();
+        claims.claim(at(A, 0), &[key(1)], LEASE_MS);
+        claims.mark_in_doubt(&[1]);
+        assert_eq!(claims.take_over(at(B, 20), &[key(1)], LEASE_MS), [1]);
+        assert!(claims.take_over(at(B, 40), &[key(1)], LEASE_MS).is_empty());
+        assert!(claims.is_in_doubt(&[key(1)]));
+
+        let storing = begin_write(&mut claims, 1);
+        claims.end_write(&storing, true);
+        assert!(!claims.is_in_doubt(&[key(1)]));
     }
 
     #[test]

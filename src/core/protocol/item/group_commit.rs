@@ -230,9 +230,9 @@ impl Group {
 
     pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
         self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
-            (stage, Event::ReplicaRead { from, response, contested_keys }) => {
+            (stage, Event::ReplicaRead { from, response, rivals }) => {
                 if let Some(attempt) = &mut self.attempt {
-                    attempt.on_contested(contested_keys);
+                    attempt.on_rivals(rivals);
                 }
                 match stage {
                     Stage::TakingOver(set) => self.on_handover(cx, set, (from, response)),

@@ -48,7 +48,7 @@ use kinfold_cluster::catalog::Table;
 
 pub(crate) use self::attempt::Verdict;
 use self::change::Change;
-use self::claims::KeyClaims;
+use self::claims::{KeyClaims, Rivals};
 use self::deferred::DeferredRequest;
 pub(crate) use self::delayed_reads::DelayedRead;
 use self::delayed_reads::DelayedReads;
@@ -89,9 +89,8 @@ pub(crate) enum Event {
     LocalWrite(StoreResult<MutationOutcome>),
     /// A module call or a validation step has returned.
     Module(ModuleResponse, ModuleCost),
-    /// A replica has responded to a read, or failed if `response` is `None`. Other coordinators have
-    /// [claimed](claims) the keys whose hashes are `contested_keys`.
-    ReplicaRead { from: NodeId, response: Option<ReadResponse>, contested_keys: Vec<u64> },
+    /// A replica has responded to a read, or failed if `response` is `None`.
+    ReplicaRead { from: NodeId, response: Option<ReadResponse>, rivals: Rivals },
     /// A replica has acknowledged a write, or failed.
     ReplicaWrite { from: NodeId, outcome: WriteOutcome },
     /// A replica has responded to a proposal, or failed.

@@ -60,16 +60,14 @@ impl Machine {
                     self.hints.on_hints_stored(io!(self), &[target]);
                 }
             }
-            Job::PeerRead { from, id, partition, key, contested_keys, known } => {
-                peers::on_row_read(
-                    io!(self),
-                    (from, id),
-                    (partition, &key),
-                    contested_keys,
-                    known.as_deref(),
-                    reply.map(StoreReply::into_payload),
-                )
-            }
+            Job::PeerRead { from, id, partition, key, rivals, known } => peers::on_row_read(
+                io!(self),
+                (from, id),
+                (partition, &key),
+                rivals,
+                known.as_deref(),
+                reply.map(StoreReply::into_payload),
+            ),
             Job::PeerWrite { from, id, partition, hint_for, claimed_keys } => {
                 let reply = reply.map(StoreReply::into_payload);
                 let is_stored = reply.as_ref().is_ok_and(MutationOutcome::is_stored);

@@ -8,10 +8,10 @@ use kinfold_cluster::membership::GossipMessage;
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
-use crate::item::claims::{Claimant, lease_ms};
+use crate::item::claims::{Claimant, DOUBT_MIN_VERSION, Rivals, lease_ms};
 use crate::item::{DelayedRead, WriteOutcome};
 use crate::item::{Event, Verdict};
-use crate::message::{Message, MessageId};
+use crate::message::{Message, MessageId, ReadResponse};
 use crate::repair::misplaced;
 use crate::replica::peers::{self, PeerWrite};
 
@@ -28,7 +28,7 @@ impl Machine {
         match message {
             Message::Read { id, partition, key, hash_only, idempotency } => {
                 let (item, keys) = ((partition, key), idempotency.as_slice());
-                self.on_read((from, id), Vec::new(), item, keys, (hash_only, None));
+                self.on_read((from, id), Rivals::default(), item, keys, (hash_only, None));
             }
             Message::GroupRead { id, partition, key, hash_only, keys, claims_keys, known } => {
                 let mut contested = Vec::new();
@@ -37,30 +37,32 @@ impl Machine {
                     let claimant = self.claimant(from, id);
                     contested = self.coordinator.key_claims().claim(claimant, &keys, lease_ms);
                 }
-                self.on_read((from, id), contested, (partition, key), &keys, (hash_only, known));
+                let rivals = Rivals::contesting(contested);
+                self.on_read((from, id), rivals, (partition, key), &keys, (hash_only, known));
             }
             Message::TakeOver { id, partition, key, keys } => {
                 let lease_ms = lease_ms(&self.cluster, key.table(), partition);
                 let claimant = self.claimant(from, id);
-                let contested = self.coordinator.key_claims().take_over(claimant, &keys, lease_ms);
-                self.on_read((from, id), contested, (partition, key), &keys, (false, None));
+                let claims = self.coordinator.key_claims();
+                let rivals = Rivals {
+                    contested: claims.take_over(claimant, &keys, lease_ms),
+                    is_in_doubt: claims.is_in_doubt(&keys)
+                        && self.cluster.membership.all_support_format(DOUBT_MIN_VERSION),
+                };
+                self.on_read((from, id), rivals, (partition, key), &keys, (false, None));
             }
             Message::ReadAfterOperations { id, partition, key, hash_only } => {
-                let (contested_keys, known) = (Vec::new(), None);
-                let job =
-                    Job::PeerRead { from, id, partition, key: key.clone(), contested_keys, known };
+                let (rivals, known) = (Rivals::default(), None);
+                let job = Job::PeerRead { from, id, partition, key: key.clone(), rivals, known };
                 let read = DelayedRead { job, partition, key, hash_only };
                 self.coordinator.read_after_operations(io!(self), read);
             }
             Message::ContestedReadResponse { id, response, key_hashes } => {
-                if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
-                    let event = Event::ReplicaRead {
-                        from,
-                        response: Some(*response),
-                        contested_keys: key_hashes,
-                    };
-                    self.coordinator.on_event(io!(self), request_id, event);
-                }
+                self.on_rivals((from, id), *response, Rivals::contesting(key_hashes));
+            }
+            Message::InDoubtReadResponse { id, response, key_hashes } => {
+                let rivals = Rivals { contested: key_hashes, is_in_doubt: true };
+                self.on_rivals((from, id), *response, rivals);
             }
             Message::Write { id, partition, key, set, hint_for } => {
                 self.node_state.budget.on_request();
@@ -85,7 +87,7 @@ impl Machine {
                     let event = Event::ReplicaRead {
                         from,
                         response: response.ok(),
-                        contested_keys: Vec::new(),
+                        rivals: Rivals::default(),
                     };
                     self.coordinator.on_event(io!(self), request_id, event);
                 }
@@ -192,7 +194,7 @@ impl Machine {
     fn on_read(
         &mut self,
         (from, id): (NodeId, MessageId),
-        contested_keys: Vec<u64>,
+        rivals: Rivals,
         (partition, key): (Partition, ItemKey),
         keys: &[IdempotencyRecord],
         (hash_only, known): (bool, Option<Box<Context>>),
@@ -200,8 +202,21 @@ impl Machine {
         // Count a replica read as client load. Unlike a replica write, a read never comes from a
         // backup restore.
         self.node_state.budget.on_client_request();
-        let job = Job::PeerRead { from, id, partition, key: key.clone(), contested_keys, known };
+        let job = Job::PeerRead { from, id, partition, key: key.clone(), rivals, known };
         io!(self).store(job, StoreRequest::read(partition, key, keys, hash_only));
+    }
+
+    /// Handles a response to a read or a takeover, from a replica that knows of other attempts.
+    fn on_rivals(
+        &mut self,
+        (from, id): (NodeId, MessageId),
+        response: ReadResponse,
+        rivals: Rivals,
+    ) {
+        if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
+            let event = Event::ReplicaRead { from, response: Some(response), rivals };
+            self.coordinator.on_event(io!(self), request_id, event);
+        }
     }
 
     fn is_member(&self) -> bool {
@@ -242,7 +257,7 @@ impl Machine {
         match pending_rpc {
             PendingRpc::Read(request_id) => {
                 let event =
-                    Event::ReplicaRead { from: node, response: None, contested_keys: Vec::new() };
+                    Event::ReplicaRead { from: node, response: None, rivals: Rivals::default() };
                 self.coordinator.on_event(io!(self), request_id, event);
             }
             PendingRpc::Write(request_id) => {

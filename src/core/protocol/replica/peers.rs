@@ -9,7 +9,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::effect::{RowOrHash, StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
-use crate::item::claims::KeyClaims;
+use crate::item::claims::{KeyClaims, Rivals};
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{Mutation, MutationOutcome};
@@ -54,7 +54,7 @@ pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     (partition, key): (Partition, &ItemKey),
-    contested_keys: Vec<u64>,
+    Rivals { contested, is_in_doubt }: Rivals,
     known: Option<&Context>,
     reply: StoreResult<RowOrHash>,
 ) {
@@ -76,9 +76,13 @@ pub(crate) fn on_row_read(
         Err(error) => Err(rejection_for(io, partition, error)),
     };
     let message = match response {
-        Ok(response) if !contested_keys.is_empty() => {
+        Ok(response) if is_in_doubt => {
             let response = Box::new(response);
-            Message::ContestedReadResponse { id, response, key_hashes: contested_keys }
+            Message::InDoubtReadResponse { id, response, key_hashes: contested }
+        }
+        Ok(response) if !contested.is_empty() => {
+            let response = Box::new(response);
+            Message::ContestedReadResponse { id, response, key_hashes: contested }
         }
         response => Message::ReadResponse { id, response },
     };

@@ -358,6 +358,81 @@ fn retry_after_a_restart_finds_an_attempt_on_the_slowest_replica() {
     );
 }
 
+/// Retries overtake a group's proposal, which therefore reaches only a replica that hangs.
+#[test]
+fn retry_waits_for_a_replica_that_may_have_another_nodes_proposal() {
+    let is_exact = |delay_ms| {
+        let mut sim =
+            item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[4].0.clone())]);
+        let insert_all = |sim: &mut Simulation, node| {
+            Vec::from_iter((0..3).map(|element| {
+                let insert = item_cluster::operation(&json!({"insert": element}).to_string());
+                item_cluster::send(sim, node, TABLE, element, insert)
+            }))
+        };
+        sim.pause(2);
+        insert_all(&mut sim, 0);
+        sim.run(delay_ms);
+        sim.network.stall_link(0, 1);
+        sim.run(10);
+        let proposal = sim.network.resume_link(0, 1);
+        sim.run(300);
+        insert_all(&mut sim, 1);
+        sim.run(10);
+        sim.release_frames(proposal);
+        sim.run(item_cluster::TIMEOUT_MS);
+        insert_all(&mut sim, 1);
+        sim.run(item_cluster::TIMEOUT_MS);
+        sim.resume(2);
+        for id in insert_all(&mut sim, 1) {
+            let response = item_cluster::wait_for(&mut sim, id);
+            assert!(!matches!(response, Response::Rejected(_)), "{response:?}");
+        }
+        item_cluster::final_value(&mut sim, TABLE).len() == "[0,1,2]".len()
+    };
+    assert!((0..16).all(is_exact));
+    assert!(!with_bug(PlantedBug::DoubtHandedOverSilently, || (0..16).all(is_exact)));
+}
+
+/// A node crashes before it replicates a put, whose retry is then deleted. After its restart, each merge
+/// takes its keys over, and so receives the state of every replica.
+#[test]
+fn merge_after_a_restart_does_not_keep_a_stale_attempt() {
+    let keeps_attempt = |(crashed, coordinator): (usize, usize)| {
+        let mut sim = item_cluster::start(
+            0,
+            item_cluster::settings(0, 3),
+            &[(TABLE, tables()[14].0.clone())],
+        );
+        let put = |name: &str| item_cluster::put(&json!({name: 1}).to_string());
+        let execute = |sim: &mut Simulation, number, operation| {
+            item_cluster::execute(sim, (coordinator, TABLE), (number, operation), |request| request)
+        };
+        item_cluster::isolate(&mut sim, crashed);
+        item_cluster::send(&mut sim, crashed, TABLE, 0, put("deleted"));
+        sim.run(10);
+        sim.crash(crashed);
+        sim.restore_links();
+        execute(&mut sim, 0, put("deleted"));
+        execute(&mut sim, 1, ItemOperation::Delete { client_context: None });
+        for number in 2..40 {
+            execute(&mut sim, number, put("kept"));
+        }
+        // The coordinator's own restart makes it contest the keys without a response from the other.
+        sim.crash(coordinator);
+        sim.heal();
+        sim.nodes[crashed].slowdown_factor = 20;
+        sim.run(100);
+        for number in 40..44 {
+            execute(&mut sim, number, put("kept"));
+        }
+        item_cluster::final_value(&mut sim, TABLE).contains("deleted")
+    };
+    let any_keeps_attempt = || [(0, 1), (1, 2), (2, 0)].into_iter().any(keeps_attempt);
+    assert!(!any_keeps_attempt());
+    assert!(with_bug(PlantedBug::EveryHandoverJoined, any_keeps_attempt));
+}
+
 /// The other replicas have evicted the key, and have not yet stored the attempt and dropped it.
 #[test]
 fn read_does_not_return_a_stale_attempt_that_is_being_replicated() {

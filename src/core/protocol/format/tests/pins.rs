@@ -246,6 +246,13 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         messages.extend((900..).zip(proposal_messages()));
         messages.extend((910..).zip(release_0_7::messages()));
     }
+    if version >= 10 {
+        let response = Box::new(ReadResponse::State(samples::sibling_set(b"value")));
+        messages.push((
+            1_000,
+            Message::InDoubtReadResponse { id: MessageId(1), response, key_hashes: vec![6] },
+        ));
+    }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();
         match frame::encode(message, version, &mut frame) {

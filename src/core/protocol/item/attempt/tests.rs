@@ -5,9 +5,11 @@
 //! and only it can be wrong about who is up. The two attempts' requests arrive in any order, and a lease
 //! can end at any time. Replication is omitted, because it only makes a stored attempt easier to find.
 //! A response arrives at once or never: a later one would only delay the coordinator's next action.
+//! Attempts on two nodes repeat a contested takeover any number of times.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::iter::successors;
 
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::evicted_keys::{EvictedKey, apply_with_evicted_keys};
@@ -97,7 +99,7 @@ struct Run {
     machine: Attempt,
     /// The nodes that have responded to the read, including the coordinator.
     responders: BTreeSet<usize>,
-    /// A primary that the coordinator considers down.
+    /// A node that the coordinator considers down.
     suspect: Option<usize>,
 }
 
@@ -135,6 +137,12 @@ enum Action {
     },
     Propose {
         attempt: usize,
+    },
+    /// The coordinator backs off, and takes the key over again. Its read is omitted, because it could only
+    /// find the other attempt sooner.
+    Repeat {
+        attempt: usize,
+        lease_ms: u64,
     },
     Timeout {
         attempt: usize,
@@ -193,7 +201,9 @@ impl Model {
         }
         let [primaries, acceptors] =
             [primaries, acceptors].map(|it| it.into_iter().map(id).collect());
-        Peers { primaries, acceptors, spare: fallbacks.first().copied().map(id) }
+        let mut spare = fallbacks.first().copied();
+        let is_spare_down = spare.take_if(|node| Some(*node) == run.suspect).is_some();
+        Peers { primaries, acceptors, spare: spare.map(id), is_spare_down }
     }
 
     /// Returns whether an attempt's request to a node may fail or time out.
@@ -205,7 +215,7 @@ impl Model {
         }
     }
 
-    /// Returns each primary that may seem down if the read ends now, or nothing if it cannot end. It may
+    /// Returns each node that may seem down if the read ends now, or nothing if it cannot end. It may
     /// lack its quorum, but to reach a fallback and miss several primaries takes more than one fault.
     fn read_results(&self, state: &State, attempt: usize, run: &Run) -> Vec<Option<usize>> {
         let Layout { n, r, .. } = self.layout;
@@ -213,7 +223,10 @@ impl Model {
         let suspects = silent.iter().filter(|node| self.may_fail(state, attempt, **node));
         let suspects = suspects.map(|node| Some(*node));
         if n - silent.len() >= r {
-            suspects.chain([None]).collect()
+            // A wrong view of the spare matters only if the spare coordinates.
+            let spare = self.coordinators[1 - attempt];
+            let may_seem_down = spare >= n && self.may_fail(state, attempt, spare);
+            suspects.chain(may_seem_down.then_some(Some(spare))).chain([None]).collect()
         } else if silent.len() == 1 && run.responders.len() >= r {
             suspects.collect()
         } else {
@@ -237,6 +250,9 @@ impl Model {
                         let finish = |lease_ms| Action::FinishRead { attempt, lease_ms, suspect };
                         actions.extend(LEASES_MS.map(finish));
                     }
+                }
+                Phase::Planning if !is_same_node && run.machine.is_contested(key()) => {
+                    actions.extend(LEASES_MS.map(|lease_ms| Action::Repeat { attempt, lease_ms }));
                 }
                 Phase::Planning => {
                     // The item's lock orders the commits of one node.
@@ -338,6 +354,14 @@ impl Model {
                     run.machine.propose(local, (set.context(), &[KEY_HASH]), peers)
                 });
             }
+            Action::Repeat { attempt, lease_ms } => {
+                self.step(state, attempt, lease_ms, |run, local| {
+                    let peers = self.peers(attempt, run);
+                    run.machine =
+                        Attempt::start(LocalReplica { claims: local.claims, ..local }, &[key()]);
+                    run.machine.on_read(local, [key()].into_iter(), false, || peers)
+                });
+            }
             Action::Timeout { attempt } => {
                 self.step(state, attempt, 0, |run, local| run.machine.on_timeout(local.claims));
             }
@@ -395,7 +419,7 @@ impl Model {
                 return node.queue.push_back(StoreJob::Peer { attempt, claimed_keys });
             }
         };
-        let has_key = node.stored.is_some();
+        let (has_key, is_in_doubt) = (node.stored.is_some(), node.claims.is_in_doubt(&[key()]));
         self.step(state, attempt, 0, |run, local| {
             let is_awaited = match (kind, &run.machine.phase) {
                 (RequestKind::Read, Phase::Reading) => true,
@@ -411,7 +435,7 @@ impl Model {
                 return Step::BackOff;
             }
             run.responders.extend((kind == RequestKind::Read).then_some(to));
-            run.machine.on_contested(contested);
+            run.machine.on_rivals(Rivals { contested, is_in_doubt });
             run.machine.on_handover(local.claims, id(to), true)
         });
     }
@@ -457,7 +481,7 @@ impl Model {
         }
     }
 
-    /// Returns the number of states, or a schedule that stores both attempts.
+    /// Returns the number of states, or a shortest schedule that stores both attempts.
     fn search(&self) -> Result<usize, Vec<Action>> {
         let initial = State {
             nodes: vec![Node::default(); self.layout.node_count],
@@ -467,42 +491,35 @@ impl Model {
             has_crashed: false,
             has_stored: [false; 2],
         };
-        let mut search = Search::default();
-        if self.visit(&initial, &mut search) {
-            return Err(search.schedule);
-        }
-        assert_eq!(search.can_win, [true; 2], "each attempt must be able to win: {self:?}");
-        Ok(search.seen.len())
-    }
-
-    /// Returns true if both attempts can be stored from this state on.
-    fn visit(&self, state: &State, search: &mut Search) -> bool {
-        if state.has_stored == [true; 2] {
-            return true;
-        }
-        (0..2).for_each(|attempt| search.can_win[attempt] |= state.has_stored[attempt]);
-        let fingerprint = BuildHasherDefault::<DefaultHasher>::default().hash_one(state);
-        if state.has_failed(0) || state.has_failed(1) || !search.seen.insert(fingerprint) {
-            return false;
-        }
-        for action in self.actions(state) {
-            let mut next = state.clone();
-            self.apply(&mut next, action);
-            search.schedule.push(action);
-            if self.visit(&next, search) {
-                return true;
+        let (mut seen, mut can_win) = (HashSet::new(), [false; 2]);
+        // The last action that leads to each state, and the index of the previous state. States are
+        // rebuilt from their schedules, because millions of them would not fit in memory.
+        let mut trail: Vec<Option<(Action, usize)>> = vec![None];
+        let mut index = 0;
+        while let Some(&last_step) = trail.get(index) {
+            let steps = successors(last_step, |(_, previous)| trail[*previous]);
+            let mut schedule = Vec::from_iter(steps.map(|(action, _)| action));
+            schedule.reverse();
+            let mut state = initial.clone();
+            schedule.iter().for_each(|action| self.apply(&mut state, *action));
+            for action in self.actions(&state) {
+                let mut next = state.clone();
+                self.apply(&mut next, action);
+                if next.has_stored == [true; 2] {
+                    schedule.push(action);
+                    return Err(schedule);
+                }
+                (0..2).for_each(|attempt| can_win[attempt] |= next.has_stored[attempt]);
+                let fingerprint = BuildHasherDefault::<DefaultHasher>::default().hash_one(&next);
+                if !next.has_failed(0) && !next.has_failed(1) && seen.insert(fingerprint) {
+                    trail.push(Some((action, index)));
+                }
             }
-            search.schedule.pop();
+            index += 1;
         }
-        false
+        assert_eq!(can_win, [true; 2], "each attempt must be able to win: {self:?}");
+        Ok(seen.len())
     }
-}
-
-#[derive(Default)]
-struct Search {
-    seen: HashSet<u64>,
-    schedule: Vec<Action>,
-    can_win: [bool; 2],
 }
 
 /// Returns whether a store that has the attempt `stored` accepts the proposal of `attempt`.
@@ -522,7 +539,7 @@ fn store_accepts(stored: Option<usize>, attempt: usize) -> bool {
 /// a counterexample.
 fn check(layout: Layout, pairs: &[[usize; 2]]) -> Result<usize, String> {
     let mut state_count = 0;
-    for fault in [Fault::Unresponsive, Fault::Crash, Fault::StoreFailure] {
+    for fault in [Fault::StoreFailure, Fault::Crash, Fault::Unresponsive] {
         for &coordinators in pairs {
             // The primaries that coordinate nothing are interchangeable.
             let bystander = (0..layout.n).find(|node| !coordinators.contains(node));
@@ -594,5 +611,10 @@ fn model_finds_planted_bugs() {
     ];
     for (bug, layout) in bugs {
         assert!(with_bug(bug, || check(layout, &PRIMARIES)).is_err(), "{bug:?} was not found");
+    }
+    // These need two primaries besides the coordinators.
+    let layout = Layout { node_count: 4, ..THREE_REPLICAS };
+    for bug in [PlantedBug::TakeoverDisplacedSilently, PlantedBug::TakeoverMissesTwoNodes] {
+        assert!(with_bug(bug, || check(layout, &[[0, 3]])).is_err(), "{bug:?} was not found");
     }
 }

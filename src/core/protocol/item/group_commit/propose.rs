@@ -1,16 +1,18 @@
 //! Executes the steps of a group's [`Attempt`], which decides whether the group may store its row.
 
 use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
 use crate::io::{Io, PendingRpc};
 use crate::item::attempt::{Attempt, LocalReplica, Peers, Step, Verdict};
 use crate::item::claims::{Claimant, KeyClaims, lease_ms};
-use crate::item::envelope::{Envelope, Target, WRITE_HEDGE_MS};
+use crate::item::envelope::{Envelope, Target};
 use crate::item::partial_read::PartialRead;
 use crate::item::replication::Plan;
 use crate::message::{Message, MessageId, ReadResponse};
+use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Mutation;
 
 /// A row that no other replica has accepted yet.
@@ -34,8 +36,10 @@ fn peers(io: &Io<'_>, target: &Target, partial: Option<&PartialRead>) -> Peers {
         None if primaries.iter().any(is_up) => primaries.iter().copied().filter(is_up).collect(),
         None => primaries.clone(),
     };
-    let spare = fallbacks.first().copied().filter(|node| is_up(node) && !target.strict_quorum);
-    Peers { primaries, acceptors, spare }
+    let mut spare =
+        fallbacks.first().copied().filter(|node| *node != io.me && !target.strict_quorum);
+    let is_spare_down = spare.take_if(|node| !is_up(node)).is_some();
+    Peers { primaries, acceptors, spare, is_spare_down }
 }
 
 fn local_replica<'a>(io: &Io<'_>, group: &Envelope, claims: &'a mut KeyClaims) -> LocalReplica<'a> {
@@ -78,7 +82,13 @@ impl Group {
         let has_state = matches!(response, Some(ReadResponse::State(_)));
         if let Some(ReadResponse::State(mut state)) = response {
             self.known_outcomes.extend(state.take_outcomes());
-            set.sync(&state);
+            // Unlike the quorum read, a handover is not checked for stale attempts of other writes.
+            let has_new_key = |key: &IdempotencyRecord| {
+                key.is_key_in(state.context()) && !key.is_key_in(set.context())
+            };
+            if self.keys.iter().any(has_new_key) || is_planted(PlantedBug::EveryHandoverJoined) {
+                set.sync(&state);
+            }
         }
         let step = self.expect_attempt().on_handover(&cx.retries.key_claims, from, has_state);
         self.step_takeover(cx, set, step)
@@ -100,7 +110,9 @@ impl Group {
                     let message = |id| Message::TakeOver { id, partition, key, keys };
                     self.envelope.send_rpc(cx.io, node, PendingRpc::Read, message);
                 }
-                self.envelope.set_timer(cx.io.now.monotonic_ms + WRITE_HEDGE_MS);
+                let Target { ref table, partition, .. } = self.envelope.target;
+                let wait_ms = lease_ms(cx.io.cluster, table.id, partition);
+                self.envelope.set_timer(cx.io.now.monotonic_ms + wait_ms);
             }
             Step::Plan => return self.lock_and_load_row(cx, set),
             step => unreachable!("{step:?} needs a row"),
