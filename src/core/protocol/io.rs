@@ -28,7 +28,7 @@ use crate::effect::{
     DueKind, Effect, JobId, ModuleRequest, ReadErrors, RequestId, StoreError, StoreRequest,
 };
 use crate::hint::DeliveredHint;
-use crate::item::claims::Rivals;
+use crate::item::claims::ClaimReport;
 use crate::item::{DelayedRead, PendingRequestId};
 use crate::message::{Message, MessageId, Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -91,7 +91,7 @@ pub(super) enum Job {
         id: MessageId,
         partition: Partition,
         key: ItemKey,
-        rivals: Rivals,
+        claim_report: ClaimReport,
         /// The writes whose values the coordinator does not need.
         known: Option<Box<Context>>,
     },

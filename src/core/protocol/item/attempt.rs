@@ -30,7 +30,7 @@ use kinfold_causality::context::Context;
 use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 
-use super::claims::{Claimant, KeyClaims, Rivals};
+use super::claims::{ClaimReport, Claimant, KeyClaims};
 use crate::message::Rejection;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::put::{PutAction, QuorumWrite};
@@ -158,12 +158,12 @@ impl Attempt {
     }
 
     /// Records what a replica's response to the read or the takeover says about other attempts.
-    pub fn on_rivals(&mut self, rivals: Rivals) {
+    pub fn on_claim_report(&mut self, claim_report: ClaimReport) {
         if matches!(self.phase, Phase::Reading | Phase::TakingOver { .. }) {
-            self.contested.extend(rivals.contested);
+            self.contested.extend(claim_report.contested);
         }
         if let Phase::TakingOver { is_peer_in_doubt, .. } = &mut self.phase {
-            *is_peer_in_doubt |= rivals.is_in_doubt;
+            *is_peer_in_doubt |= claim_report.is_in_doubt;
         }
     }
 

@@ -20,7 +20,7 @@ use crate::planted_bugs::{PlantedBug, is_planted};
 pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
 /// The first format version with takeovers and proposals.
 pub(super) const PROPOSAL_MIN_VERSION: u32 = 9;
-/// The first format version in which a replica reports [`Rivals::is_in_doubt`].
+/// The first format version in which a replica reports [`ClaimReport::is_in_doubt`].
 pub(crate) const DOUBT_MIN_VERSION: u32 = 10;
 /// Maximum number of claims, which take about 8 MB. Only those of failed, rejected and taken-over
 /// operations accumulate, and the oldest is dropped first.
@@ -56,17 +56,17 @@ impl Claimant {
 
 /// What a replica reports about other attempts at the keys of a read or a takeover.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Rivals {
+pub(crate) struct ClaimReport {
     /// The hashes of the keys that another attempt may have claimed.
     pub contested: Vec<u64>,
     /// Whether the replica has proposed one of the keys, which any other replica may have stored.
     pub is_in_doubt: bool,
 }
 
-impl Rivals {
+impl ClaimReport {
     /// Returns a report of contested keys, without doubt.
     pub fn contesting(contested: Vec<u64>) -> Self {
-        Rivals { contested, is_in_doubt: false }
+        ClaimReport { contested, is_in_doubt: false }
     }
 }
 

@@ -230,9 +230,9 @@ impl Group {
 
     pub fn on_event(&mut self, cx: &mut GroupContext<'_, '_>, event: Event) {
         self.stage = match (mem::replace(&mut self.stage, Stage::Ended), event) {
-            (stage, Event::ReplicaRead { from, response, rivals }) => {
+            (stage, Event::ReplicaRead { from, response, claim_report }) => {
                 if let Some(attempt) = &mut self.attempt {
-                    attempt.on_rivals(rivals);
+                    attempt.on_claim_report(claim_report);
                 }
                 match stage {
                     Stage::TakingOver(set) => self.on_handover(cx, set, (from, response)),

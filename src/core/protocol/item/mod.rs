@@ -48,7 +48,7 @@ use kinfold_cluster::catalog::Table;
 
 pub(crate) use self::attempt::Verdict;
 use self::change::Change;
-use self::claims::{KeyClaims, Rivals};
+use self::claims::{ClaimReport, KeyClaims};
 use self::deferred::DeferredRequest;
 pub(crate) use self::delayed_reads::DelayedRead;
 use self::delayed_reads::DelayedReads;
@@ -90,7 +90,7 @@ pub(crate) enum Event {
     /// A module call or a validation step has returned.
     Module(ModuleResponse, ModuleCost),
     /// A replica has responded to a read, or failed if `response` is `None`.
-    ReplicaRead { from: NodeId, response: Option<ReadResponse>, rivals: Rivals },
+    ReplicaRead { from: NodeId, response: Option<ReadResponse>, claim_report: ClaimReport },
     /// A replica has acknowledged a write, or failed.
     ReplicaWrite { from: NodeId, outcome: WriteOutcome },
     /// A replica has responded to a proposal, or failed.

@@ -60,11 +60,11 @@ impl Machine {
                     self.hints.on_hints_stored(io!(self), &[target]);
                 }
             }
-            Job::PeerRead { from, id, partition, key, rivals, known } => peers::on_row_read(
+            Job::PeerRead { from, id, partition, key, claim_report, known } => peers::on_row_read(
                 io!(self),
                 (from, id),
                 (partition, &key),
-                rivals,
+                claim_report,
                 known.as_deref(),
                 reply.map(StoreReply::into_payload),
             ),

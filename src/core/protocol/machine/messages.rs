@@ -8,7 +8,7 @@ use kinfold_cluster::membership::GossipMessage;
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
-use crate::item::claims::{Claimant, DOUBT_MIN_VERSION, Rivals, lease_ms};
+use crate::item::claims::{ClaimReport, Claimant, DOUBT_MIN_VERSION, lease_ms};
 use crate::item::{DelayedRead, WriteOutcome};
 use crate::item::{Event, Verdict};
 use crate::message::{Message, MessageId, ReadResponse};
@@ -28,7 +28,7 @@ impl Machine {
         match message {
             Message::Read { id, partition, key, hash_only, idempotency } => {
                 let (item, keys) = ((partition, key), idempotency.as_slice());
-                self.on_read((from, id), Rivals::default(), item, keys, (hash_only, None));
+                self.on_read((from, id), ClaimReport::default(), item, keys, (hash_only, None));
             }
             Message::GroupRead { id, partition, key, hash_only, keys, claims_keys, known } => {
                 let mut contested = Vec::new();
@@ -37,32 +37,33 @@ impl Machine {
                     let claimant = self.claimant(from, id);
                     contested = self.coordinator.key_claims().claim(claimant, &keys, lease_ms);
                 }
-                let rivals = Rivals::contesting(contested);
-                self.on_read((from, id), rivals, (partition, key), &keys, (hash_only, known));
+                let claim_report = ClaimReport::contesting(contested);
+                self.on_read((from, id), claim_report, (partition, key), &keys, (hash_only, known));
             }
             Message::TakeOver { id, partition, key, keys } => {
                 let lease_ms = lease_ms(&self.cluster, key.table(), partition);
                 let claimant = self.claimant(from, id);
                 let claims = self.coordinator.key_claims();
-                let rivals = Rivals {
+                let claim_report = ClaimReport {
                     contested: claims.take_over(claimant, &keys, lease_ms),
                     is_in_doubt: claims.is_in_doubt(&keys)
                         && self.cluster.membership.all_support_format(DOUBT_MIN_VERSION),
                 };
-                self.on_read((from, id), rivals, (partition, key), &keys, (false, None));
+                self.on_read((from, id), claim_report, (partition, key), &keys, (false, None));
             }
             Message::ReadAfterOperations { id, partition, key, hash_only } => {
-                let (rivals, known) = (Rivals::default(), None);
-                let job = Job::PeerRead { from, id, partition, key: key.clone(), rivals, known };
+                let (claim_report, known) = (ClaimReport::default(), None);
+                let job =
+                    Job::PeerRead { from, id, partition, key: key.clone(), claim_report, known };
                 let read = DelayedRead { job, partition, key, hash_only };
                 self.coordinator.read_after_operations(io!(self), read);
             }
             Message::ContestedReadResponse { id, response, key_hashes } => {
-                self.on_rivals((from, id), *response, Rivals::contesting(key_hashes));
+                self.on_claim_report((from, id), *response, ClaimReport::contesting(key_hashes));
             }
             Message::InDoubtReadResponse { id, response, key_hashes } => {
-                let rivals = Rivals { contested: key_hashes, is_in_doubt: true };
-                self.on_rivals((from, id), *response, rivals);
+                let claim_report = ClaimReport { contested: key_hashes, is_in_doubt: true };
+                self.on_claim_report((from, id), *response, claim_report);
             }
             Message::Write { id, partition, key, set, hint_for } => {
                 self.node_state.budget.on_request();
@@ -87,7 +88,7 @@ impl Machine {
                     let event = Event::ReplicaRead {
                         from,
                         response: response.ok(),
-                        rivals: Rivals::default(),
+                        claim_report: ClaimReport::default(),
                     };
                     self.coordinator.on_event(io!(self), request_id, event);
                 }
@@ -194,7 +195,7 @@ impl Machine {
     fn on_read(
         &mut self,
         (from, id): (NodeId, MessageId),
-        rivals: Rivals,
+        claim_report: ClaimReport,
         (partition, key): (Partition, ItemKey),
         keys: &[IdempotencyRecord],
         (hash_only, known): (bool, Option<Box<Context>>),
@@ -202,19 +203,19 @@ impl Machine {
         // Count a replica read as client load. Unlike a replica write, a read never comes from a
         // backup restore.
         self.node_state.budget.on_client_request();
-        let job = Job::PeerRead { from, id, partition, key: key.clone(), rivals, known };
+        let job = Job::PeerRead { from, id, partition, key: key.clone(), claim_report, known };
         io!(self).store(job, StoreRequest::read(partition, key, keys, hash_only));
     }
 
     /// Handles a response to a read or a takeover, from a replica that knows of other attempts.
-    fn on_rivals(
+    fn on_claim_report(
         &mut self,
         (from, id): (NodeId, MessageId),
         response: ReadResponse,
-        rivals: Rivals,
+        claim_report: ClaimReport,
     ) {
         if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
-            let event = Event::ReplicaRead { from, response: Some(response), rivals };
+            let event = Event::ReplicaRead { from, response: Some(response), claim_report };
             self.coordinator.on_event(io!(self), request_id, event);
         }
     }
@@ -256,8 +257,11 @@ impl Machine {
         };
         match pending_rpc {
             PendingRpc::Read(request_id) => {
-                let event =
-                    Event::ReplicaRead { from: node, response: None, rivals: Rivals::default() };
+                let event = Event::ReplicaRead {
+                    from: node,
+                    response: None,
+                    claim_report: ClaimReport::default(),
+                };
                 self.coordinator.on_event(io!(self), request_id, event);
             }
             PendingRpc::Write(request_id) => {

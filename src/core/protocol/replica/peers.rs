@@ -9,7 +9,7 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::effect::{RowOrHash, StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
-use crate::item::claims::{KeyClaims, Rivals};
+use crate::item::claims::{ClaimReport, KeyClaims};
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{Mutation, MutationOutcome};
@@ -54,7 +54,7 @@ pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     (partition, key): (Partition, &ItemKey),
-    Rivals { contested, is_in_doubt }: Rivals,
+    ClaimReport { contested, is_in_doubt }: ClaimReport,
     known: Option<&Context>,
     reply: StoreResult<RowOrHash>,
 ) {

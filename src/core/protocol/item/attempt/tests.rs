@@ -435,7 +435,7 @@ impl Model {
                 return Step::BackOff;
             }
             run.responders.extend((kind == RequestKind::Read).then_some(to));
-            run.machine.on_rivals(Rivals { contested, is_in_doubt });
+            run.machine.on_claim_report(ClaimReport { contested, is_in_doubt });
             run.machine.on_handover(local.claims, id(to), true)
         });
     }
