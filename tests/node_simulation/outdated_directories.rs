@@ -214,6 +214,17 @@ fn outdated_node_cannot_elect_leader_missing_committed_writes() {
 
 #[test]
 fn restored_single_node_state_yields_to_grown_cluster() {
+    restore_single_node_state(false);
+}
+
+/// The seeds reveal the old copy before the node starts, so it has no Raft state, and a layout of one node.
+#[test]
+fn restored_single_node_with_seeds_does_not_bootstrap_its_own_strict_tables() {
+    restore_single_node_state(true);
+}
+
+/// Grows a cluster from one node to three, and restores the first node's directory from before.
+fn restore_single_node_state(lists_peers_as_seeds: bool) {
     simulate(1, async |cluster| {
         cluster.keep_logs(Level::INFO);
         let site = Site::new(cluster.clone(), false);
@@ -222,7 +233,7 @@ fn restored_single_node_state_yields_to_grown_cluster() {
         let file = json!({
             "node": {"seeds": [cluster.address(first)]},
             "cluster": {"partitions": 8},
-            "tables": {"locks": {"consistency": "strict"}},
+            "tables": {"locks": {"consistency": "strict"}, "raw": {}},
         });
         config_files::start_from(&site, first, file.clone());
         write_all(&site, 0, "locks/items/i", "", "first").await;
@@ -233,6 +244,11 @@ fn restored_single_node_state_yields_to_grown_cluster() {
         site.wait_until_healthy(|_| ()).await;
         write_all(&site, 1, "locks/items/i", "", "second").await;
         roll_back(&cluster, 0, snapshot);
+        if lists_peers_as_seeds {
+            let mut file = config_files::read(&site, 0);
+            file["node"]["seeds"] = json!([0, 1, 2].map(|node| cluster.address(node)));
+            config_files::write(&site, 0, &file);
+        }
         cluster.start(0);
         wait_for_log(&cluster, 0, "strict tables is set aside").await;
         site.wait_until_healthy(|_| ()).await;

@@ -239,6 +239,12 @@ impl StrictTables {
         let Some(ring) = io.cluster.ring() else {
             return;
         };
+        // A node without Raft state bootstraps among the nodes of its first layout. With an old one, that
+        // may be this node alone, although the cluster has groups.
+        let may_bootstrap = !self.is_loaded_from_disk && self.last_sent_ring.is_none();
+        if may_bootstrap && io.cluster.membership.may_have_stale_view() {
+            return;
+        }
         let is_up = io.cluster.membership.local_member().status == MemberStatus::Up;
         let is_unchanged = |last_sent_ring: &(Arc<Ring>, bool)| {
             Arc::ptr_eq(&last_sent_ring.0, ring) && last_sent_ring.1 == is_up

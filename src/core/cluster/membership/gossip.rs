@@ -174,6 +174,8 @@ pub(super) struct GossipSchedule {
     has_urgent_change: bool,
     contact_all_seeds: bool,
     is_caught_up: bool,
+    /// Whether a peer has sent a newer entry of this node than its own record had.
+    has_outdated_record: bool,
     /// Whether this node will be caught up with the cluster as soon as the catalog entries that it
     /// requested arrive.
     awaits_catalog_entries: bool,
@@ -195,6 +197,7 @@ impl GossipSchedule {
             has_urgent_change: true,
             contact_all_seeds: true,
             is_caught_up: false,
+            has_outdated_record: false,
             awaits_catalog_entries: false,
             catch_up_rounds: 0,
             last_tick_ms: None,
@@ -214,6 +217,15 @@ impl GossipSchedule {
     pub(super) fn mark_caught_up(&mut self) {
         self.is_caught_up = true;
         self.catch_up_rounds = 0;
+    }
+
+    /// Makes this node wait for a gossip response again, because its record has proved outdated.
+    pub(super) fn mark_record_outdated(&mut self) {
+        (self.has_outdated_record, self.is_caught_up, self.catch_up_rounds) = (true, false, 0);
+    }
+
+    pub(super) fn has_outdated_record(&self) -> bool {
+        self.has_outdated_record
     }
 
     pub(super) fn is_caught_up(&self) -> bool {

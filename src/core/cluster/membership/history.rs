@@ -169,7 +169,10 @@ impl Membership {
     pub fn version_to_sync(&self) -> Option<u64> {
         let newest_layout = self.layout_history.newest()?;
         let local_member = self.local_member();
+        // With an old layout of one node, the sync would end at once, and report the peers' data as lost.
+        let may_have_grown = self.may_have_stale_view() && newest_layout.layout.nodes().len() == 1;
         if local_member.has_synced(newest_layout.id)
+            || may_have_grown
             || local_member.status == MemberStatus::Removed
             || self.fatal_fault.is_some()
             || !self.bootstrap.is_durable()

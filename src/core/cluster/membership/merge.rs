@@ -209,6 +209,7 @@ impl Membership {
         // entry.
         local_member.layout_synced = 0;
         self.require_resync();
+        self.gossip.mark_record_outdated();
         self.effects.push(MembershipEffect::RenewIncarnation);
         self.on_members_changed();
     }

@@ -15,6 +15,15 @@ impl Membership {
         !self.gossip.is_caught_up() && self.is_ready(now_ms) == Err(NotReadyReason::CatchingUp)
     }
 
+    /// Returns whether the node awaits its first gossip response after a restart, a pause or a rollback.
+    pub fn may_have_stale_view(&self) -> bool {
+        // A record may predate the other members, so it is not the only evidence of them.
+        let may_have_peers = self.peers().next().is_some()
+            || self.bootstrap.seed_addresses().next().is_some()
+            || self.gossip.has_outdated_record();
+        may_have_peers && !self.gossip.is_caught_up()
+    }
+
     /// Checks whether the node can serve clients, and returns the reason if not.
     pub fn is_ready(&self, now_ms: u64) -> Result<(), NotReadyReason> {
         if let Some(fault) = &self.fatal_fault {
@@ -41,10 +50,7 @@ impl Membership {
         if is_single_node_layout && (has_joining_peers || self.bootstrap.expects_joins(now_ms)) {
             return Err(NotReadyReason::AwaitingLayout);
         }
-        // An outdated record may predate the other members, so the seeds count too.
-        let may_have_peers =
-            self.peers().next().is_some() || self.bootstrap.seed_addresses().next().is_some();
-        if !self.gossip.is_caught_up() && may_have_peers {
+        if self.may_have_stale_view() {
             return Err(NotReadyReason::CatchingUp);
         }
         Ok(())
