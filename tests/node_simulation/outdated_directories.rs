@@ -208,7 +208,7 @@ fn outdated_node_cannot_elect_leader_missing_committed_writes() {
         site.wait_until_healthy(|_| ()).await;
         cluster.crash(0, Crash::Process);
         wait_for_all(&site, 2, "locks/items/i", "", "second").await;
-        assert_errors_only(&cluster, &["already quarantined"]);
+        assert_errors_only(&cluster, &[]);
     });
 }
 
@@ -254,6 +254,6 @@ fn restore_single_node_state(lists_peers_as_seeds: bool) {
         site.wait_until_healthy(|_| ()).await;
         cluster.crash(2, Crash::Process);
         wait_for_all(&site, 0, "locks/items/i", "", "second").await;
-        assert_errors_only(&cluster, &["already quarantined"]);
+        assert_errors_only(&cluster, &[]);
     });
 }

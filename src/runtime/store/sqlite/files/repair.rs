@@ -474,6 +474,7 @@ pub fn quarantine_file(
 ) -> Result<(), OpenError> {
     let path = file::path(dir, file);
     let quarantine_path = with_suffix(&path, &quarantine_suffix(incarnation));
+    let is_present = path.try_exists().map_err(|error| OpenError::io(&path, error))?;
     // Rename the database file first: after a crash, orphaned WAL and shared-memory files are
     // recognized as leftovers.
     for (from, to) in database_paths(&path).iter().zip(database_paths(&quarantine_path)) {
@@ -484,6 +485,11 @@ pub fn quarantine_file(
         }
     }
     sync_dir(dir).map_err(|error| OpenError::io(dir, error))?;
+    if !is_present {
+        // An operator, an archive or an interrupted quarantine has already moved it.
+        tracing::warn!(path = %path.display(), "replacing a missing database file with an empty one");
+        return Ok(());
+    }
     tracing::error!(
         path = %path.display(),
         aside = %quarantine_path.display(),
