@@ -183,7 +183,9 @@ impl BootstrapDriver {
         }
         if should_report {
             ctx.log_fault(format!(
-                "node {from} has strict tables from a different bootstrap; ignoring its messages"
+                "node {from} has strict tables from a different bootstrap; ignoring its messages. \
+                 Back up the node whose strict tables you give up, and restart it with an empty \
+                 data directory"
             ));
         }
     }
