@@ -14,7 +14,7 @@
 //! - A request is rejected before it has any effect.
 //! - A slot covers the read of one value. Requests that read more [reserve](RequestPermit::reserve_reads)
 //!   their worst case first, and known large items wait for a separate budget.
-//! - A request whose response is likely to be large [waits for its turn](crate::large_responses).
+//! - A request whose response is likely to be large waits for its turn (see `large_responses`).
 //! - Backups, restores and background scans have their own limiter
 //!   ([`ConcurrencyLimiter::for_background`]), so they do not compete with clients for permits.
 //!

@@ -90,7 +90,7 @@ fn serialize_expiry<S: serde::Serializer>(
 }
 
 impl ItemRequest {
-    /// Returns a read of the same item that [`reads_stored_state`](Self::reads_stored_state).
+    /// Returns a read of the same item for which `reads_stored_state` is true.
     pub fn to_stored_state_read(&self) -> Self {
         ItemRequest {
             key: self.key.clone(),

@@ -4,7 +4,7 @@
 //! The sample is taken from the requests to the module, because a merge on write replaces the siblings.
 //!
 //! Guarantees: the audit only reports. It changes no response, and a request waits only for its
-//! siblings to be queued. [`sampler`] bounds the CPU time and the memory.
+//! siblings to be queued. `sampler` bounds the CPU time and the memory.
 
 mod sampler;
 #[cfg(test)]
