@@ -234,6 +234,8 @@ impl Run {
     /// Stops a node, and leaves its files without a leaf index, like those of release 0.4.
     fn delete_leaf_index(&mut self, node: usize) {
         log(format_args!("n{node} loses its leaf index"));
+        // After a crash, the connection below would remove the WAL, which the store reports as a loss.
+        self.hosts.get(node).shut_down();
         self.sim.crash(node);
         let disk = &self.hosts.get(node).disk;
         for path in
