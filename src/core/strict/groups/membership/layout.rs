@@ -385,8 +385,11 @@ impl PlacementState {
         let is_reachable = failed_leader.is_some_and(|node| !down_nodes.contains(&node));
         groups.with_group(ctx, partition, |group, ctx| {
             if is_leader && is_shrinking && !is_in_target {
+                // A successor that lacks items would transfer leadership straight back.
                 return group.with_raft(ctx, |raft, now_ms, actions| {
-                    raft.transfer_leadership(now_ms, successor, actions);
+                    if successor.is_none_or(|successor| raft.can_transfer_to(successor)) {
+                        raft.transfer_leadership(now_ms, successor, actions);
+                    }
                 });
             }
             if is_leader && is_shrinking && !group.verify_rows(ctx) {

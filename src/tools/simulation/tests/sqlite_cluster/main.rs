@@ -86,6 +86,12 @@ fn fixed_seeds_pass() {
     }
 }
 
+/// The leaving node has the only complete replica, whose corrupt rows only a leader can give up.
+#[test]
+fn decommission_finishes_if_the_remaining_replica_is_incomplete() {
+    SEEDS.assert_passes(1_799_215_703);
+}
+
 #[test]
 #[ignore = "manual: the stage sqlite-seeds runs it"]
 fn random_seeds() {
