@@ -47,7 +47,7 @@ pub(super) struct DataSync {
     /// Whether any of them is changing.
     is_n_changing: bool,
     /// The tables to fetch, each with the number of leading primaries whose replicas are complete:
-    /// the previous replication factor, or 0 if this node did not know the table.
+    /// the previous replication factor, or 0 if only this node is known to lack items.
     late_tables: BTreeMap<TableId, u32>,
     /// The peers that had this node's catalog in a gossip round, and have not failed since.
     confirmed_peers: BTreeSet<NodeId>,
@@ -135,7 +135,7 @@ impl Membership {
         }
         late_tables.retain(|table, _| replica_counts.contains_key(table));
         let (mut needs_resync, mut has_new_stage) = (false, false);
-        for (&table, new @ (counts, _)) in replica_counts.iter() {
+        for (&table, new @ (counts, version)) in replica_counts.iter() {
             let old = old_counts.get(&table);
             if old == Some(new) {
                 continue;
@@ -144,8 +144,11 @@ impl Membership {
             needs_resync |=
                 counts.is_copying() || old.is_some_and(|(old, _)| old.stored() != counts.stored());
             let complete_count = match old {
-                // The change was not staged, or this node has missed the stages.
-                Some((old, _)) if old.stored() < counts.read() => old.read(),
+                Some((old, old_version)) if old.stored() < counts.read() => {
+                    // If the change was staged, only this node has missed or forgotten the copying.
+                    let have_peers_copied = version > old_version && !counts.is_copying();
+                    if have_peers_copied { 0 } else { old.read() }
+                }
                 None if may_have_data => 0,
                 _ => continue,
             };

@@ -172,7 +172,7 @@ fn is_complete_source(cluster: &ClusterView, source: SyncTarget) -> bool {
     // A primary of the read layout is joining only if its disk was wiped.
     let is_wiped =
         member.status == MemberStatus::Joining && !is_planted(PlantedBug::RebuildTrustsEmptySource);
-    // A count of 0 means that this node did not know the table, which says nothing about the peer.
+    // A count of 0 means that this node lacks items, which says nothing about the peer.
     !is_wiped && complete_counts.all(|count| count == 0 || rank < count)
 }
 
