@@ -87,6 +87,10 @@ pub(super) struct StrictTables {
     groups: Option<Box<RaftGroups>>,
     /// Whether the groups started from state that an earlier process persisted.
     is_loaded_from_disk: bool,
+    /// Whether this process bootstrapped the groups as the only node of its layout.
+    has_bootstrapped_alone: bool,
+    /// The users' tables that this process was asked to write as the only node of its layout.
+    tables_written_alone: BTreeSet<TableId>,
     /// Whether the persisted Raft state turned out to be rolled back. The node then stops
     /// participating in Raft.
     is_state_rolled_back: bool,
@@ -184,18 +188,22 @@ impl StrictTables {
     }
 
     /// Stops participating in Raft if gossip shows that this node's disk was rolled back, since the
-    /// node may have lost votes and log entries. Does nothing if the replication factor is 1.
+    /// node may have lost votes and log entries, or have bootstrapped a second set of groups. Keeps
+    /// stored groups if the replication factor is 1.
     pub fn on_incarnation_renewed(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let is_replicated = membership.layout().is_some_and(|layout| layout.replicas() > 1);
-        if self.is_loaded_from_disk && is_replicated && membership.was_data_dir_rolled_back() {
+        let has_unsafe_state =
+            self.is_loaded_from_disk && is_replicated || self.has_bootstrapped_alone;
+        if has_unsafe_state && membership.was_data_dir_rolled_back() {
             self.stop_after_rollback(io);
         }
     }
 
     /// Stops the Raft groups, and responds to the requests in flight. Other replicas may still
-    /// commit the writes.
+    /// commit the writes, except those that this node has committed alone, which are reported as lost.
     pub fn stop_after_rollback(&mut self, io: &mut Io<'_>) {
+        io.report_lost_tables(std::mem::take(&mut self.tables_written_alone).into_iter());
         self.is_state_rolled_back = true;
         self.groups = None;
         for (request_id, is_write) in std::mem::take(&mut self.pending_requests).iter() {
@@ -253,6 +261,7 @@ impl StrictTables {
             return;
         }
         self.last_sent_ring = Some((ring.clone(), is_up));
+        self.has_bootstrapped_alone |= may_bootstrap && is_only_node(io);
         let layout = ring.layout();
         let replication_factor = layout.replicas() as usize;
         let primaries = (0..layout.partitions()).map(|partition| {
@@ -435,7 +444,12 @@ impl StrictTables {
         }
         self.start_groups(io);
         let attempt = item_request.attempt.unwrap_or_else(|| generate_attempt(io));
-        self.pending_requests.insert(request_id.0, !item_request.kind.is_read());
+        let is_write = !item_request.kind.is_read();
+        self.pending_requests.insert(request_id.0, is_write);
+        let table = item_request.key.table();
+        if is_write && is_only_node(io) && io.cluster.table(table).is_some() {
+            self.tables_written_alone.insert(table);
+        }
         let group_request = Request {
             partition: item_request.partition,
             key: item_request.key,
@@ -456,8 +470,10 @@ impl StrictTables {
         let is_member = membership.can_participate() && membership.cluster().is_some();
         // Even if this node may not bootstrap Raft groups itself, start them when the sender is a
         // current cluster member that already has Raft groups.
-        let is_from_own_cluster = || message.is_bootstrapped() && membership.member(from).is_some();
-        if is_member && (self.bootstrap_blocker(io).is_none() || is_from_own_cluster()) {
+        let may_start = || self.bootstrap_blocker(io).is_none() || message.is_bootstrapped();
+        // An unknown sender shows that this node's layout is outdated, so it must not bootstrap with it.
+        if is_member && (self.groups.is_some() || membership.member(from).is_some() && may_start())
+        {
             self.start_groups(io);
             self.deliver_event(io, Event::Peer { from, message });
         }
@@ -690,6 +706,11 @@ fn generate_attempt(io: &mut Io<'_>) -> RequestAttempt {
         sent_us: 0,
         is_first: true,
     }
+}
+
+/// Returns whether the newest layout has no other node than this one.
+fn is_only_node(io: &Io<'_>) -> bool {
+    io.cluster.ring().is_some_and(|ring| ring.layout().nodes() == [io.me])
 }
 
 fn respond(io: &mut Io<'_>, request_id: RequestId, response: Response) {
