@@ -76,6 +76,8 @@ pub struct StartupState {
     pub bootstrap_options: BootstrapOptions,
     /// Whether the data directory is older than the state that peers last saw from this node.
     pub is_data_dir_stale: bool,
+    /// Whether the node's Raft state was kept, and not set aside as an old copy.
+    pub keeps_strict_tables: bool,
     pub forked_cluster: Option<ForkedCluster>,
     /// Whether the node stays in its own cluster instead of joining the cluster of its seeds; see
     /// [`AdmissionCheck::is_standalone`].
@@ -366,6 +368,7 @@ impl AdmissionController {
                 origin,
             },
             is_data_dir_stale: plan.has_lost_data(),
+            keeps_strict_tables: plan.keeps_strict_tables,
             forked_cluster: dir_state.forked_cluster.take().filter(|_| is_forked),
             stored_identity,
             original_dir_location: dir_state

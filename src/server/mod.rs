@@ -145,6 +145,8 @@ pub async fn serve(
         AdmissionController::new(&config, secrets, listener.address(), clock.clone());
     let mut shutdown = std::pin::pin!(shutdown);
     let mut placeholder = admission.open_placeholder(&router);
+    // The strict tables that the node wrote without peers, before it had to repeat the admission check.
+    let mut tables_written_alone = Vec::new();
     loop {
         let startup_state = tokio::select! {
             biased;
@@ -158,6 +160,9 @@ pub async fn serve(
             start::start(&config, &admission, &startup_state, &host, &placeholder).await?;
         let peer_gate = placeholder.into_peer_gate();
         let node = &components.node;
+        if !startup_state.keeps_strict_tables {
+            node.storage.report_discarded_writes(&tables_written_alone);
+        }
         peer_gate.serve_queries(node, admission.admission_status(&startup_state));
         peer_gate.accept_connections(components.transport.clone());
         let secrets = admission.secrets();
@@ -175,7 +180,9 @@ pub async fn serve(
             return components.stop(stop_tx).await;
         }
         placeholder = admission.open_placeholder(&router);
+        let storage = node.storage.clone();
         components.stop(stop_tx).await?;
+        tables_written_alone = storage.strict_tables_written_alone();
     }
 }
 

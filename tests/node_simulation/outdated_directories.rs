@@ -260,7 +260,9 @@ fn restore_single_node_state(lists_peers_as_seeds: bool) {
 
 /// Grows a cluster without strict tables from one node to three, and creates the strict table `locks`. Then
 /// restores the first node's directory from before, and leaves that node stopped. It is its own only seed.
-async fn restore_node_without_strict_tables(cluster: &Cluster) -> Site {
+///
+/// Gossip reveals a copy after which the node was restarted. Otherwise only the admission check does.
+async fn restore_node_without_strict_tables(cluster: &Cluster, restarts_after_copy: bool) -> Site {
     cluster.keep_logs(Level::INFO);
     let site = Site::new(cluster.clone(), false);
     let first = cluster.add_host();
@@ -268,9 +270,11 @@ async fn restore_node_without_strict_tables(cluster: &Cluster) -> Site {
     config_files::start_from(&site, first, file.clone());
     set_table(&site, 0, "raw", json!({"n": 1})).await;
     write_all(&site, 0, "raw/items/i", "", "first").await;
-    cluster.stop(0).await;
     let snapshot = cluster.snapshot(0);
-    cluster.start(0);
+    if restarts_after_copy {
+        cluster.stop(0).await;
+        cluster.start(0);
+    }
     (0..2).for_each(|_| config_files::start_from(&site, cluster.add_host(), file.clone()));
     site.wait_until_healthy(|_| ()).await;
 
@@ -278,6 +282,7 @@ async fn restore_node_without_strict_tables(cluster: &Cluster) -> Site {
     set_table(&site, 1, "locks", json!({"consistency": "strict"})).await;
     write_all(&site, 1, "locks/items/i", "", "second").await;
     site.wait_until_healthy(|_| ()).await;
+    sleep(SNAPSHOT_AGE).await;
     roll_back(cluster, 0, snapshot);
     site
 }
@@ -289,14 +294,17 @@ async fn set_table(site: &Site, node: usize, name: &str, definition: Value) {
 
 #[test]
 fn restored_single_node_joins_strict_tables_that_were_created_later() {
-    for seed in 1..=4 {
-        simulate(seed, async |cluster| {
-            let site = restore_node_without_strict_tables(&cluster).await;
+    for restarts_after_copy in [false, true] {
+        simulate(1, async |cluster| {
+            let site = restore_node_without_strict_tables(&cluster, restarts_after_copy).await;
             cluster.start(0);
             wait_for_all(&site, 0, "locks/items/i", "", "second").await;
             wait_for_all(&site, 0, "raw/items/i", "", "first").await;
             site.wait_until_healthy(|_| ()).await;
-            assert_eq!(cluster.logs("strict tables is set aside"), [""; 0]);
+            // The admission check discards any Raft state, but gossip only that of a second bootstrap.
+            if restarts_after_copy {
+                assert_eq!(cluster.logs("strict tables is set aside"), [""; 0]);
+            }
             assert_errors_only(&cluster, &[]);
         });
     }
@@ -304,16 +312,18 @@ fn restored_single_node_joins_strict_tables_that_were_created_later() {
 
 #[test]
 fn restored_single_node_gives_up_its_own_strict_tables_and_reports_their_writes() {
-    simulate(1, async |cluster| {
-        let site = restore_node_without_strict_tables(&cluster).await;
-        (1..3).for_each(|peer| cluster.set_partitioned(0, peer, true));
-        cluster.start(0);
-        set_table(&site, 0, "locks", json!({"consistency": "strict"})).await;
-        write_all(&site, 0, "locks/items/i", "", "alone").await;
+    for restarts_after_copy in [false, true] {
+        simulate(1, async |cluster| {
+            let site = restore_node_without_strict_tables(&cluster, restarts_after_copy).await;
+            (1..3).for_each(|peer| cluster.set_partitioned(0, peer, true));
+            cluster.start(0);
+            set_table(&site, 0, "locks", json!({"consistency": "strict"})).await;
+            write_all(&site, 0, "locks/items/i", "", "alone").await;
 
-        (1..3).for_each(|peer| cluster.set_partitioned(0, peer, false));
-        wait_for_all(&site, 0, "locks/items/i", "", "second").await;
-        let is_reported = |status: &Value| status["data_loss"][0]["tables"] == json!(["locks"]);
-        site.wait_for_status(1, "the loss is reported", is_reported).await;
-    });
+            (1..3).for_each(|peer| cluster.set_partitioned(0, peer, false));
+            wait_for_all(&site, 0, "locks/items/i", "", "second").await;
+            let is_reported = |status: &Value| status["data_loss"][0]["tables"] == json!(["locks"]);
+            site.wait_for_status(1, "the loss is reported", is_reported).await;
+        });
+    }
 }

@@ -201,9 +201,8 @@ impl StrictTables {
     }
 
     /// Stops the Raft groups, and responds to the requests in flight. Other replicas may still
-    /// commit the writes, except those that this node has committed alone, which are reported as lost.
+    /// commit the writes.
     pub fn stop_after_rollback(&mut self, io: &mut Io<'_>) {
-        io.report_lost_tables(std::mem::take(&mut self.tables_written_alone).into_iter());
         self.is_state_rolled_back = true;
         self.groups = None;
         for (request_id, is_write) in std::mem::take(&mut self.pending_requests).iter() {
@@ -214,6 +213,11 @@ impl StrictTables {
             };
             respond(io, RequestId(*request_id), Response::Rejected(rejection));
         }
+    }
+
+    /// Returns the tables whose writes may be only in this node's Raft state.
+    pub fn tables_written_alone(&self) -> &BTreeSet<TableId> {
+        &self.tables_written_alone
     }
 
     /// Returns whether the node must discard its Raft state and restart.

@@ -46,6 +46,16 @@ impl Storage {
         self.driver.update_machine(|machine, now| ((), machine.on_strict_items_lost(now)));
     }
 
+    /// Returns the strict tables that this node has written as the only node of its layout.
+    pub fn strict_tables_written_alone(&self) -> Vec<TableId> {
+        self.cluster.machine().strict_tables_written_alone()
+    }
+
+    /// Records that the only copy of some writes to these tables was discarded.
+    pub fn report_discarded_writes(&self, tables: &[TableId]) {
+        self.driver.update_machine(|machine, now| ((), machine.on_writes_discarded(now, tables)));
+    }
+
     /// Returns whether every loss that was reported so far is durably recorded.
     pub fn is_data_loss_saved(&self) -> bool {
         self.cluster.machine().is_data_loss_saved()

@@ -1,6 +1,6 @@
 //! The runtime's access to the health of the node's storage, and to its record of lost data.
 
-use kinfold_causality::id::Partition;
+use kinfold_causality::id::{Partition, TableId};
 use kinfold_causality::time::Now;
 
 use super::{Effect, Machine, io};
@@ -50,6 +50,19 @@ impl Machine {
         let tables = self.cluster.tables().values();
         let lost_tables = tables.filter(|table| is_sole_replica && table.definition.is_strict());
         io!(self).report_lost_tables(lost_tables.map(|table| table.id));
+        std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Returns the strict tables that were written since startup while the layout had no other node.
+    /// Those writes are lost if the Raft state turns out to be an old copy, and is discarded.
+    pub fn strict_tables_written_alone(&self) -> Vec<TableId> {
+        self.strict.tables_written_alone().iter().copied().collect()
+    }
+
+    /// Reports that the only copy of some writes to these tables was discarded.
+    pub fn on_writes_discarded(&mut self, now: Now, tables: &[TableId]) -> Vec<Effect> {
+        self.node_state.now = now;
+        io!(self).report_lost_tables(tables.iter().copied());
         std::mem::take(&mut self.node_state.effects)
     }
 
