@@ -117,8 +117,8 @@ if [[ ! -e $base_system/complete ]]; then
     step "minimal Debian system"
     rm -rf "$base_system"
     mkdir -p "$(dirname "$base_system")"
-    # Include Python and Node.js, which the wheel and the npm package need.
-    if ! debootstrap --variant=minbase --include=python3-venv,nodejs bookworm "$base_system.new" >"$work/debootstrap.log" 2>&1; then
+    # The wheel needs Python, and Node.js needs libatomic.
+    if ! debootstrap --variant=minbase --include=python3-venv,libatomic1 bookworm "$base_system.new" >"$work/debootstrap.log" 2>&1; then
         tail -n 5 "$work/debootstrap.log"
         rm -rf "$base_system.new"
         skip "installation tests: debootstrap failed"
@@ -164,7 +164,8 @@ wheel() { as_user sh -c 'python3 -m venv ~/venv && ~/venv/bin/pip install --quie
 test_artifact "Python package" wheel "$work/as_user" /home/ann/venv/bin/kinfold
 
 if command -v npm >/dev/null; then
-    # Copy the host's npm, because Debian's npm depends on hundreds of packages.
+    # Copy the host's Node.js and npm, because Debian's are too old.
+    cp "$(node --print process.execPath)" "$root/usr/bin/node"
     cp --recursive "$(npm root --global)/npm" "$root/npm"
     npm_package() {
         as_user sh -c "mkdir ~/app && cd ~/app && echo '{}' >package.json && cd /dist &&

@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// Compares the CPU time, disk writes and throughput of requests. Needs Linux, for /proc, and Node.js 20.
+// Compares the CPU time, disk writes and throughput of requests. Needs Linux, for /proc, and Node.js 26.
 //
 //   cargo build --release --features jemalloc
 //   scripts/compare.mjs writes target/release/kinfold

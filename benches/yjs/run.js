@@ -7,7 +7,7 @@
  *
  * KINFOLD is the path of a release binary. Each client types `--rate` characters per second; 0
  * measures idle sockets. The updates are encoded in advance, so that the clients cost little. The
- * servers run on the first core, and the clients on the second. Requires Linux and Node.js 22.
+ * servers run on the first core, and the clients on the second. Requires Linux and Node.js 26.
  *
  * A run fails if a socket closes, a client misses an edit, or kinfold does not store one.
  *

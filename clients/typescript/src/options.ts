@@ -163,7 +163,7 @@ export function contextToken(context: unknown): string | undefined {
 
 /** Returns a random UUID. */
 export function newIdempotencyKey(): string {
-  // `randomUUID` is missing on non-TLS pages and in Node.js 18. The key need not be secret.
+  // `randomUUID` is missing on non-TLS pages. The key need not be secret.
   const { crypto } = globalThis as { crypto?: Partial<Crypto> };
   if (crypto?.randomUUID) return crypto.randomUUID();
   return "00000000-0000-4000-8000-000000000000".replace(/0/g, () =>

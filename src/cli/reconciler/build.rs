@@ -24,7 +24,7 @@ use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
-A TypeScript or JavaScript project requires Node.js 20 or later. The first build runs
+A TypeScript or JavaScript project requires Node.js 26 or later. The first build runs
 `npm install`. A Go project requires Go 1.24 or later.
 
 A Rust crate requires the WebAssembly target: rustup target add wasm32-unknown-unknown.

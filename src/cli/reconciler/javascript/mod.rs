@@ -26,7 +26,7 @@ pub const SDK: &[VendoredFile] = &[
     ("types.mjs", include_str!("sdk/types.mjs")),
 ];
 const BUILD_SCRIPT: &str = "kinfold/build.mjs";
-const TOOLCHAIN: &str = "Node.js 20 or later, with npm";
+const TOOLCHAIN: &str = "Node.js 26 or later, with npm";
 
 /// Returns the paths and templates of a new project's files. The extension of `source_path` selects
 /// the language.

@@ -1,5 +1,6 @@
 // Type-checks a project, and derives runtime schemas from the parameter types of its functions.
 
+// TypeScript 7 lacks this compiler API, so projects use version 6.
 import ts from 'typescript';
 
 /** Maximum number of distinct types. A recursive generic type can expand without end. */
