@@ -283,7 +283,7 @@ impl<'a, 'v> View<'a, 'v> {
             let mut members = Vec::from_iter(self.members(node)?.into_iter().map(|(json, _)| json));
             members.sort_by(|one, other| Ordered(one).cmp(&Ordered(other)));
             members.dedup();
-            members.iter().for_each(|json| out.extend(json.bytes().chain([b','])));
+            members.iter().for_each(|json| out.extend(json.bytes().chain(*b",")));
         } else {
             for (index, element) in self.elements(node)?.shown.into_iter().enumerate() {
                 self.put_child(out, &node.children[element.child], index)?;

@@ -353,10 +353,7 @@ impl CaseGenerator {
     fn history(&self, rng: &mut SampleRng) -> History {
         // A strict table applies operations serially to a single state.
         let is_strict = self.kind == Kind::Strict;
-        let replicas = match is_strict {
-            true => 1,
-            false => 2 + rng.below(MAX_REPLICAS - 1),
-        };
+        let replicas = if is_strict { 1 } else { 2 + rng.below(MAX_REPLICAS - 1) };
         // Bugs in states that evict old entries show only in long histories.
         let steps_per_replica = if rng.once_in(LONG_HISTORY_ONE_IN) { 12 } else { 3 };
         let count = 2 + rng.below(steps_per_replica * replicas);
@@ -364,9 +361,10 @@ impl CaseGenerator {
         let operation_count = 1 + rng.below(self.pool.len());
         let step = |rng: &mut SampleRng| {
             let replica = rng.below(replicas);
-            let other = match is_strict {
-                true => replica,
-                false => (replica + 1 + rng.below(replicas - 1)) % replicas,
+            let other = if is_strict {
+                replica
+            } else {
+                (replica + 1 + rng.below(replicas - 1)) % replicas
             };
             let action = match rng.below(16) {
                 0 => Action::Delete,

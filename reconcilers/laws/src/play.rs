@@ -169,10 +169,7 @@ impl HistoryRunner<'_> {
     /// Returns the law that an unusable state violates: `Operable` for a strict data type,
     /// otherwise `merge_law`.
     fn law(&self, merge_law: Law) -> Law {
-        match self.is_strict() {
-            true => Law::Operable,
-            false => merge_law,
-        }
+        if self.is_strict() { Law::Operable } else { merge_law }
     }
 
     fn fold(&self, siblings: &[&Sibling]) -> Answer {

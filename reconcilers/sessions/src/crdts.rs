@@ -71,7 +71,7 @@ impl Yrs {
     pub fn load(author: u64, states: &[&[u8]]) -> Doc {
         let doc = Doc::with_options(Options {
             offset_kind: OffsetKind::Utf16,
-            ..Options::with_client_id(author)
+            ..Options::with_client_id(yrs::ClientID::new(author))
         });
         states.iter().for_each(|state| Yrs::apply(&doc, state));
         doc
