@@ -23,3 +23,7 @@
 pub mod cli;
 pub mod config;
 pub mod server;
+
+// Only the benchmarks use it, but a dev-dependency cannot be optional.
+#[cfg(feature = "criterion")]
+use criterion as _;

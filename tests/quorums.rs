@@ -237,9 +237,9 @@ fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
     cluster.restart(dead_node);
     cluster.wait_no_hints();
     // After hinted handoff, the restarted node alone has every item for which it is a primary.
-    for node in 0..5 {
-        if node != dead_node {
-            cluster.nodes[node].kill9();
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        if index != dead_node {
+            node.kill9();
         }
     }
     let sole_node = cluster.client(dead_node);

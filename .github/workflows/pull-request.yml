@@ -15,7 +15,7 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The fault tests create mount and network namespaces; --init reaps the nodes that they kill.
       options: --privileged --init
     timeout-minutes: 90
@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
         with:
-          node-version: 24
+          node-version: 26
           package-manager-cache: false
       - run: rustup component add clippy rustfmt && rustup target add wasm32-unknown-unknown
       - run: .ci/run
@@ -36,7 +36,7 @@ jobs:
   # Not part of .ci/run, because it downloads the advisory database and can fail without a change.
   dependencies:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1

@@ -47,7 +47,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The container image takes its amd64 and arm64 libraries from this Debian release.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The installation tests mount file systems in a chroot.
       options: --privileged
     timeout-minutes: 180
@@ -57,7 +57,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
         with:
-          node-version: 24
+          node-version: 26
           package-manager-cache: false
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
       - name: Check that the tag matches the source version
@@ -130,7 +130,7 @@ jobs:
           path: dist
       - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
         with:
-          node-version: 24
+          node-version: 26
           package-manager-cache: false
       - name: Publish the platform packages, then their dependents
         env:
@@ -150,7 +150,7 @@ jobs:
   crates:
     needs: sign
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     environment: release
     permissions:
       contents: read

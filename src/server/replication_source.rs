@@ -167,7 +167,7 @@ impl Source for SourceClient {
     }
 
     fn history(&self, table: &SourceTable, request: PullRequest) -> SourceFuture<'_, PullResponse> {
-        let body = postcard::to_stdvec(&request).expect("a request encodes into memory");
+        let body = postcard::to_vec(&request).expect("a request encodes into memory");
         let call = SourceCall::new(table, "/replication/history");
         self.fetch(call.with_body(Method::POST, "application/octet-stream", body), |body| {
             postcard::from_bytes(&body)

@@ -486,8 +486,8 @@ fn strict_tables_recover_after_restart_from_full_disks() {
     // Keep the disks full until the nodes' heartbeat counters pass the limits saved on disk. After
     // a restart, the data directories then look outdated.
     std::thread::sleep(std::time::Duration::from_secs(4));
-    for node in 1..3 {
-        cluster.nodes[node].kill9();
+    for node in &cluster.nodes[1..3] {
+        node.kill9();
     }
     for (node, shim) in shims.iter().enumerate().skip(1) {
         shim.set_disk_full(false);

@@ -307,7 +307,8 @@ fn checker_detects_acknowledged_uncommitted_write() {
     const BUG_ENV_VAR: &str = "PLANTED_BUG";
     if let Ok(bug) = std::env::var(BUG_ENV_VAR) {
         planted_bugs::enable_for_process(bug);
-        kinfold::cli::run(std::env::args_os().skip_while(|argument| argument != "--").skip(1));
+        let arguments = std::env::args_os().skip_while(|argument| argument != "--").skip(1);
+        assert_eq!(kinfold::cli::run(arguments), std::process::ExitCode::SUCCESS);
         return;
     }
     if !planted_bugs::ARE_COMPILED_IN {

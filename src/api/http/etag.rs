@@ -71,7 +71,7 @@ impl EntityTag {
 
     fn from_bytes(bytes: &[u8; 16]) -> Self {
         let mut text = [b'"'; 2 + 2 * 16];
-        let digits = text[1..].chunks_exact_mut(2);
+        let digits = text[1..].as_chunks_mut::<2>().0.iter_mut();
         for (digits, byte) in digits.zip(bytes) {
             digits[0] = HEX_DIGITS[usize::from(byte >> 4)];
             digits[1] = HEX_DIGITS[usize::from(byte & 15)];

@@ -46,7 +46,7 @@ mod tests {
             (PeerMessage::ChangeSeen { version: 9 }, vec![5, 9]),
             (PeerMessage::RenewPresence, vec![6]),
         ] {
-            assert_eq!(postcard::to_stdvec(&message).expect("bytes"), pinned);
+            assert_eq!(postcard::to_vec(&message).expect("bytes"), pinned);
         }
     }
 }

@@ -101,8 +101,7 @@ impl Rooms {
 
     /// Sends a message to the nodes that satisfy `is_recipient`, which may include this one.
     pub fn send(&self, key: &ItemKey, message: PeerMessage, is_recipient: &dyn Fn(NodeId) -> bool) {
-        let payload =
-            postcard::to_stdvec(&message).expect("messages have a fixed structure").into();
+        let payload = postcard::to_vec(&message).expect("messages have a fixed structure").into();
         self.node.live_clients.relay(&RelayMessage { key: key.clone(), payload }, is_recipient);
         if is_recipient(self.node_id) {
             self.on_message(key, self.node_id, message);

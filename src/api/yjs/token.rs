@@ -52,7 +52,7 @@ impl TokenSigner {
     }
 
     fn sign(&self, table: &str, room: &[u8], claims: Claims) -> String {
-        let claims = postcard::to_stdvec(&claims).expect("claims have a fixed structure");
+        let claims = postcard::to_vec(&claims).expect("claims have a fixed structure");
         let signatures = self.0.get().sign(&[SIGNATURE_DOMAIN, table.as_bytes(), room, &claims]);
         URL_SAFE_NO_PAD.encode([&claims[..], &signatures[0]].concat())
     }

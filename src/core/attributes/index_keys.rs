@@ -167,14 +167,14 @@ mod tests {
     #[test]
     fn encodings_are_stable_and_round_trip() {
         let check = |keys: IndexKeySchema, bytes: &[u8], json: &str| {
-            assert_eq!(postcard::to_stdvec(&keys).expect("encodes"), bytes);
+            assert_eq!(postcard::to_vec(&keys).expect("encodes"), bytes);
             assert_eq!(serde_json::to_string(&keys).expect("encodes"), json);
             assert_eq!(postcard::from_bytes(bytes).ok(), Some(keys.clone()));
             assert_eq!(serde_json::from_str(json).ok(), Some(keys));
         };
         for sort in [None, attributes(&["b"]).pop()] {
             let keys = KeySchema { partition: attributes(&["a"]).remove(0), sort };
-            let bytes = postcard::to_stdvec(&keys).expect("encodes");
+            let bytes = postcard::to_vec(&keys).expect("encodes");
             check(keys.clone().into(), &bytes, &serde_json::to_string(&keys).expect("encodes"));
         }
         check(

@@ -116,7 +116,7 @@ pub fn execute(write: &[u8], stored_json: Option<&[u8]>, now_us: u64) -> ItemWri
 impl ItemWrite {
     /// Encodes the write for sending to the Raft leader.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("serializing to a Vec cannot fail")
+        postcard::to_vec(self).expect("serializing to a Vec cannot fail")
     }
 
     /// Returns whether an encoded write is a [`WriteAction::RecomputeExpiry`], which no client sends.
@@ -174,7 +174,7 @@ impl ItemWrite {
                 attributes: self.returned_attributes(old_item, new_item),
                 consumed_capacity: self.consumed_capacity(old_item, new_item),
             };
-            postcard::to_stdvec(&report).expect("a report encodes into memory")
+            postcard::to_vec(&report).expect("a report encodes into memory")
         });
         Ok(ItemWriteOutcome::Applied(change, report))
     }

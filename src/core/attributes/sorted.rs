@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     fn encode(value: &impl Serialize) -> Vec<u8> {
-        postcard::to_stdvec(value).unwrap()
+        postcard::to_vec(value).unwrap()
     }
 
     #[test]

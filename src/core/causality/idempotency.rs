@@ -322,7 +322,7 @@ mod tests {
         let (counter, operations) = merged_state.entry(dot.actor).or_default();
         *counter = dot.counter;
         operations.push(operation_number);
-        let state = Bytes::from(postcard::to_stdvec(&merged_state).expect("the state serializes"));
+        let state = Bytes::from(postcard::to_vec(&merged_state).expect("the state serializes"));
         let state = (state, "application/octet-stream".into());
         *row = plan_operation(
             planned_row,

@@ -52,7 +52,7 @@ const OUTCOMES: [Outcome; 6] = [
 impl IdempotencyRecord {
     /// Returns the record of this request's outcome. `client_context` is the one that it was sent with.
     pub fn with_outcome(self, client_context: Option<&Context>, outcome: Outcome) -> Self {
-        let request = postcard::to_stdvec(&(self.request_hash(), client_context));
+        let request = postcard::to_vec(&(self.request_hash(), client_context));
         let [a, b, c, d, ..] = sha256::hash(&request.expect("a context always encodes"));
         let request_bits = u64::from(u32::from_be_bytes([a, b, c, d]) >> (32 - REQUEST_BITS));
         let record = RECORD_PREFIX << 32 | (outcome as u64) << REQUEST_BITS | request_bits;

@@ -341,7 +341,7 @@ impl SiblingSet {
         let hash = match postcard::to_slice(&hash_input, &mut stack_buffer) {
             Ok(bytes) => sha256::hash(bytes),
             Err(_) => {
-                let bytes = postcard::to_stdvec(&hash_input)
+                let bytes = postcard::to_vec(&hash_input)
                     .expect("contexts and dots always encode into memory");
                 sha256::hash(&bytes)
             }

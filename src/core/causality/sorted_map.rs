@@ -216,15 +216,15 @@ mod tests {
                 prop_assert!(map.values().eq(reference.values()) && map.len() == reference.len());
                 prop_assert!(map.clone().into_values().eq(reference.values().copied()));
             }
-            let bytes = postcard::to_stdvec(&map).unwrap();
-            prop_assert_eq!(&bytes, &postcard::to_stdvec(&reference).unwrap());
+            let bytes = postcard::to_vec(&map).unwrap();
+            prop_assert_eq!(&bytes, &postcard::to_vec(&reference).unwrap());
             prop_assert_eq!(postcard::from_bytes::<SortedMap<u8, u16>>(&bytes).unwrap(), map);
         }
     }
 
     #[test]
     fn unsorted_keys_and_huge_length_prefix_are_rejected() {
-        let encode = |pairs: &[(u8, u8)]| postcard::to_stdvec(pairs).unwrap();
+        let encode = |pairs: &[(u8, u8)]| postcard::to_vec(pairs).unwrap();
         let decode = |bytes: &[u8]| postcard::from_bytes::<SortedMap<u8, u8>>(bytes);
         assert!(decode(&encode(&[(1, 0), (2, 0)])).is_ok());
         assert!(decode(&encode(&[(2, 0), (1, 0)])).is_err());

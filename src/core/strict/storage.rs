@@ -480,8 +480,8 @@ mod tests {
     #[test]
     fn full_disk_is_encoded_as_the_text_of_earlier_releases() {
         let text = "the disk is full; reads continue, writes resume when space is available";
-        let bytes = postcard::to_stdvec(text).unwrap();
+        let bytes = postcard::to_vec(text).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(StorageFailure::DiskFull));
-        assert_eq!(postcard::to_stdvec(&StorageFailure::DiskFull), Ok(bytes));
+        assert_eq!(postcard::to_vec(&StorageFailure::DiskFull), Ok(bytes));
     }
 }

@@ -146,8 +146,9 @@ impl CatalogAdmin {
             _ => None,
         };
         let change_feed_table = match &change {
-            CatalogChange::SetTable { name, definition, .. } => Some(name.clone())
-                .filter(|_| definition.is_strict() && definition.changes.is_some()),
+            CatalogChange::SetTable { name, definition, .. } => {
+                (definition.is_strict() && definition.changes.is_some()).then(|| name.clone())
+            }
             _ => None,
         };
         let outcome = self.requests.publish(change, timeout_ms).await;

@@ -225,7 +225,7 @@ impl Worker {
         let tables = self.tables.iter();
         let applied_until_us =
             tables.map(|table| (table.id, self.progress(table).applied_until_us)).collect();
-        let bytes = postcard::to_stdvec(&StoredCheckpoint::V1 { applied_until_us, state });
+        let bytes = postcard::to_vec(&StoredCheckpoint::V1 { applied_until_us, state });
         let bytes = bytes.expect("a checkpoint encodes into memory").into();
         registry::write_checkpoint(&self.node, self.id, version, bytes)
             .await?

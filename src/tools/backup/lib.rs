@@ -169,7 +169,7 @@ pub enum BackupError {
 
 impl BackupError {
     fn sqlite(path: &Path, source: rusqlite::Error) -> Self {
-        let extended = source.sqlite_error().map(|error| error.extended_code);
+        let extended = source.sqlite_error().map(|error| error.extended_code.get());
         match source.sqlite_error_code() {
             // Report the backup as busy: a concurrent backup run renamed or deleted the file while
             // this run had it open.

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use kinfold_causality::format::DecodeError;
 use kinfold_cluster::catalog::STREAM_RETENTION_MS;
 use kinfold_strict::request::Version;
 use serde::{Deserialize, Serialize};
@@ -173,11 +174,11 @@ impl Head {
 
     /// Returns the value of the head's record.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(&(self, &self.trailer)).expect("a head encodes into memory")
+        postcard::to_vec(&(self, &self.trailer)).expect("a head encodes into memory")
     }
 
     /// Decodes a record of this or an earlier release.
-    pub fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         match postcard::take_from_bytes(bytes)? {
             (head, []) => Ok(head),
             (head, rest) => Ok(Head { trailer: postcard::from_bytes(rest)?, ..head }),

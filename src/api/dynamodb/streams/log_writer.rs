@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kinfold_causality::format::DecodeError;
 use kinfold_causality::id::Partition;
 use kinfold_cluster::catalog::STREAM_RETENTION_MS;
 use kinfold_node::HistoryTail;
@@ -46,7 +47,7 @@ pub struct Log<'a> {
     pub tail: Arc<HistoryTail>,
 }
 
-fn decode_error(_: postcard::Error) -> error::Error {
+fn decode_error(_: DecodeError) -> error::Error {
     error::internal("the log of the stream cannot be decoded")
 }
 
@@ -116,7 +117,7 @@ impl<'a> Log<'a> {
         let lifetime_ms = head.retention_ms(policy) + policy.rollover_ms + PAGE_GRACE_MS;
         let expires_at_us = since_us + lifetime_ms * 1_000;
         let record = self.record(Some(page)).with_expiry_us(expires_at_us);
-        let value = Bytes::from(postcard::to_stdvec(spans).expect("a page encodes into memory"));
+        let value = Bytes::from(postcard::to_vec(spans).expect("a page encodes into memory"));
         let mut expected = None;
         for _ in 0..MAX_ATTEMPTS {
             if record.compare_and_set(expected, value.clone()).await?.is_some() {

@@ -370,7 +370,7 @@ fn stored_format_and_sequence_numbers_are_unchanged() {
     head.epochs[0].last_records.push(last);
     let spans = [128, 1, 0, 1, 3, 6, 7, 8, 1, 3, 7, 8];
     let epochs = [2, 5, 1, 0, 0, 1, 1, 9, 1, 0, 7, 9, 2, 1, 5, 1, 1, 0, 0, 0];
-    assert_eq!(postcard::to_stdvec(&head).expect("bytes"), [&spans[..], &epochs].concat());
+    assert_eq!(postcard::to_vec(&head).expect("bytes"), [&spans[..], &epochs].concat());
     assert_eq!(last.sequence_number(), "100000000000000000000000000007");
 
     let old_bytes = [&spans[..], &epochs].concat();

@@ -42,7 +42,7 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     let rate_limits = RateLimitScope::for_background_work(request.caller, &table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
     let page = standby::export(node, &table, pull).await?;
-    let bytes = postcard::to_stdvec(&page).expect("a response encodes into memory");
+    let bytes = postcard::to_vec(&page).expect("a response encodes into memory");
     rate_limits.charge(node, usage::for_page(page.records.len() + page.items.len(), bytes.len()));
     let response = Response::new(Body::from(bytes));
     Ok(response)

@@ -219,12 +219,14 @@ fn ttl_attribute_must_be_recent_epoch_seconds() {
 
 #[test]
 fn decoding_rejects_unbounded_nesting() {
+    use std::assert_matches;
+
     use crate::condition::{Condition, Operand};
     use crate::update::SetOperand;
 
     fn assert_rejected<T: serde::de::DeserializeOwned>(encoded_level: &[u8]) {
         let decoded = postcard::from_bytes::<T>(&encoded_level.repeat(1_000_000));
-        assert_eq!(decoded.err(), Some(postcard::Error::SerdeDeCustom));
+        assert_matches!(decoded.err(), Some(postcard::DeserializerError::Custom(_)));
     }
     // Each byte string below encodes one nesting level: the enum variant index, then the fields
     // that precede the recursive field.
@@ -243,7 +245,7 @@ fn decoding_rejects_unbounded_nesting() {
 #[test]
 fn decoding_rejects_invalid_numbers() {
     let decode = |digits: &str, exponent: i16| {
-        let bytes = postcard::to_stdvec(&(false, digits, exponent)).expect("the tuple serializes");
+        let bytes = postcard::to_vec(&(false, digits, exponent)).expect("the tuple serializes");
         postcard::from_bytes::<crate::Number>(&bytes).ok()
     };
     assert_eq!(decode("15", 1), "1.5".parse().ok());

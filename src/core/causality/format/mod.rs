@@ -48,7 +48,9 @@ pub mod row;
 pub mod token;
 
 use std::cell::Cell;
+use std::convert::Infallible;
 
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The format version of kinfold 0.1, the first release.
@@ -133,7 +135,7 @@ pub fn encode<T: Serialize + ?Sized>(
     value: &T,
     version: u32,
 ) -> Result<Vec<u8>, RequiresNewerFormat> {
-    with_version(version, || postcard::to_stdvec(value).expect("serializing to a Vec cannot fail"))
+    with_version(version, || postcard::to_vec(value).expect("serializing to a Vec cannot fail"))
 }
 
 /// Serializes a value in the oldest format version, at least `min_version`, that can represent it.
@@ -150,13 +152,12 @@ pub fn encode_oldest<T: Serialize + ?Sized>(value: &T, min_version: u32) -> (u32
     }
 }
 
+/// Why bytes are not the encoding of a value.
+pub type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
+
 /// Deserializes a value in the given format version. Rejects trailing bytes.
-pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> postcard::Result<T> {
-    let decoded = with_version(version, || postcard::take_from_bytes(bytes));
-    match decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding))? {
-        (value, []) => Ok(value),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
-    }
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> Result<T, DecodeError> {
+    with_version(version, || postcard::from_bytes_exact(bytes)).map_err(DecodeError::custom)?
 }
 
 /// For `skip_serializing_if`: omits an optional field in format versions before `SINCE`.

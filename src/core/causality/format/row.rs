@@ -28,6 +28,7 @@
 //! [`SiblingSet::hash`]: crate::siblings::SiblingSet::hash
 
 use serde::Deserialize;
+use serde::de::Error as _;
 
 use super::RequiresNewerFormat;
 use crate::context::Context;
@@ -61,7 +62,7 @@ pub enum RowDecodeError {
     ChecksumMismatch { found: u32, expected: u32 },
     /// The checksum matches, but the body does not deserialize.
     #[error("the bytes are not a valid row: {0}")]
-    InvalidBody(#[from] postcard::Error),
+    InvalidBody(#[from] super::DecodeError),
     /// The checksum matches, but extra bytes follow the body.
     #[error("{0} bytes follow the row")]
     TrailingBytes(usize),
@@ -134,8 +135,7 @@ fn encode_in_version(
     buffer.extend_from_slice(&[version_byte(version), 0, 0, 0, 0]);
     buffer.extend_from_slice(&state_hash.0);
     super::with_version(version, || {
-        let encoded = postcard::to_extend(row, std::mem::take(buffer));
-        *buffer = encoded.expect("rows always encode into memory");
+        postcard::to_extend(row, buffer).expect("rows always encode into memory");
     })
 }
 
@@ -164,7 +164,7 @@ fn decode_body<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> Result<
         return Err(RowDecodeError::NewerFormat(version_byte(version)));
     }
     let decoded = super::with_version(version, || postcard::take_from_bytes(bytes));
-    match decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding))? {
+    match decoded.map_err(super::DecodeError::custom)?? {
         (body, []) => Ok(body),
         (_, rest) => Err(RowDecodeError::TrailingBytes(rest.len())),
     }
@@ -426,7 +426,7 @@ mod tests {
     fn invalid_body_with_valid_checksum_is_rejected() {
         let key = key(b"a");
         let mut hash_and_body = vec![0; 16];
-        hash_and_body.extend_from_slice(&postcard::to_stdvec(&Row::default()).expect("encodes"));
+        hash_and_body.extend_from_slice(&postcard::to_vec(&Row::default()).expect("encodes"));
         assert!(decode(&key, &with_checksum(&key, &hash_and_body)).is_ok());
         hash_and_body.push(0);
         assert_eq!(

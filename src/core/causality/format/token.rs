@@ -78,9 +78,8 @@ fn with_encoded_token<T>(key: &ItemKey, context: &Context, consume: impl FnOnce(
         let text_len = URL_SAFE_NO_PAD.encode_slice(&stack_buffer[..length], &mut text);
         return consume(&text[..text_len.expect("the buffer fits the longest encoding")]);
     }
-    let heap_buffer = vec![0; HEADER_BYTES];
-    let mut heap_buffer =
-        postcard::to_extend(context, heap_buffer).expect("a context encodes into memory");
+    let mut heap_buffer = vec![0; HEADER_BYTES];
+    postcard::to_extend(context, &mut heap_buffer).expect("a context encodes into memory");
     write_header(key, &mut heap_buffer);
     consume(URL_SAFE_NO_PAD.encode(heap_buffer).as_bytes())
 }
@@ -95,7 +94,7 @@ fn write_header(key: &ItemKey, token: &mut [u8]) {
 
 /// Returns the length of a context's token.
 fn token_chars(context: &Context) -> usize {
-    let size = postcard::serialize_with_flavor(context, postcard::ser_flavors::Size::default());
+    let size = postcard::serialized_size(context);
     ((HEADER_BYTES + size.expect("a context has a size")) * 4).div_ceil(3)
 }
 
@@ -238,7 +237,7 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     let is_canonical = match reencoded.get_mut(..encoded_context.len()) {
         Some(reencoded) => postcard::to_slice(&context, reencoded)
             .is_ok_and(|reencoded| reencoded == encoded_context),
-        None => postcard::to_stdvec(&context).is_ok_and(|reencoded| reencoded == encoded_context),
+        None => postcard::to_vec(&context).is_ok_and(|reencoded| reencoded == encoded_context),
     };
     if !trailing_bytes.is_empty() || !is_canonical || !context.is_well_formed() {
         return Err("the token does not hold a context that a node issued");

@@ -107,10 +107,9 @@ pub enum CatalogChangeError {
     )]
     NoPreviousVersion { name: Arc<str> },
     #[error(
-        "the reconciler {name:?} is used by {}; give {} another reconciler, or delete {}, first",
+        "the reconciler {name:?} is used by {}; give {pronoun} another reconciler, or delete {pronoun}, first",
         format_table_list(tables),
-        pronoun_for(tables),
-        pronoun_for(tables)
+        pronoun = pronoun_for(tables)
     )]
     ReconcilerInUse {
         name: Arc<str>,

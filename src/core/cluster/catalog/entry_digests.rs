@@ -68,7 +68,7 @@ impl Catalog {
     /// to detect differences.
     pub fn root_digest(&self) -> u64 {
         let content = (self.min_format_version, self.entry_digests());
-        let bytes = postcard::to_stdvec(&content).expect("numbers encode into memory");
+        let bytes = postcard::to_vec(&content).expect("numbers encode into memory");
         short_hash(&bytes)
     }
 

@@ -93,7 +93,7 @@ pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
             .collect::<BTreeMap<_, _>>()
     };
     let legacy_bytes = super::with_version(super::FIRST_VERSION, || {
-        postcard::to_stdvec(&positional_definitions()).expect("tables encode into memory")
+        postcard::to_vec(&positional_definitions()).expect("tables encode into memory")
     });
     legacy_bytes.unwrap_or_else(|format_error| {
         let version = u8::try_from(format_error.since).expect("format versions fit in a byte");
@@ -115,7 +115,7 @@ pub enum ConfigTablesError {
     #[error("{name}: {error}")]
     InvalidTable { name: String, error: TableSpecError },
     #[error(transparent)]
-    Postcard(#[from] postcard::Error),
+    Postcard(#[from] kinfold_causality::format::DecodeError),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
 }

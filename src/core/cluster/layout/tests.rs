@@ -434,7 +434,7 @@ fn decoding_rejects_invalid_layouts() {
     let decode = |change: &dyn Fn(&mut UnvalidatedLayout)| {
         let mut unvalidated_layout = UnvalidatedLayout::from(layout.clone());
         change(&mut unvalidated_layout);
-        let bytes = postcard::to_stdvec(&unvalidated_layout).expect("encodes");
+        let bytes = postcard::to_vec(&unvalidated_layout).expect("encodes");
         let result = Layout::try_from(unvalidated_layout).map(|_| ());
         assert_eq!(postcard::from_bytes::<Layout>(&bytes).is_ok(), result.is_ok());
         result
@@ -491,7 +491,7 @@ proptest! {
                 continue;
             }
             layout = next_layout_checked(&layout, &members);
-            let bytes = postcard::to_stdvec(&layout).expect("encodes");
+            let bytes = postcard::to_vec(&layout).expect("encodes");
             prop_assert_eq!(&postcard::from_bytes::<Layout>(&bytes).expect("decodes"), &layout);
         }
     }

@@ -24,7 +24,7 @@ const REPLICATION_FACTOR: ReplicationFactor = 3;
 
 /// Returns a message's size on the wire, including the length and checksum header.
 fn frame_bytes(message: &Message) -> usize {
-    8 + postcard::to_stdvec(message).expect("encoding to memory cannot fail").len()
+    8 + postcard::to_vec(message).expect("encoding to memory cannot fail").len()
 }
 
 /// One side of an anti-entropy session: in-memory rows and their Merkle trees.

@@ -51,7 +51,7 @@ pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context
     );
     seen.sort_unstable();
     // Postcard writes lengths and numbers as the modules' varints. The last one counts the keys.
-    let state = postcard::to_stdvec(&(STATE_VERSION, seen, 0_u64)).expect("numbers always encode");
+    let state = postcard::to_vec(&(STATE_VERSION, seen, 0_u64)).expect("numbers always encode");
     format!("{MEDIA_TYPE_PREFIX}{}", BASE64URL_NOPAD.encode(&state)).into()
 }
 

@@ -134,7 +134,7 @@ const KIND_BUCKET_HASHES: u8 = 4;
 const KIND_BUCKET_FILTER: u8 = 5;
 
 fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("serializing to a Vec cannot fail")
+    postcard::to_vec(value).expect("serializing to a Vec cannot fail")
 }
 
 /// Returns the item key with its table id set to 0.

@@ -24,8 +24,13 @@
 //! skipped. A bad length or checksum ends the stream, since the next frame boundary is unknown
 //! ([`FrameError::ends_stream`]).
 
+use std::convert::Infallible;
+
 use bytes::{Buf, BytesMut};
+use kinfold_causality::format::DecodeError;
 use postcard::ser_flavors::Flavor;
+use postcard::{BufferFull, SerializerError};
+use serde::de::Error as _;
 
 use super::well_formed::is_well_formed;
 use super::{RequiresNewerFormat, legacy_messages};
@@ -90,7 +95,7 @@ pub enum FrameError {
         kind: u32,
         /// The message's id, if the payload begins with one.
         id: Option<MessageId>,
-        error: postcard::Error,
+        error: DecodeError,
     },
     /// The payload decodes, but violates an invariant.
     #[error("a frame holds a message whose {0} is malformed")]
@@ -112,50 +117,30 @@ struct BoundedWriter<'a> {
 
 impl Flavor for BoundedWriter<'_> {
     type Output = ();
+    type PushError = BufferFull;
+    type FinalizeError = Infallible;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), BufferFull> {
         self.try_extend(&[byte])
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         if self.max_len - self.buffer.len() < bytes.len() {
-            return Err(postcard::Error::SerializeBufferFull);
+            return Err(BufferFull);
         }
         self.buffer.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
-    }
-}
-
-/// A postcard output that only counts bytes.
-struct ByteCounter(usize);
-
-impl Flavor for ByteCounter {
-    type Output = usize;
-
-    fn try_push(&mut self, _: u8) -> postcard::Result<()> {
-        self.0 += 1;
-        Ok(())
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0 += bytes.len();
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<usize> {
-        Ok(self.0)
     }
 }
 
 /// Returns the exact frame size including the header, even if it exceeds the limit. Does not copy
 /// values.
 fn frame_bytes(message: &Message) -> usize {
-    postcard::serialize_with_flavor(message, ByteCounter(HEADER_BYTES))
-        .expect("messages are always serializable")
+    HEADER_BYTES + postcard::serialized_size(message).expect("messages are always serializable")
 }
 
 /// Returns an upper bound on the frame size, for send queue accounting. Avoids serializing hot-path
@@ -202,14 +187,8 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
         super::with_version(version, || legacy_messages::encode_message(message, writer));
     let failure = match encode_result {
         Ok(Ok(())) => None,
-        Ok(Err(error)) => {
-            assert_eq!(
-                error,
-                postcard::Error::SerializeBufferFull,
-                "messages are always serializable"
-            );
-            Some(FrameError::TooLarge)
-        }
+        Ok(Err(SerializerError::PushError(BufferFull))) => Some(FrameError::TooLarge),
+        Ok(Err(error)) => unreachable!("messages are always serializable: {error}"),
         Err(format_error) => Some(format_error.into()),
     };
     if let Some(error) = failure {
@@ -321,7 +300,7 @@ pub fn decode_one(frame: &[u8], version: u32) -> Result<Option<Message>, FrameEr
 
 fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
     let decoded = super::with_version(version, || legacy_messages::decode_message(payload));
-    let decoded = decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding));
+    let decoded = decoded.map_err(DecodeError::custom).flatten();
     let (message, trailing_bytes) = decoded.map_err(|error| {
         // Try to extract the tag and id of the undecodable message: messages added by later
         // releases start with both.

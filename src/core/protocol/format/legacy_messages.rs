@@ -4,7 +4,9 @@
 //! them to and from [`Message::PeerRequest`] and [`Message::PeerResponse`]. Request types added
 //! later cannot be encoded in those versions.
 
+use kinfold_causality::format::DecodeError;
 use kinfold_causality::id::TableId;
+use postcard::SerializerError;
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +34,7 @@ const TAG_CHANGES_RESPONSE: u32 = 22;
 pub(super) fn encode_message<F: Flavor>(
     message: &Message,
     flavor: F,
-) -> postcard::Result<F::Output> {
+) -> Result<F::Output, SerializerError<F::PushError, F::FinalizeError>> {
     if active_version() >= GENERIC_RPC_MIN_VERSION {
         return postcard::serialize_with_flavor(message, flavor);
     }
@@ -79,7 +81,7 @@ fn encode_tagged<F: Flavor>(
     id: &MessageId,
     body: &impl Serialize,
     flavor: F,
-) -> postcard::Result<F::Output> {
+) -> Result<F::Output, SerializerError<F::PushError, F::FinalizeError>> {
     if tag > LAST_TAG_OF_0_1 && active_version() == FIRST_VERSION {
         require_version(FIRST_VERSION + 1);
     }
@@ -87,7 +89,7 @@ fn encode_tagged<F: Flavor>(
 }
 
 /// Decodes a message in the connection's format version. Also returns the remaining bytes.
-pub(super) fn decode_message(payload: &[u8]) -> postcard::Result<(Message, &[u8])> {
+pub(super) fn decode_message(payload: &[u8]) -> Result<(Message, &[u8]), DecodeError> {
     if active_version() >= GENERIC_RPC_MIN_VERSION {
         return postcard::take_from_bytes(payload);
     }
@@ -123,7 +125,7 @@ pub(super) fn decode_message(payload: &[u8]) -> postcard::Result<(Message, &[u8]
 fn decode_tagged<'a, T: Deserialize<'a>>(
     payload: &'a [u8],
     build_message: impl FnOnce(MessageId, T) -> Message,
-) -> postcard::Result<(Message, &'a [u8])> {
+) -> Result<(Message, &'a [u8]), DecodeError> {
     let ((_, id, body), rest) = postcard::take_from_bytes::<(u32, MessageId, T)>(payload)?;
     Ok((build_message(id, body), rest))
 }

@@ -252,7 +252,7 @@ fn clocks_of_removed_nodes_do_not_decide_the_strict_cluster_time() {
     assert!(node.used_strict_store, "the Raft groups are running");
 
     // Their last messages are empty, except for a clock that is an hour ahead.
-    let bytes = postcard::to_stdvec(&(0, 0, node.now.wall_us + HOUR_US, [0_u8; 12]));
+    let bytes = postcard::to_vec(&(0, 0, node.now.wall_us + HOUR_US, [0_u8; 12]));
     let bytes = bytes.expect("numbers encode");
     for member in removed_members {
         let message = postcard::from_bytes(&bytes).expect("the message decodes");
@@ -441,7 +441,7 @@ fn frames_that_would_overflow_are_rejected() {
         assert_eq!(is_decodable(Message::Forward { id, item }), is_valid);
         // Encode a strict table message by hand, with `time_value` as the sender's clock (the third
         // field) and all other fields empty.
-        let bytes = postcard::to_stdvec(&(0, 0, time_value, [0_u8; 12])).expect("numbers encode");
+        let bytes = postcard::to_vec(&(0, 0, time_value, [0_u8; 12])).expect("numbers encode");
         let message = postcard::from_bytes(&bytes).expect("the message decodes");
         assert_eq!(is_decodable(Message::Strict { id, message }), is_valid);
     }

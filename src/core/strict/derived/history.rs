@@ -88,7 +88,7 @@ impl TrimState {
     pub(crate) fn to_row(self, version: Version, next_trim_us: u64) -> Item {
         Item {
             version,
-            value: postcard::to_stdvec(&self).expect("the state encodes into memory").into(),
+            value: postcard::to_vec(&self).expect("the state encodes into memory").into(),
             content_type: "application/octet-stream".into(),
             expires_at_us: Some(next_trim_us),
             // With a real write time, a 0.3 leader would treat a short TTL as a lease and extend it.
@@ -151,14 +151,14 @@ impl HistoryRecord {
 
     /// Encodes a record with the flag of [`Self::has_known_origin`], which release 0.4 ignores.
     pub(crate) fn encode_with_known_origin(&self, trailer: &RecordTrailer) -> Bytes {
-        postcard::to_stdvec(&(self, trailer, true)).expect("a record encodes into memory").into()
+        postcard::to_vec(&(self, trailer, true)).expect("a record encodes into memory").into()
     }
 
     pub(crate) fn encode(&self, trailer: &RecordTrailer) -> Bytes {
         let bytes = if *trailer == RecordTrailer::default() {
-            postcard::to_stdvec(self)
+            postcard::to_vec(self)
         } else {
-            postcard::to_stdvec(&(self, trailer))
+            postcard::to_vec(&(self, trailer))
         };
         bytes.expect("a record encodes into memory").into()
     }

@@ -192,7 +192,7 @@ impl SecondaryIndex {
             key: key.clone(),
             item: is_inlined.then(|| Item { state: None, ..item.clone() }),
         };
-        let bytes = postcard::to_stdvec(&entry).expect("an entry encodes into memory");
+        let bytes = postcard::to_vec(&entry).expect("an entry encodes into memory");
         bytes.into()
     }
 

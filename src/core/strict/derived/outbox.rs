@@ -56,7 +56,7 @@ impl OutboxRecord {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let bytes = postcard::to_stdvec(self).expect("an outbox record encodes into memory");
+        let bytes = postcard::to_vec(self).expect("an outbox record encodes into memory");
         bytes.into()
     }
 

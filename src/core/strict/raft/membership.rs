@@ -42,7 +42,7 @@ impl Raft {
             let is_unchanged =
                 target.voters.is_empty() || self.log.members().1.has_same_roles(&target);
             leader_state.target_membership =
-                Some(target).filter(|_| !is_unchanged && has_full_replica_majority);
+                (!is_unchanged && has_full_replica_majority).then_some(target);
             if leader_state.target_membership.is_some() {
                 // Resume heartbeats: the membership change needs fresh responses from the
                 // followers.

@@ -91,7 +91,7 @@ fn with_origins(mut changes: Vec<ItemChange>, origins: Vec<Origin>) -> Vec<ItemC
 
 /// Encodes a batch for the redo log. The origins come last, where release 0.4 ignores them.
 pub fn encode_changes(changes: &[ItemChange]) -> Bytes {
-    postcard::to_stdvec(&(changes, origins(changes))).expect("a batch encodes into memory").into()
+    postcard::to_vec(&(changes, origins(changes))).expect("a batch encodes into memory").into()
 }
 
 /// Decodes a batch of the redo log. Returns `None` if it is malformed.

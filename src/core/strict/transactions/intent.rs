@@ -53,7 +53,7 @@ impl WriteIntent {
     /// measured from `now_us`. Pass `None` to set no deadline, as for index intents, which are
     /// resolved with their item.
     pub fn to_change(&self, now_us: Option<u64>) -> Change {
-        let bytes = postcard::to_stdvec(self).expect("a write intent encodes into memory");
+        let bytes = postcard::to_vec(self).expect("a write intent encodes into memory");
         Change::Put {
             value: Bytes::from(bytes),
             content_type: Arc::from(INTENT_CONTENT_TYPE),

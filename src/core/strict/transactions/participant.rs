@@ -162,7 +162,7 @@ pub fn decode_record(row: Option<&Item>) -> Option<TransactionRecord> {
 
 /// Returns the row change that stores a transaction record.
 pub(crate) fn put_transaction_record(decision: &TransactionRecord, now_us: u64) -> Change {
-    let bytes = postcard::to_stdvec(decision).expect("a decision encodes into memory");
+    let bytes = postcard::to_vec(decision).expect("a decision encodes into memory");
     let ttl_us =
         if decision.unresolved_items.is_empty() { RECORD_RETENTION_US } else { RECOVERY_DELAY_US };
     Change::Put {

@@ -276,8 +276,9 @@ pub(super) fn encode_component(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>,
     // Encode the module as a component. This fails, naming the import, if the module has an import
     // without a WIT type.
     wit_metadata::embed_wit_types(bytes)
-        .and_then(|typed_module| ComponentEncoder::default().module(&typed_module))
-        .and_then(|encoder| encoder.validate(true).encode())
+        .and_then(|typed_module| {
+            ComponentEncoder::default().module(&typed_module)?.validate(true).encode()
+        })
         .map_err(|error| InvalidModule::NotEncodable(to_single_line(&format!("{error:#}"))))
 }
 

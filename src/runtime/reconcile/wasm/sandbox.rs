@@ -16,7 +16,7 @@ use kinfold_protocol::effect::{
     ModuleSibling, Operation, OperationFault, RenderedView, SyncCall, ValidatedWrite,
 };
 use wasmtime::component::{Component, ComponentExportIndex, ComponentNamedList, Lift, Lower};
-use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
+use wasmtime::{Engine, ResourceLimiter, Store, StoreHookState, Trap, UpdateDeadline};
 
 use super::abi::{self, MergeOutcome, ModuleDescription};
 use super::code_cache::CodeCache;
@@ -123,7 +123,7 @@ fn next_epoch_deadline(state: &mut InstanceState, epochs: u64) -> u64 {
 /// Wasmtime's epoch callback: interrupts a call that has timed out or must be aborted, and
 /// otherwise extends its deadline.
 fn on_epoch_deadline(
-    mut context: StoreContextMut<'_, InstanceState>,
+    mut context: StoreHookState<'_, InstanceState>,
 ) -> wasmtime::Result<UpdateDeadline> {
     let state = context.data_mut();
     if state.epochs_left == 0 {

@@ -59,7 +59,7 @@ pub(super) fn embed_wit_types(module: &[u8]) -> anyhow::Result<Cow<'_, [u8]>> {
     )?;
     let world = resolve.select_world(&[package], Some("exported"))?;
     let mut typed_module = module.to_vec();
-    embed_component_metadata(&mut typed_module, &resolve, world, StringEncoding::UTF8)?;
+    embed_component_metadata(&mut typed_module, &resolve, world, StringEncoding::UTF8, false)?;
     Ok(Cow::Owned(typed_module))
 }
 

@@ -45,7 +45,7 @@ const PARTIAL_ROLLBACK: &str =
 
 /// Encodes a checkpoint.
 pub fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(value).expect("the value encodes into memory").into()
+    postcard::to_vec(value).expect("the value encodes into memory").into()
 }
 
 /// Reads the checkpoint as it is stored.

@@ -66,7 +66,7 @@ fn stored_and_broadcast_formats_are_pinned() {
     let bytes = Bytes::from_static(&[9]);
     let checkpoint =
         StoredCheckpoint::V1 { applied_until_us: [(2, 3)].into(), state: Some(bytes.clone()) };
-    assert_eq!(postcard::to_stdvec(&checkpoint), Ok(vec![0, 1, 2, 3, 1, 1, 9]));
+    assert_eq!(postcard::to_vec(&checkpoint), Ok(vec![0, 1, 2, 3, 1, 1, 9]));
     assert_eq!(
         postcard::from_bytes(&[4, 1, 9]),
         Ok(PeerRequest::ReplicationReport(ReplicationReport(bytes)))

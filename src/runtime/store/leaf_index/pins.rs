@@ -116,7 +116,7 @@ fn chunks_and_journal_records_keep_their_encoding() {
         &[5, 2, 3, 1, 11, 30, 2, 0],
     ];
     let pinned = pinned.concat();
-    assert_eq!(postcard::to_stdvec(&entry::to_groups(&entries)).expect("bytes"), pinned);
+    assert_eq!(postcard::to_vec(&entry::to_groups(&entries)).expect("bytes"), pinned);
     assert_eq!(entry::from_groups(postcard::from_bytes(&pinned).expect("groups")), entries);
 
     let mut key = Vec::new();

@@ -111,7 +111,7 @@ pub trait RowStorage: StorageMut {
 
 /// Encodes a record for storage under `key`.
 pub fn encode(key: &[u8], record: &impl Serialize) -> Vec<u8> {
-    let mut value = postcard::to_stdvec(record).expect("records always encode into memory");
+    let mut value = postcard::to_vec(record).expect("records always encode into memory");
     let checksum = crc32c::crc32c_append(crc32c::crc32c(key), &value);
     value.extend_from_slice(&checksum.to_le_bytes());
     value

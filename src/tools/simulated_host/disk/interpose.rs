@@ -49,10 +49,11 @@ aliases! {
     fn rmdir(path: *const c_char) -> c_int = unlinkat(AT_FDCWD, path, libc::AT_REMOVEDIR);
 }
 
-/// In C, `mode` is variadic. Linux passes it like a named argument, and ignores it unless the call
-/// creates a file.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+unsafe extern "C" fn open(path: *const c_char, flags: c_int, mut arguments: ...) -> c_int {
+    // Callers pass a mode only if the call can create a file.
+    let may_create = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+    let mode: mode_t = if may_create { unsafe { arguments.next_arg() } } else { 0 };
     let real = || syscall!(SYS_openat, AT_FDCWD, path, flags, mode);
     let path = unsafe { to_path(path) };
     to_int(by_path(path, |fs| fs.open(path, flags, real)).unwrap_or_else(real))

@@ -42,7 +42,8 @@ pub const TRANSIENT_FAULTS: [FaultKind; 9] = [
 
 /// Returns the length of a WAL without its last transaction, in which damage looks like a torn write.
 fn settled_wal_bytes(wal: &[u8]) -> usize {
-    let frames = wal.get(WAL_HEADER_BYTES..).unwrap_or_default().chunks_exact(WAL_FRAME_BYTES);
+    let frames =
+        wal.get(WAL_HEADER_BYTES..).unwrap_or_default().as_chunks::<WAL_FRAME_BYTES>().0.iter();
     let frames = frames.take_while(|frame| frame[8..16] == wal[16..24]).zip(1..);
     let commits: Vec<usize> =
         frames.filter(|(frame, _)| frame[4..8] != [0; 4]).map(|(_, count)| count).collect();

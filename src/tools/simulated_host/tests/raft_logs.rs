@@ -68,7 +68,7 @@ impl World {
             sequence: 0,
             depends_on_previous: false,
             snapshot_update: None,
-            hard_state: Some(HardState { term: 1, voted_for: None }).filter(|_| applied == 0),
+            hard_state: (applied == 0).then_some(HardState { term: 1, voted_for: None }),
             entries_to_append: entries(applied, appended),
             entries_to_apply: entries(log.applied, applied),
             can_defer_sync: applied == appended,

@@ -27,7 +27,7 @@ fn small_world(seed: u64) -> World {
 fn write_items(world: &mut World) {
     for round in 0..2 {
         for number in 0..world.items.len() {
-            world.write(number, Some(40).filter(|_| round == 0 || number % 3 != 0));
+            world.write(number, (round == 0 || number % 3 != 0).then_some(40));
         }
         world.drain();
     }

@@ -86,7 +86,7 @@ fn document(number: u64) -> Value {
 /// Encodes a Yjs update in which `client` replaces its only character.
 fn yjs_update(client: u64, clock: u64) -> Vec<u8> {
     let numbers = |numbers: &[u64]| {
-        Vec::from_iter(numbers.iter().flat_map(|number| postcard::to_stdvec(number).unwrap()))
+        Vec::from_iter(numbers.iter().flat_map(|number| postcard::to_vec(number).unwrap()))
     };
     let (position, deletions) = match clock.checked_sub(1) {
         None => (b"\x04\x01\x04text".to_vec(), vec![0]),

@@ -26,7 +26,7 @@ impl Harness {
     }
 
     async fn store_as_release_0_5(&self, head: &Head) {
-        let bytes = postcard::to_stdvec(head).expect("bytes");
+        let bytes = postcard::to_vec(head).expect("bytes");
         log_record(&self.stream(0), "head").put(bytes.into()).await.expect("a write");
     }
 

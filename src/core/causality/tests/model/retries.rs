@@ -179,10 +179,10 @@ impl RetryModel {
 
     /// Checks that each replica still has the idempotency key of every write that it received.
     fn check_keys_retained(&self) {
-        for node in 0..NODES {
-            for write in self.replicas[node].received_writes.iter().copied() {
-                let context = self.replicas[node].row.set.context();
-                let evicted = self.replicas[node].evicted_keys.iter();
+        for (node, replica) in self.replicas.iter().enumerate() {
+            for write in replica.received_writes.iter().copied() {
+                let context = replica.row.set.context();
+                let evicted = replica.evicted_keys.iter();
                 let is_key_retained = idempotency_record(write).status_in(context)
                     == IdempotencyStatus::AlreadyApplied
                     || evicted

@@ -390,5 +390,5 @@ impl TestCluster {
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("values encode into memory")
+    postcard::to_vec(value).expect("values encode into memory")
 }

@@ -194,7 +194,7 @@ fn malformed_sibling_set_is_rejected() {
     let Message::Write { set, .. } = &write else {
         unreachable!("samples::write writes");
     };
-    let encoded_context = postcard::to_stdvec(set.context()).expect("encodes");
+    let encoded_context = postcard::to_vec(set.context()).expect("encodes");
     let offset = payload
         .windows(encoded_context.len())
         .position(|window| window == encoded_context)

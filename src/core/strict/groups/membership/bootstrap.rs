@@ -262,8 +262,7 @@ impl Bootstrap {
 
     /// Encodes the durable Paxos state for the store.
     pub fn encode_record(&self) -> Bytes {
-        let bytes =
-            postcard::to_stdvec(&self.record).expect("a bootstrap record encodes into memory");
+        let bytes = postcard::to_vec(&self.record).expect("a bootstrap record encodes into memory");
         bytes.into()
     }
 

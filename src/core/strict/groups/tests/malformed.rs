@@ -98,7 +98,7 @@ impl Mutator {
 
     /// Replaces one varint of the encoding by a nearby or an extreme number.
     fn mutate_varint(&mut self, message: &Message) -> Option<Message> {
-        let bytes = postcard::to_stdvec(message).ok()?;
+        let bytes = postcard::to_vec(message).ok()?;
         let varint_offsets =
             (0..bytes.len()).filter(|offset| *offset == 0 || bytes[offset - 1] < 0x80);
         let varint_offsets: Vec<usize> = varint_offsets.collect();
@@ -115,7 +115,7 @@ impl Mutator {
             6 => 1 << 60,
             _ => u64::MAX,
         };
-        let replacement = postcard::to_stdvec(&replacement).ok()?;
+        let replacement = postcard::to_vec(&replacement).ok()?;
         postcard::from_bytes(&[head, &replacement, tail].concat()).ok()
     }
 }
@@ -241,7 +241,7 @@ seeded_tests!(mutated_messages_cause_no_panic, quick: 12, full: 60);
 
 /// Reinterprets a value as another type with the same encoding, to reach private fields.
 fn convert_via_encoding<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
-    let bytes = postcard::to_stdvec(value).expect("the value encodes");
+    let bytes = postcard::to_vec(value).expect("the value encodes");
     postcard::from_bytes(&bytes).expect("the encodings agree")
 }
 
@@ -440,7 +440,7 @@ fn edit_with_an_invalid_number_is_rejected() {
 /// Checks that a value nested once by `wrap` decodes, and that a value nested 100,000 times is
 /// rejected without a stack overflow.
 fn check_nesting<T: serde::Serialize + DeserializeOwned>(inner: T, wrap: impl Fn(T) -> T) {
-    let encode = |value: &T| postcard::to_stdvec(value).expect("the value encodes");
+    let encode = |value: &T| postcard::to_vec(value).expect("the value encodes");
     let wrapped_once = wrap(inner);
     let depth_one_bytes = encode(&wrapped_once);
     let depth_two_bytes = encode(&wrap(wrapped_once));

@@ -432,7 +432,7 @@ impl TestCluster {
             let trace_tail = &trace[trace.len().saturating_sub(50)..];
             panic!("message storm:\n{}", trace_tail.join("\n"));
         }
-        let bytes = postcard::to_stdvec(message).expect("message serializes");
+        let bytes = postcard::to_vec(message).expect("message serializes");
         // Check the message size: a leader sends at most 256 KiB of log entries per message, plus
         // overhead.
         assert!(bytes.len() < 300_000, "a message has {} bytes: {message:?}", bytes.len());

@@ -23,7 +23,7 @@ const TRANSACTION: TransactionRef = TransactionRef {
 const TRANSACTION_BYTES: &[u8] = b"\x01transaction-id-1\x01\x09";
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("the sample encodes")
+    postcard::to_vec(value).expect("the sample encodes")
 }
 
 fn key() -> ItemKey {

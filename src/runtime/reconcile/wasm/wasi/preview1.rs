@@ -56,8 +56,10 @@ fn encode(module: &[u8], functions: &BTreeMap<&str, &FuncType>) -> anyhow::Resul
             adapter += &format!("({start} (result i32) (global.get $bad_descriptor))");
         }
     }
-    let encoder = ComponentEncoder::default().module(&embed_wit_types(module)?)?;
-    let component = encoder.adapter(MODULE, &wat::parse_str(placeholder)?)?.encode()?;
+    let component = ComponentEncoder::default()
+        .module(&embed_wit_types(module)?)?
+        .adapter(MODULE, &wat::parse_str(placeholder)?)?
+        .encode()?;
     let component = replace_adapter(&component, &wat::parse_str(adapter)?)?;
     Validator::new().validate_all(&component)?;
     Ok(component)
@@ -68,7 +70,9 @@ fn replace_adapter(component: &[u8], adapter: &[u8]) -> anyhow::Result<Vec<u8>> 
     let mut module_range = 0..0;
     for payload in Parser::new(0).parse_all(component) {
         match payload? {
-            Payload::ModuleSection { unchecked_range, .. } => module_range = unchecked_range,
+            Payload::ModuleSection { unchecked_range, .. } => {
+                module_range = unchecked_range.start.try_into()?..unchecked_range.end.try_into()?;
+            }
             Payload::ImportSection(imports) => {
                 let mut imports = imports.into_imports().flatten();
                 if imports.any(|import| (import.module, import.name) == ("env", "memory")) {

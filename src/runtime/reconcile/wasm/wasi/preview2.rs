@@ -98,18 +98,18 @@ fn generate_stubs(resolve: &Resolve, world: WorldId) -> anyhow::Result<Vec<u8>> 
             }
         }
         for function in interface.functions.values() {
-            functions += &stub(resolve, &name, function);
+            functions += &stub(resolve, world, &name, function);
         }
     }
     let helpers = helpers();
     let mut module = wat::parse_str(format!("{constructors} {MEMORY} {helpers} {functions}"))?;
-    embed_component_metadata(&mut module, resolve, world, StringEncoding::UTF8)?;
+    embed_component_metadata(&mut module, resolve, world, StringEncoding::UTF8, false)?;
     ComponentEncoder::default().module(&module)?.validate(true).encode()
 }
 
 /// Returns the text of the core function that implements `function`.
-fn stub(resolve: &Resolve, interface: &str, function: &Function) -> String {
-    let signature = resolve.wasm_signature(AbiVariant::GuestExport, function);
+fn stub(resolve: &Resolve, world: WorldId, interface: &str, function: &Function) -> String {
+    let signature = resolve.wasm_signature(world, AbiVariant::GuestExport, function);
     let [params, results] = [&signature.params, &signature.results]
         .map(|types| Vec::from_iter(types.iter().map(core_type)).join(" "));
     let result = match function.result {

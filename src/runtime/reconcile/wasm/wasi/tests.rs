@@ -79,7 +79,8 @@ fn preview_2_module(imports: &str, body: &str) -> Vec<u8> {
     let wit = format!("{}{WASI_WIT}", include_str!("../../wit/reconciler.wit"));
     let package = resolve.push_source("test.wit", &wit).expect("valid WIT");
     let world = resolve.select_world(&[package], Some("test")).expect("a world");
-    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8).expect("embedded");
+    embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8, false)
+        .expect("embedded");
     module
 }
 

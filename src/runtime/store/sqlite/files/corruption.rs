@@ -188,7 +188,10 @@ impl SharedStoreState {
             self.schedule_integrity_check(file, &error.to_string());
         } else if !nonblocking_reads::has_missed()
             && error.sqlite_error().is_some_and(|error| {
-                matches!(error.extended_code, ffi::SQLITE_IOERR_READ | ffi::SQLITE_IOERR_CORRUPTFS)
+                matches!(
+                    error.extended_code.get(),
+                    ffi::SQLITE_IOERR_READ | ffi::SQLITE_IOERR_CORRUPTFS
+                )
             })
         {
             self.corruption_tracker.failed_read_count.fetch_add(1, Ordering::SeqCst);

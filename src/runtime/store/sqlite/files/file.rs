@@ -472,7 +472,7 @@ pub fn checkpoint_with_timeout(
 pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
     // Report a failure to grow the WAL index (`-shm` file) as a full disk. SQLite classifies it as
     // an I/O error.
-    let extended_code = error.sqlite_error().map(|error| error.extended_code);
+    let extended_code = error.sqlite_error().map(|error| error.extended_code.get());
     if extended_code == Some(ffi::SQLITE_IOERR_SHMSIZE) {
         return StoreError::Full;
     }
@@ -489,6 +489,6 @@ pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
 /// even if a second fsync succeeds.
 pub fn is_fsync_failure(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
-        matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)
+        matches!(error.extended_code.get(), ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)
     })
 }

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use kinfold_causality::id::ItemKey;
 use rusqlite::config::DbConfig;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Row, params_from_iter};
 
 use super::corruption::is_corruption;
@@ -170,8 +170,7 @@ impl Source {
         let mut copy_row = |row: &Row<'_>| {
             let values = (0..column_count.into()).map(|column| row.get_ref_unwrap(column));
             let is_valid = table != "items" || item_of(row, 1).is_some();
-            let is_copied = is_valid
-                && insert.execute(params_from_iter(values.map(ToSqlOutput::Borrowed)))? > 0;
+            let is_copied = is_valid && insert.execute(params_from_iter(values))? > 0;
             has_rejected_rows |= !is_copied;
             Ok(())
         };

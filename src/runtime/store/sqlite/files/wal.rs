@@ -34,7 +34,7 @@ fn read_u32(bytes: &[u8], offset: usize) -> u32 {
 
 /// Extends a checksum over `bytes`, processed as pairs of 32-bit words.
 fn update_checksum(mut checksum: Checksum, bytes: &[u8], big_endian: bool) -> Checksum {
-    for pair in bytes.chunks_exact(8) {
+    for pair in bytes.as_chunks::<8>().0 {
         let (first_word, second_word) = (read_u32(pair, 0), read_u32(pair, 4));
         let (first_word, second_word) = if big_endian {
             (first_word, second_word)
@@ -170,7 +170,7 @@ mod tests {
 
     /// Counts the frames written since the last WAL restart, identified by their salt.
     fn current_frame_count(wal: &[u8]) -> usize {
-        let frames = wal[HEADER_BYTES..].chunks_exact(FRAME_BYTES);
+        let frames = wal[HEADER_BYTES..].as_chunks::<FRAME_BYTES>().0.iter();
         frames.take_while(|frame| frame[8..16] == wal[16..24]).count()
     }
 
@@ -226,11 +226,11 @@ mod tests {
     #[test]
     fn remains_of_a_failed_transaction_are_not_corruption() {
         let (_dir, wal) = sample_wal();
-        let frames: Vec<&[u8]> = wal[HEADER_BYTES..].chunks_exact(FRAME_BYTES).collect();
+        let (frames, _) = wal[HEADER_BYTES..].as_chunks::<FRAME_BYTES>();
         // The commit frame of a torn transaction, then two frames of an unrelated one.
-        let commit_frame = frames[current_frame_count(&wal) - 1];
+        let commit_frame = &frames[current_frame_count(&wal) - 1];
         assert_eq!(
-            corruption_in(&[&wal[..HEADER_BYTES], commit_frame, frames[0], frames[1]].concat()),
+            corruption_in(&[&wal[..HEADER_BYTES], commit_frame, &frames[0], &frames[1]].concat()),
             None
         );
     }

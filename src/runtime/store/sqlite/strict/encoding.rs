@@ -37,8 +37,7 @@ pub fn encode<T: Serialize>(context: &[u8], value: &T, buffer: &mut Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(&[format_version as u8, 0, 0, 0, 0]);
         let result = format::with_version(format_version, || {
-            let encoded = postcard::to_extend(value, std::mem::take(buffer));
-            *buffer = encoded.expect("encoding into a Vec cannot fail");
+            postcard::to_extend(value, buffer).expect("encoding into a Vec cannot fail");
         });
         match result {
             Ok(()) => break,

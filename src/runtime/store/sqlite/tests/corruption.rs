@@ -310,7 +310,7 @@ fn corrupt_index_key(path: &Path, item: &str, offset: usize) {
         // Corrupt every B-tree leaf page that contains the item key, because a page split can leave
         // a stale copy behind.
         let mut corrupted_page_count = 0;
-        for page in bytes.chunks_exact_mut(4096).filter(|page| page[0] == 0x0a) {
+        for page in bytes.as_chunks_mut::<4096>().0.iter_mut().filter(|page| page[0] == 0x0a) {
             let name = item.as_bytes();
             let key_start = page.windows(name.len()).position(|window| window == name);
             if let Some(key_start) = key_start {

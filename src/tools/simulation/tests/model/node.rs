@@ -71,7 +71,7 @@ impl StoreContents {
     fn capture(store: &MemoryStore) -> Arc<Self> {
         let row = store.rows().pop().map(|(_, _, row)| row);
         let mut fingerprint = DefaultHasher::new();
-        postcard::to_stdvec(&row).expect("rows always encode into memory").hash(&mut fingerprint);
+        postcard::to_vec(&row).expect("rows always encode into memory").hash(&mut fingerprint);
         let mut hints = BTreeSet::new();
         let hint_counts = match execute_sync(store, StoreRequest::CountHints) {
             Ok(StoreReply::HintCounts(hint_counts)) => hint_counts,

@@ -53,7 +53,8 @@ fn records_of_file(disk: &Disk, path: &Path) -> Vec<Record> {
     let (database, wal_path) = (disk.read(path), path.with_extension("db-wal"));
     let wal = if wal_path.exists() { disk.read(&wal_path) } else { Vec::new() };
     let wal_pages = committed_pages(&wal);
-    let mut pages: BTreeMap<usize, &[u8]> = (1..).zip(database.chunks_exact(PAGE_BYTES)).collect();
+    let (pages, _) = database.as_chunks::<PAGE_BYTES>();
+    let mut pages: BTreeMap<usize, &[u8]> = (1..).zip(pages.iter().map(|page| &page[..])).collect();
     pages.extend(&wal_pages);
     let root =
         pages.values().find_map(|page| Some(page[find(page, SCHEMA_ENTRY)? + SCHEMA_ENTRY.len()]));
@@ -92,7 +93,7 @@ fn committed_pages(wal: &[u8]) -> BTreeMap<usize, &[u8]> {
         return committed;
     };
     let mut sums = checksum([0, 0], &header[..24]);
-    for frame in frames.chunks_exact(FRAME_HEADER_BYTES + PAGE_BYTES) {
+    for frame in frames.as_chunks::<{ FRAME_HEADER_BYTES + PAGE_BYTES }>().0 {
         let page = &frame[FRAME_HEADER_BYTES..];
         sums = checksum(checksum(sums, &frame[..8]), page);
         if frame[8..16] != header[16..24]

@@ -64,7 +64,8 @@ impl NonblockingReads {
             NonblockingReads::InMemory => Mode::Blocking,
         });
         let _restore_mode = RestoreMode;
-        Some(read()).filter(|_| MODE.get() != Mode::Missed)
+        let value = read();
+        (MODE.get() != Mode::Missed).then_some(value)
     }
 }
 
