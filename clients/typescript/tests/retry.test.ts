@@ -135,7 +135,7 @@ for (const [status, kind] of [
       const plan = new RetryPlan(nodes, { ...PUT, kind, hasGeneratedKey: true, hasKey: true });
       plan.next();
       // The first node hangs and does not respond to liveness probes either.
-      for (let sends = 1; sends < 2; ) {
+      for (let sends = 1; sends < 2;) {
         const step = plan.next();
         if (step?.endpoint && !step.isProbe) sends++;
         else clock.now = step?.until ?? 0;
