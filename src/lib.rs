@@ -27,3 +27,5 @@ pub mod server;
 // Only the benchmarks use it, but a dev-dependency cannot be optional.
 #[cfg(feature = "criterion")]
 use criterion as _;
+// Only enables a feature; see `[workspace.dependencies]` in Cargo.toml.
+use getrandom as _;

@@ -142,26 +142,17 @@ pub(super) fn classify_call_error(
     if is_host_exhausted(error) || error.is::<PoolConcurrencyLimitError>() {
         return CallError::Busy;
     }
-    let out_of_memory = CallError::OutOfMemory { limit_bytes: limits.memory_bytes };
     match error.downcast_ref::<Trap>() {
         Some(Trap::OutOfFuel) => CallError::OutOfFuel { limit: limits.fuel },
         Some(Trap::Interrupt) => CallError::OutOfTime { limit_ms: limits.deadline_ms },
         Some(Trap::StackOverflow) => CallError::OutOfStack,
-        Some(_) if memory_denied => out_of_memory,
+        Some(Trap::HostcallFuelExhausted) => {
+            CallError::OutputTooLarge { limit_bytes: limits.output_bytes }
+        }
+        _ if memory_denied => CallError::OutOfMemory { limit_bytes: limits.memory_bytes },
         Some(Trap::UnreachableCodeReached) => CallError::Trapped("unreachable".to_owned()),
         Some(trap) => CallError::Trapped(trap.to_string()),
-        None => {
-            let text = format!("{error:#}");
-            // Match on the message text, because wasmtime 48 keeps the error type for oversized
-            // output private. A test detects changes to the message.
-            if text.contains("fuel allocated for hostcalls") {
-                CallError::OutputTooLarge { limit_bytes: limits.output_bytes }
-            } else if memory_denied {
-                out_of_memory
-            } else {
-                CallError::Malformed(to_single_line(&text))
-            }
-        }
+        None => CallError::Malformed(to_single_line(&format!("{error:#}"))),
     }
 }
 
