@@ -506,8 +506,9 @@ pub(crate) fn on_hello(ctx: &mut GroupContext, groups: &mut LocalGroups, node: N
     if ctx.down_nodes.contains(&node) {
         return;
     }
-    let is_quiescent = |group: &&mut RaftGroup| group.core.raft.is_quiescent();
-    for group in groups.running.values_mut().filter(is_quiescent) {
+    // A leaving member would forget its removal, and it ignores the message that repeats it.
+    let may_wake = |group: &&mut RaftGroup| group.core.raft.is_quiescent() && !group.is_leaving();
+    for group in groups.running.values_mut().filter(may_wake) {
         let is_follower = group.core.is_leader && group.core.nodes().any(|member| member == node);
         group.with_raft(ctx, |raft, now_ms, actions| match raft.leader() {
             Some(leader) if leader.node == node => raft.wake(now_ms, actions),

@@ -144,6 +144,13 @@ fn membership_churn_and_disk_loss_lose_no_data(seeds: Range<u64>) {
 }
 seeded_tests!(membership_churn_and_disk_loss_lose_no_data, quick: 2, full: 20);
 
+/// The former leader restarts while a removed member with a full disk is deleting its replica.
+#[test]
+fn leaving_member_is_not_woken_by_a_restarted_leader() {
+    const SEED: u64 = 1_799_407_902;
+    membership_churn_and_disk_loss_lose_no_data(SEED..SEED + 1);
+}
+
 #[test]
 #[ignore = "planted bug"]
 fn planted_snapshot_bugs_are_detected() {
