@@ -1,7 +1,8 @@
 //! A node's record of the data that no replica has any more, or that may have had no other copy.
 //!
 //! Guarantees: the record survives restarts, and only an operator's acknowledgement clears it. Its
-//! size is bounded, and the log names every lost item.
+//! size is bounded, and the log names every lost item. A lost row is deleted only after its record is
+//! durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 

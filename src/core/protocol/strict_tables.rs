@@ -309,6 +309,7 @@ impl StrictTables {
             return Vec::new();
         };
         groups.pause_snapshots_until(io.budget.received.ready_at_ms());
+        groups.set_has_unrecorded_loss(!io.data_loss.is_saved());
         groups.step(io.now, event, &mut self.effects);
         let mut output = Vec::new();
         let mut effects = std::mem::take(&mut self.effects);

@@ -144,6 +144,8 @@ pub enum PlantedBug {
     UncommittedAttemptIgnored,
     /// A Raft leader sends a rejection before the write that caused it is committed.
     RejectionPrecedesCommit,
+    /// A Raft leader gives up lost items before the node has durably recorded their loss.
+    LossRecordNotAwaited,
 }
 
 impl Bug for PlantedBug {

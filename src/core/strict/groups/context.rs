@@ -268,6 +268,8 @@ pub(crate) struct GroupContext {
     pub snapshot_meter: SnapshotMeter,
     /// No snapshot page is requested before this time.
     pub snapshots_paused_until_ms: u64,
+    /// True while the node's record of a reported loss is not durable.
+    pub has_unrecorded_loss: bool,
     /// The size of the store, as of the latest scrub batch.
     pub store_bytes: u64,
     /// The groups that this node has left and has yet to remove from memory.
@@ -296,6 +298,18 @@ impl GroupContext {
     /// Returns whether this node's disk has read errors, so that its corrupt rows may be intact.
     pub fn has_read_errors(&self) -> bool {
         self.topology.failing_disks.contains(&self.me.node)
+    }
+
+    /// Asks the runtime to record a loss. The caller must keep the evidence of the loss, such as a
+    /// corrupt row, while [`Self::awaits_loss_record`], so that a restart finds the loss again.
+    pub fn report_loss(&mut self, loss: Effect) {
+        self.has_unrecorded_loss = true;
+        self.effects.push(loss);
+    }
+
+    /// Returns whether a restart could still forget a reported loss.
+    pub fn awaits_loss_record(&self) -> bool {
+        self.has_unrecorded_loss && !is_planted(PlantedBug::LossRecordNotAwaited)
     }
 
     pub fn new(me: Member, now: Now, mut rng: Box<dyn FnMut() -> u64 + Send>) -> Self {
@@ -332,6 +346,7 @@ impl GroupContext {
             snapshot_slots: SnapshotSlots::default(),
             snapshot_meter: SnapshotMeter::default(),
             snapshots_paused_until_ms: 0,
+            has_unrecorded_loss: false,
             store_bytes: 0,
             departed_groups: Vec::new(),
             last_write_ms: None,

@@ -184,9 +184,11 @@ pub enum Effect {
     Committed { group: Partition, entries: Vec<Arc<Entry>> },
     /// Charge a received snapshot page to the node's transfer rate.
     SnapshotPageReceived { item_count: usize, bytes: u64 },
-    /// Report an item that the leader is deleting because every copy of it is corrupt.
+    /// Record the loss of an item whose every copy is corrupt. The leader deletes the item once
+    /// [that record is durable](RaftGroups::set_has_unrecorded_loss).
     ItemLost { key: ItemKey },
-    /// Report that any strict table may have lost items, because no replica of a group was complete.
+    /// Record that any strict table may have lost items, because no replica of a group is complete.
+    /// The group serves requests again once that record is durable.
     UnknownItemsLost,
     /// Log a problem for the operator.
     Fault { text: String },
@@ -325,6 +327,12 @@ impl RaftGroups {
     /// Continues the background checks of an earlier process. Call it before the first event.
     pub fn resume_checks(&mut self, cursors: CheckCursors) {
         (self.scrub.cursor, self.audit.cursor) = (cursors.scrub, cursors.audit);
+    }
+
+    /// Sets whether a reported loss, such as [`Effect::ItemLost`], has yet to be durably recorded. The
+    /// runtime calls this before each step.
+    pub fn set_has_unrecorded_loss(&mut self, has_unrecorded_loss: bool) {
+        self.ctx.has_unrecorded_loss = has_unrecorded_loss;
     }
 
     /// Updates the zones, network latencies and disk states of the nodes.

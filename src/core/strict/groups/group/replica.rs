@@ -3,7 +3,6 @@
 use kinfold_causality::id::{ItemKey, NodeId};
 
 use crate::entry::Index;
-use crate::groups::Effect;
 use crate::groups::context::{GroupContext, Job, PendingRequest, RequestSender};
 use crate::groups::features::audit;
 use crate::groups::features::derived::PendingDerivations;
@@ -209,17 +208,16 @@ impl RaftGroup {
         is_verified
     }
 
-    /// Deletes and reports an item if this read confirms that every copy of it is corrupt.
+    /// Deletes an item if this read confirms that every copy of it is corrupt, and its loss is recorded.
     pub(super) fn on_lost_row_read(
         &mut self,
         ctx: &mut GroupContext,
         key: ItemKey,
         reply: &StorageResult,
     ) {
-        if self.row_repair.on_lost_row_read(&self.core, ctx, &key, reply)
-            && self.proposer().propose_deletes(ctx, std::slice::from_ref(&key))
-        {
-            ctx.effects.push(Effect::ItemLost { key });
+        if self.row_repair.on_lost_row_read(&self.core, ctx, &key, reply) {
+            // Under backpressure, the next step of the repair tries again.
+            self.proposer().propose_deletes(ctx, &[key]);
         }
     }
 

@@ -9,7 +9,8 @@
 //! entries in between are replayed onto it, and until then a leader reads them from its overlay.
 //!
 //! If no member has an intact copy, the leader reports the item as lost and logs its deletion.
-//! Otherwise it would fail every write, scan and snapshot that reaches it.
+//! Otherwise it would fail every write, scan and snapshot that reaches it. The deletion waits until
+//! the loss is durably recorded, because nothing else names the item afterwards.
 //!
 //! Guarantees: a repair never replaces an item with an older version or resurrects a deleted one. A
 //! corrupt row is never treated as absent, and is given up only after every member has responded.
@@ -21,6 +22,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
 use crate::entry::{Change, Command, Index};
+use crate::groups::Effect;
 use crate::groups::commits::CommitPipeline;
 use crate::groups::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
 use crate::groups::group::leader_reads::LeaderRead;
@@ -86,6 +88,8 @@ struct RowRepair {
     corrupt_keys: BTreeMap<ItemKey, Index>,
     /// For the first of those rows, the peers that have responded that they have no copy.
     peers_without_copy: Option<(ItemKey, BTreeSet<NodeId>)>,
+    /// Those of the corrupt rows that this member has reported as lost.
+    reported_keys: BTreeSet<ItemKey>,
     /// The key after which the corruption scan continues. The outer `None` means that the scan is
     /// complete.
     scan_cursor: Option<Option<ItemKey>>,
@@ -111,6 +115,7 @@ impl RowRepair {
         Box::new(RowRepair {
             corrupt_keys: BTreeMap::new(),
             peers_without_copy: None,
+            reported_keys: BTreeSet::new(),
             scan_cursor: Some(None),
             last_scan_ms: now_ms,
             is_scan_complete: false,
@@ -148,6 +153,7 @@ impl RowRepair {
     /// Removes a row from the queue, together with what its fetches have found.
     fn remove_row(&mut self, key: &ItemKey) {
         self.corrupt_keys.remove(key);
+        self.reported_keys.remove(key);
         self.peers_without_copy.take_if(|(other, _)| other == key);
     }
 
@@ -366,6 +372,8 @@ impl RowRepairer {
         let group = core.id;
         match (repair.corrupt_keys.first_key_value(), repair.scan_cursor.clone(), source) {
             _ if is_store_failing => repair.pause(ctx, FETCH_TIMEOUT_MS),
+            // Waiting is no progress, so requests are rejected if the record cannot be written.
+            _ if is_lost && ctx.awaits_loss_record() => repair.pause(ctx, REPAIR_STEP_DELAY_MS),
             (Some((key, _)), ..) if is_lost => {
                 let key = key.clone();
                 let read = StrictStoreRequest::Read { group, key: key.clone(), request_id: None };
@@ -390,12 +398,13 @@ impl RowRepairer {
         Vec::new()
     }
 
-    /// Handles the leader's last read of a row that no other member has. Returns true if the row is
-    /// still corrupt and has no pending write, so that the leader must delete it.
+    /// Handles the leader's read of a row that no other member has. If the row is still corrupt and
+    /// has no pending write, reports its loss. Returns true once that is recorded, so that the leader
+    /// must delete the row.
     pub fn on_lost_row_read(
         &mut self,
         core: &GroupCore,
-        ctx: &GroupContext,
+        ctx: &mut GroupContext,
         key: &ItemKey,
         reply: &StorageResult,
     ) -> bool {
@@ -408,7 +417,13 @@ impl RowRepairer {
             repair.last_progress_ms = ctx.now_ms();
         }
         match reply {
-            Ok(StrictStoreReply::Unreadable(_)) => core.overlay.item(key, Index::MAX).is_none(),
+            Ok(StrictStoreReply::Unreadable(_)) => {
+                let has_pending_write = core.overlay.item(key, Index::MAX).is_some();
+                if !has_pending_write && repair.reported_keys.insert(key.clone()) {
+                    ctx.report_loss(Effect::ItemLost { key: key.clone() });
+                }
+                !has_pending_write && !ctx.awaits_loss_record()
+            }
             Ok(_) => {
                 repair.remove_row(key);
                 false

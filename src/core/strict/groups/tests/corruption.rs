@@ -217,6 +217,33 @@ fn item_without_intact_copy_is_reported_and_can_be_written_again() {
 }
 
 #[test]
+fn lost_item_is_deleted_only_after_its_loss_is_recorded() {
+    assert_detects(PlantedBug::LossRecordNotAwaited, "the item was deleted", || {
+        for nodes in [&[0, 1, 2][..], &[0]] {
+            let mut cluster = three_node_cluster();
+            change_layout(&mut cluster, nodes);
+            nodes.iter().for_each(|node| cluster.corrupt_row(*node, GROUP, &key(0)));
+            cluster.can_record_losses = false;
+            let response = call_node(&mut cluster, 0, &RequestKind::Get, 20_000);
+            assert!(
+                matches!(response, Response::Rejected(Rejection::Storage(_))),
+                "the item was deleted: {response:?}"
+            );
+            assert_eq!(cluster.lost_items, [key(0)]);
+
+            // The restart forgets that report, so the next leader must repeat it.
+            nodes.iter().for_each(|node| cluster.crash(*node));
+            cluster.lost_items.clear();
+            cluster.can_record_losses = true;
+            nodes.iter().for_each(|node| cluster.start(*node));
+            let response = call_node(&mut cluster, 0, &RequestKind::Get, 20_000);
+            assert_eq!(response, Response::Item(None));
+            assert_eq!(cluster.lost_items, [key(0)]);
+        }
+    });
+}
+
+#[test]
 fn item_is_not_given_up_while_a_replica_is_down() {
     assert_detects(PlantedBug::RowGivenUpEarly, "the item was given up", || {
         let mut cluster = three_node_cluster();

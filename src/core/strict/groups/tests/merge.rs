@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kinfold_causality::id::Partition;
+use kinfold_causality::planted_bugs::assert_detects;
 
 use super::check_consistency;
 use super::clients::key;
@@ -11,6 +12,7 @@ use super::outages::{is_leader, is_success, item_value, send, three_node_cluster
 use super::recovery::force_reconfiguration;
 use super::store::{SimulatedStore, StoredReplica};
 use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::planted_bugs::PlantedBug;
 use crate::request::{Condition, RequestKind, Response};
 use crate::storage::MissingState;
 use crate::tests::requests::put;
@@ -78,6 +80,29 @@ fn merge_waits_for_every_member_and_reports_a_loss() {
     start_and_settle(&mut cluster, &[2]);
     assert_eq!(readable_items(&mut cluster), [0, 1, 2]);
     assert_eq!((cluster.unknown_loss_count, cluster.check_placement()), (1, Ok(())));
+}
+
+#[test]
+fn merge_finishes_only_after_its_loss_is_recorded() {
+    assert_detects(PlantedBug::LossRecordNotAwaited, "the merge has finished", || {
+        for restarts in [false, true] {
+            let mut cluster = salvaged_cluster();
+            cluster.can_record_losses = false;
+            start_and_settle(&mut cluster, &[0, 1, 2]);
+            let response = call(&mut cluster, 3, &RequestKind::Get);
+            assert!(matches!(response, Response::Rejected(_)), "the merge has finished");
+            assert!(cluster.unknown_loss_count > 0);
+
+            cluster.can_record_losses = true;
+            if restarts {
+                (0..3).for_each(|node| cluster.crash(node));
+                cluster.unknown_loss_count = 0;
+                start_and_settle(&mut cluster, &[0, 1, 2]);
+                assert_eq!(cluster.unknown_loss_count, 1);
+            }
+            assert_eq!(readable_items(&mut cluster), [0, 1, 2]);
+        }
+    });
 }
 
 #[test]

@@ -199,6 +199,8 @@ pub struct TestCluster {
     pub lost_items: Vec<ItemKey>,
     /// How often leaders have reported a possible loss of unknown items.
     pub unknown_loss_count: usize,
+    /// Whether the nodes can write their records of those losses.
+    pub can_record_losses: bool,
     /// Mutates messages in flight, if set.
     pub mutator: Option<Mutator>,
     pub trace: Option<Vec<String>>,
@@ -239,6 +241,7 @@ impl TestCluster {
             allows_divergence: false,
             lost_items: Vec::new(),
             unknown_loss_count: 0,
+            can_record_losses: true,
             mutator: None,
             trace: std::env::var_os("KINFOLD_TRACE").map(|_| Vec::new()),
         };
@@ -345,6 +348,9 @@ impl TestCluster {
         let Some(groups) = &mut self.nodes[node].groups else {
             return;
         };
+        if self.can_record_losses {
+            groups.set_has_unrecorded_loss(false);
+        }
         let mut effects = Vec::new();
         groups.step(now, event, &mut effects);
         if groups.has_batched_reads() {

@@ -97,6 +97,8 @@ pub struct Host {
     may_crash_at_start: Cell<bool>,
     was_corrupted: Cell<bool>,
     file_page_count: Cell<u64>,
+    /// Whether writes of the record of lost data fail, as on a disk with space only in another WAL.
+    pub rejects_loss_record: Cell<bool>,
     pub disk: Rc<Disk>,
 }
 
@@ -121,6 +123,7 @@ impl Host {
             may_crash_at_start: Cell::default(),
             was_corrupted: Cell::default(),
             file_page_count: Cell::default(),
+            rejects_loss_record: Cell::default(),
             disk,
         }
     }
@@ -321,8 +324,14 @@ impl Storage for Host {
         if trace_level() > 1 {
             self.log(format_args!("{job:?}: {request:?}"));
         }
-        if let StoreRequest::ScanFile(_) = request {
-            self.file_page_count.update(|count| count + 1);
+        match request {
+            StoreRequest::ScanFile(_) => self.file_page_count.update(|count| count + 1),
+            StoreRequest::PutMeta { name: DATA_LOSS_RECORD, .. }
+                if self.rejects_loss_record.get() =>
+            {
+                return Some(Err(StoreError::Full));
+            }
+            _ => {}
         }
         self.store.borrow().as_ref().filter(|_| !self.disk.is_halted())?.submit(job, request)
     }

@@ -2,7 +2,7 @@
 //!
 //! A partial replica lacks unknown items, but applies the log, so each row that it has is correct.
 //! The leader copies the intact rows of every other member over its own, reports a possible loss, and
-//! declares itself complete. The others then fetch an ordinary snapshot from it.
+//! declares itself complete once that is recorded. The others then fetch an ordinary snapshot from it.
 //!
 //! Guarantees: the result has every item of which a member had an intact copy, and no deleted one. A
 //! merge finishes only after every member has responded, and never if one of them is complete. It is
@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use kinfold_causality::id::NodeId;
 
 use super::{
-    PAGE_TIMEOUT_MS, SnapshotEnv, SnapshotReceiver, SnapshotStep, SnapshotTransfer, read_page,
+    PAGE_TIMEOUT_MS, RETRY_DELAY_MS, SnapshotEnv, SnapshotReceiver, SnapshotStep, SnapshotTransfer,
+    read_page,
 };
 use crate::entry::{Index, Term};
 use crate::groups::Effect;
@@ -49,6 +50,7 @@ impl Source {
 pub(super) struct Merge {
     term: Term,
     sources: BTreeMap<NodeId, Source>,
+    is_loss_reported: bool,
 }
 
 impl SnapshotTransfer {
@@ -141,7 +143,8 @@ impl SnapshotReceiver {
         };
         transfer.merge.take_if(|merge| !should_merge || merge.term != term);
         if should_merge && transfer.merge.is_none() && transfer.failed_attempts > 0 {
-            transfer.merge = Some(Merge { term, sources: BTreeMap::new() });
+            transfer.merge =
+                Some(Merge { term, sources: BTreeMap::new(), is_loss_reported: false });
             (transfer.failed_attempts, transfer.page_timeout_ms) = (0, PAGE_TIMEOUT_MS);
             transfer.page_request = None;
         }
@@ -246,11 +249,18 @@ impl SnapshotReceiver {
         self.commit_snapshot_update(env, ctx, update, None);
     }
 
-    /// Reports the possible loss, and continues as after the last page of a snapshot.
+    /// Reports the possible loss. Once it is recorded, continues as after the last page of a snapshot.
     fn finish_merge(&mut self, env: &mut SnapshotEnv<'_>, ctx: &mut GroupContext) {
         let transfer = self.transfer.as_mut().expect("a merge is part of a transfer");
+        let merge = transfer.merge.as_mut().expect("the leader is merging");
+        if !merge.is_loss_reported {
+            merge.is_loss_reported = true;
+            ctx.report_loss(Effect::UnknownItemsLost);
+        }
+        if ctx.awaits_loss_record() {
+            return transfer.pause(ctx, RETRY_DELAY_MS);
+        }
         let catch_up_index = transfer.partial_catch_up_index().expect("the leader is partial");
-        ctx.effects.push(Effect::UnknownItemsLost);
         let missing_state = Some(MissingState::Entries { catch_up_index });
         (transfer.merge, transfer.max_apply_index) = (None, Index::MAX);
         transfer.missing_state.clone_from(&missing_state);

@@ -140,7 +140,7 @@ impl Run {
         )
     }
 
-    fn send_get(&mut self, item: &Item) -> Option<RequestId> {
+    pub(super) fn send_get(&mut self, item: &Item) -> Option<RequestId> {
         if self.tables[&item.table].is_strict() {
             return self.send_strict(item, RequestKind::Get);
         }

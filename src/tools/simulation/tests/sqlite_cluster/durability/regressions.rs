@@ -1,8 +1,10 @@
 //! Scripted versions of the failures that random seeds have found, which outlast changes to the seeds.
 
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_cluster::catalog::{QuorumSize, TableDefinition};
 use kinfold_protocol::storage_reports::StorageReportRequest;
 use kinfold_simulation::SimSettings;
+use kinfold_strict::planted_bugs::PlantedBug;
 
 use super::clients::Item;
 use super::operator::{STRICT_TABLE, strict_table};
@@ -43,6 +45,30 @@ fn join_finishes_if_its_snapshot_is_the_first_to_read_a_lost_row() -> Outcome {
     (0..ITEMS as usize).for_each(|index| run.damage_copy(0, index, false));
     run.operate(Run::join)?;
     run.wait_for_repairs()
+}
+
+#[test]
+fn loss_is_not_forgotten_when_its_node_crashes_before_it_is_recorded() {
+    let lose_item = |table: &str| -> Outcome {
+        let mut run = cluster(1)?;
+        run.write_items(&[table.into()], 1, None);
+        run.sim.run(1_000);
+        run.damage_copy(0, ITEMS as usize, false);
+        run.hosts.get(0).rejects_loss_record.set(true);
+        run.end_faults()?;
+        let item = run.items[ITEMS as usize].clone();
+        run.send_get(&item);
+        run.sim.run(5_000);
+        assert_eq!(run.reported_losses()[0].items, [item.key], "the loss is in memory");
+
+        run.sim.crash(0);
+        run.hosts.get(0).rejects_loss_record.set(false);
+        run.operate(Run::check_items)
+    };
+    assert_eq!(lose_item(TABLE), Ok(()));
+    assert_detects(PlantedBug::LossRecordNotAwaited, "is not reported", || {
+        assert_eq!(lose_item(STRICT_TABLE), Ok(()));
+    });
 }
 
 #[test]
