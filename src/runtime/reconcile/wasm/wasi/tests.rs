@@ -264,6 +264,20 @@ fn other_imports_are_still_rejected() {
 }
 
 #[test]
+fn proposals_that_release_0_7_lacks_are_rejected() {
+    let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
+    let wide_product = "(drop (drop (i64.mul_wide_u (i64.const 2) (i64.const 3))))";
+    // The encoding of `(component (type (map u8 u8)))`.
+    let map_type = b"\0asm\x0d\0\x01\0\x07\x04\x01\x63\x7d\x7d".to_vec();
+    for (module, proposal) in
+        [(core_module("", wide_product), "wide arithmetic"), (map_type, "map feature")]
+    {
+        let error = sandbox.prepare(&module).err().expect("rejected").to_string();
+        assert!(error.contains(proposal), "{error}");
+    }
+}
+
+#[test]
 fn limits_of_earlier_releases_are_recognized() {
     let limit = |instances: u8, padding_bytes: usize| {
         // A component's header, and a section that instantiates the first module several times.
