@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from cluster import Cluster
 
-from kinfold import Client, Get, Put, Transaction
+from kinfold import Client, Get, Operate, Put, Transaction
 
 JSON = "application/json"
 FIRST, SECOND = "1250.123456789012345678", "1250.123456789012345679"
@@ -28,15 +28,22 @@ def test_decimals_stay_decimals_in_a_json_table(cluster: Cluster, consistency: s
         wallets.put("put", {"balance": price})
         wallets.patch("patched", {"balance": price})
         client.batch([Put(name, "batched", {"balance": price})])
-        wallets.put("floats", {"balance": 19.99})
-        for key in ("put", "patched", "batched"):
+        client.batch(
+            [
+                Operate(name, "operated", {"balance": price}),
+                Operate(name, "floats", {"balance": 19.99}),
+            ]
+        )
+        keys = ["put", "patched", "batched", "operated"]
+        if consistency == "strict":
+            client.transact(lambda t: t.operate(name, "transacted", {"balance": price}))
+            keys.append("transacted")
+        for key in keys:
             # A client that knows nothing of decimals changes another field.
             client.request("PATCH", f"/v1/tables/{name}/items/{key}", {"city": "Oslo"})
             wallets.update(key, lambda wallet: wallet | {"balance": wallet["balance"] + price})
         balances = {entry.key: entry.value["balance"] for entry in wallets.list()}
-        assert balances == dict.fromkeys(("put", "patched", "batched"), 2 * price) | {
-            "floats": 19.99
-        }
+        assert balances == dict.fromkeys(keys, 2 * price) | {"floats": 19.99}
         assert type(balances["floats"]) is float
 
 

@@ -168,6 +168,10 @@ impl Endpoint {
       "properties": {
         "body": {"description": "The operation, in the module's format."},
         "body_base64": {"type": "string", "description": "A binary operation, instead of `body`."},
+        "content_type": {
+          "type": "string",
+          "description": "The type of the body. Only its parameter `numbers=decimal` has an effect."
+        },
         "context": {
           "type": ["string", "null"],
           "description": "The read whose contents `clear` removes. In strict tables, a condition."

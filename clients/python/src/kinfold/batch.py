@@ -28,7 +28,7 @@ from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps
 from .options import Quorum
 from .times import Expiry, format_expiry
-from .values import JSON, encode, is_json, to_json
+from .values import DECIMAL, JSON, contains_decimal, encode, is_json, to_json
 
 MAX_REQUESTS = 1_000
 """The server's limit on requests per batch."""
@@ -290,6 +290,9 @@ def request_fields(request: BatchRequest | Check) -> tuple[str, dict[str, Any]]:
     if request.expires is not None:
         fields["expires"] = format_expiry(request.expires)
     if isinstance(request, Operate):
+        # Nodes before release 0.8 reject a content type, so send one only if it has an effect.
+        if contains_decimal(request.operation):
+            fields["content_type"] = f"{JSON}; {DECIMAL}"
         return "operation", fields | {"body": request.operation}
     return "put", fields | value_fields(request.value, request.content_type)
 

@@ -116,6 +116,11 @@ def to_json(value: object) -> bytes:
     return _dump(value)[0]
 
 
+def contains_decimal(value: object) -> bool:
+    """Returns whether a JSON value is or contains a `Decimal`."""
+    return _dump(value)[1]
+
+
 def utf8(text: str) -> bytes:
     try:
         return text.encode()

@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 
 use super::MAX_BATCH_REQUESTS;
 use crate::access::Caller;
-use crate::items::{clear, edits};
+use crate::items::{clear, documents, edits};
 use crate::lookup_errors::{blocked_table, no_such_table};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::QuorumOptions;
@@ -414,21 +414,18 @@ impl EntryFields<'_> {
     /// Rejects fields that do not apply to this kind of request.
     fn reject_inapplicable_fields(&self, kind: EntryKind) -> Result<(), Problem> {
         let is_write = kind != EntryKind::Get;
+        let has_contents = matches!(kind, EntryKind::Put | EntryKind::Operation);
         let field_presence = [
             ("value", self.value.is_some(), kind == EntryKind::Put),
             ("value_base64", self.value_base64.is_some(), kind == EntryKind::Put),
-            ("content_type", self.content_type.is_some(), kind == EntryKind::Put),
+            ("content_type", self.content_type.is_some(), has_contents),
             ("context", self.context.is_some(), is_write),
             ("if_match", self.if_match.is_some(), is_write),
             ("if_none_match", self.if_none_match.is_some(), is_write),
             ("body", self.body.is_some(), kind == EntryKind::Operation),
             ("body_base64", self.body_base64.is_some(), kind == EntryKind::Operation),
             ("idempotency_key", self.idempotency_key.is_some(), is_write),
-            (
-                "expires",
-                self.expires.is_some(),
-                matches!(kind, EntryKind::Put | EntryKind::Operation),
-            ),
+            ("expires", self.expires.is_some(), has_contents),
         ];
         match field_presence
             .iter()
@@ -553,6 +550,8 @@ impl EntryFields<'_> {
                         "context cannot be combined with an operation other than clear or a patch",
                     ));
                 }
+                let content_type = text(&self.content_type).unwrap_or_default();
+                let operation = documents::with_number_type(node, table, content_type, operation);
                 (edits::build_operation(table, operation, context, false), idempotency)
             }
         };

@@ -57,7 +57,8 @@ impl EntryFields<'_> {
             }
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
-                options()?.apply_operation(node, table, key, operation, "")?
+                let content_type = self.content_type.as_deref().unwrap_or_default();
+                options()?.apply_operation(node, table, key, operation, content_type)?
             }
         };
         Ok(NodeRequest::Strict(item(kind, attempt), precondition))
