@@ -30,7 +30,10 @@ pub enum InvalidModule {
     NotEncodable(String),
     #[error("the module's WASI imports cannot be linked: {0}")]
     NotLinkable(String),
-    #[error("the module does not compile: {0}")]
+    #[error(
+        "the module does not compile: {0}; check that the file is complete, and build it without \
+         WebAssembly features that nodes lack, such as threads, relaxed SIMD and wide arithmetic"
+    )]
     NotCompilable(String),
     #[error("the module imports {0}; a module may import only WASI, which is linked to stubs")]
     ForbiddenImport(String),

@@ -270,10 +270,10 @@ fn proposals_that_release_0_7_lacks_are_rejected() {
     // The encoding of `(component (type (map u8 u8)))`.
     let map_type = b"\0asm\x0d\0\x01\0\x07\x04\x01\x63\x7d\x7d".to_vec();
     for (module, proposal) in
-        [(core_module("", wide_product), "wide arithmetic"), (map_type, "map feature")]
+        [(core_module("", wide_product), "wide arithmetic support"), (map_type, "map feature")]
     {
         let error = sandbox.prepare(&module).err().expect("rejected").to_string();
-        assert!(error.contains(proposal), "{error}");
+        assert!(error.contains(proposal) && error.contains("build it without"), "{error}");
     }
 }
 
