@@ -47,6 +47,22 @@ def test_decimals_stay_decimals_in_a_json_table(cluster: Cluster, consistency: s
         assert type(balances["floats"]) is float
 
 
+@pytest.mark.parametrize("reconciler", ["json", "lww"])
+def test_decimal_parameter_has_several_spellings(cluster: Cluster, reconciler: str) -> None:
+    with Client(cluster.endpoints) as client:
+        client.ensure_table(f"fares-{reconciler}", reconciler=reconciler)
+        fares = client.table(f"fares-{reconciler}")
+        for parameter, expected in [
+            (";numbers=decimal", Decimal("0.1")),
+            ("; Numbers=decimal", Decimal("0.1")),
+            ('; numbers="decimal"; charset=utf-8', Decimal("0.1")),
+            ("; numbers=decimals", 0.1),
+        ]:
+            fares.put(parameter, '{"fare":0.1}', content_type=JSON + parameter)
+            assert fares.get(parameter).value == {"fare": expected}, parameter
+            assert [*client.batch([Get(fares.name, parameter)])] == [fares.get(parameter)]
+
+
 def test_decimals_survive_a_switch_to_json(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
         client.ensure_table("ledger", reconciler="lww")

@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from .messages import Reply
-from .values import DECIMAL, from_json, with_floats
+from .values import DECIMAL_PATTERN, from_json, with_floats
 
 if TYPE_CHECKING:
     from .items import Item
@@ -123,7 +123,7 @@ earlier attempts."""
 
 def json_body(reply: Reply) -> Mapping[str, Any]:
     """Parses a response body. Returns an empty mapping if the body is not a JSON object."""
-    has_decimals = DECIMAL.encode() in reply.body
+    has_decimals = b"=decimal" in reply.body or b'=\\"decimal' in reply.body
     try:
         body = from_json(reply.body, Decimal if has_decimals else float)
     except ValueError:
@@ -134,7 +134,8 @@ def json_body(reply: Reply) -> Mapping[str, Any]:
         single = [body["item"]] if "item" in body else []
         for item in [*body.get("items", []), *body.get("answers", []), *single]:
             for version in [item, item.get("old", {}), *item.get("conflict", [])]:
-                if "value" in version and DECIMAL not in version.get("content_type", ""):
+                is_decimal = DECIMAL_PATTERN.search(version.get("content_type", ""))
+                if "value" in version and not is_decimal:
                     version["value"] = with_floats(version["value"])
     return body
 

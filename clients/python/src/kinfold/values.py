@@ -14,6 +14,8 @@ from typing import Any
 JSON = "application/json"
 DECIMAL = "numbers=decimal"
 """Content type parameter that makes this client decode numbers as `Decimal`. Others ignore it."""
+DECIMAL_PATTERN = re.compile(r';\s*(?i:numbers)=(?:decimal\b|"decimal")')
+"""Matches that parameter in each spelling that RFC 9110 allows."""
 TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
 # The default content type of `curl -d`.
@@ -52,7 +54,7 @@ def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
         )
     text, has_decimals = _dump(value)
     content_type = content_type or JSON
-    if has_decimals and DECIMAL not in content_type:
+    if has_decimals and not DECIMAL_PATTERN.search(content_type):
         content_type += f"; {DECIMAL}"
     return text, content_type
 
@@ -63,7 +65,7 @@ def encode_like(value: object, stored: object, stored_type: str) -> tuple[bytes,
     if _is_bytes(value) != _is_bytes(stored) or isinstance(value, str) != isinstance(stored, str):
         return encode(value)
     # `encode` adds the parameter again if the value still has a `Decimal`.
-    stored_type = stored_type.replace(f"; {DECIMAL}", "")
+    stored_type = DECIMAL_PATTERN.sub("", stored_type)
     if is_json(stored_type) and isinstance(value, str):
         return to_json(value), stored_type
     is_verbatim = _is_bytes(value) or isinstance(value, str)
@@ -80,7 +82,7 @@ def decode(body: bytes, content_type: str, parse_float: FloatParser = float) -> 
     content types and for bodies that fail to decode."""
     try:
         if is_json(content_type) or _media_type(content_type) == FORM:
-            return from_json(body, Decimal if DECIMAL in content_type else parse_float)
+            return from_json(body, Decimal if DECIMAL_PATTERN.search(content_type) else parse_float)
         if _media_type(content_type).startswith("text/"):
             return body.decode()
     except ValueError:

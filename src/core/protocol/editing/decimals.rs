@@ -19,9 +19,14 @@ pub(crate) const STATE_CONTENT_TYPE: &str = "application/octet-stream; numbers=d
 /// Precedes the [format](super::documents::BodyFormat) of a body. No JSON text starts with it.
 const PREFIX: u8 = 0xf9;
 
-/// Returns whether a media type has the parameter.
+/// Returns whether a media type has the parameter. As in RFC 9110, its name is case-insensitive, and
+/// its value may be quoted.
 pub fn is_declared_in(content_type: &str) -> bool {
-    content_type.split(';').skip(1).any(|parameter| parameter.trim() == "numbers=decimal")
+    let mut parameters = content_type.split(';').skip(1);
+    parameters.any(|parameter| match parameter.trim().split_once('=') {
+        Some((name, "decimal" | "\"decimal\"")) => name.eq_ignore_ascii_case("numbers"),
+        _ => false,
+    })
 }
 
 /// Returns the body of a write that has the parameter.
