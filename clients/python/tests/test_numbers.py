@@ -49,9 +49,10 @@ def test_decimals_stay_decimals_in_a_json_table(cluster: Cluster, consistency: s
 
 @pytest.mark.parametrize("reconciler", ["json", "lww"])
 def test_decimal_parameter_has_several_spellings(cluster: Cluster, reconciler: str) -> None:
+    name = f"fares-{reconciler}"
     with Client(cluster.endpoints) as client:
-        client.ensure_table(f"fares-{reconciler}", reconciler=reconciler)
-        fares = client.table(f"fares-{reconciler}")
+        client.ensure_table(name, reconciler=reconciler)
+        fares = client.table(name)
         for parameter, expected in [
             (";numbers=decimal", Decimal("0.1")),
             ("; Numbers=decimal", Decimal("0.1")),
@@ -60,7 +61,7 @@ def test_decimal_parameter_has_several_spellings(cluster: Cluster, reconciler: s
         ]:
             fares.put(parameter, '{"fare":0.1}', content_type=JSON + parameter)
             assert fares.get(parameter).value == {"fare": expected}, parameter
-            assert [*client.batch([Get(fares.name, parameter)])] == [fares.get(parameter)]
+            assert client.batch([Get(name, parameter)]) == [fares.get(parameter)]
 
 
 def test_decimals_survive_a_switch_to_json(cluster: Cluster) -> None:
