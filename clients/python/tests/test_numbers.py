@@ -10,6 +10,8 @@ import pytest
 from cluster import Cluster
 
 from kinfold import Client, Get, Operate, Put, Transaction
+from kinfold.errors import json_body
+from kinfold.messages import Reply
 
 JSON = "application/json"
 FIRST, SECOND = "1250.123456789012345678", "1250.123456789012345679"
@@ -57,11 +59,16 @@ def test_decimal_parameter_has_several_spellings(cluster: Cluster, reconciler: s
             (";numbers=decimal", Decimal("0.1")),
             ("; Numbers=decimal", Decimal("0.1")),
             ('; numbers="decimal"; charset=utf-8', Decimal("0.1")),
-            ("; numbers=decimals", 0.1),
+            ("; numbers=decimal-x", 0.1),
         ]:
             fares.put(parameter, '{"fare":0.1}', content_type=JSON + parameter)
             assert fares.get(parameter).value == {"fare": expected}, parameter
             assert client.batch([Get(name, parameter)]) == [fares.get(parameter)]
+
+
+def test_other_text_does_not_turn_floats_into_decimals() -> None:
+    body = json_body(Reply(200, {}, b'{"description":"format=decimal","multipleOf":0.01}'))
+    assert type(body["multipleOf"]) is float
 
 
 def test_decimals_survive_a_switch_to_json(cluster: Cluster) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
@@ -120,10 +121,13 @@ ERRORS_BY_CODE: Mapping[str, tuple[type[Rejected], bool]] = {
 """Maps an error code to its exception class and `may_be_stored` value, which holds regardless of
 earlier attempts."""
 
+_DECIMAL_IN_JSON = re.compile(rb'(?i:numbers)=(?:\\")?decimal')
+"""Matches the parameter `numbers=decimal` inside a JSON string."""
+
 
 def json_body(reply: Reply) -> Mapping[str, Any]:
     """Parses a response body. Returns an empty mapping if the body is not a JSON object."""
-    has_decimals = b"=decimal" in reply.body or b'=\\"decimal' in reply.body
+    has_decimals = b"decimal" in reply.body and bool(_DECIMAL_IN_JSON.search(reply.body))
     try:
         body = from_json(reply.body, Decimal if has_decimals else float)
     except ValueError:

@@ -14,7 +14,7 @@ from typing import Any
 JSON = "application/json"
 DECIMAL = "numbers=decimal"
 """Content type parameter that makes this client decode numbers as `Decimal`. Others ignore it."""
-DECIMAL_PATTERN = re.compile(r';\s*(?i:numbers)=(?:decimal\b|"decimal")')
+DECIMAL_PATTERN = re.compile(r';\s*(?i:numbers)=(?:decimal|"decimal")\s*(?=;|$)')
 """Matches that parameter in each spelling that RFC 9110 allows."""
 TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
