@@ -369,6 +369,7 @@ fn last_member_cannot_leave() {
 fn no_request_fails_during_join_and_leave() {
     let cluster = Cluster::prepare(4, ClusterConfig::from_toml(TABLE_CONFIG));
     for node in &cluster.nodes[..3] {
+        node.configure(&cluster.seeds()[..3], TABLE_CONFIG);
         node.start();
     }
     wait_for_members(&cluster, &["a", "b", "c"]);

@@ -309,18 +309,6 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
         let line = format!("the oldest release that can open the data is {release}{reason}");
         output.line(&escape_controls(&line))?;
     }
-    let missing_seeds: Vec<String> =
-        array_field(&response["provisional"], "missing_seeds").iter().map(cell).collect();
-    if !missing_seeds.is_empty() {
-        output.line(&format!(
-            "the cluster is provisional: it was bootstrapped without {}, which may belong to an \
-             earlier cluster; start them, or remove them from the first seed's `seeds` and restart it",
-            missing_seeds.join(", ")
-        ))?;
-    }
-    if response["importing"] == true {
-        output.line("this node is importing the items of its former cluster; keep its disk")?;
-    }
     for transfer in array_field(response, "transfers") {
         output.line(&format!(
             "{} is rebuilding from {}: {} of {} partitions",

@@ -18,7 +18,8 @@ use anyhow::Context as _;
 use kinfold_base::clock::{Clock, SeededRng};
 use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::membership::admission::{
-    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
+    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes,
+    StoredIdentity, has_found_cluster,
 };
 use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
 use kinfold_cluster::membership::{
@@ -37,7 +38,7 @@ use super::connections::ConnectionRouter;
 use super::peer_gate::AdmissionStatus;
 use super::placeholder::StartupPlaceholder;
 use super::secrets::NodeSecrets;
-use super::{abandoned_stores, host, sole_replicas};
+use super::{host, sole_replicas, unfinished_import};
 use crate::config::Config;
 
 /// Store metadata key for the path and inode at which the data directory was created.
@@ -79,9 +80,6 @@ pub struct StartupState {
     /// Whether the node's Raft state was kept, and not set aside as an old copy.
     pub keeps_strict_tables: bool,
     pub forked_cluster: Option<ForkedCluster>,
-    /// Whether the node stays in its own cluster instead of joining the cluster of its seeds; see
-    /// [`AdmissionCheck::is_standalone`].
-    pub is_pinned_to_cluster: bool,
     /// The node's identity and membership state as read from the data directory at startup, for
     /// comparison with its peers' records.
     pub stored_identity: Option<StoredIdentity>,
@@ -95,7 +93,6 @@ pub struct StartupState {
 /// Metadata read from the data directory before the store is opened.
 struct DataDir {
     state: DataDirState,
-    abandoned_clusters: Vec<ClusterId>,
     forked_cluster: Option<ForkedCluster>,
     /// The path and inode at which the data directory was created, if recorded.
     original_dir_location: Option<String>,
@@ -131,7 +128,7 @@ fn dir_location(dir: &Path) -> String {
 
 fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
     let dir_error = || format!("cannot use the data directory {}", dir.display());
-    abandoned_stores::recover(dir).with_context(dir_error)?;
+    unfinished_import::check_none(dir).with_context(dir_error)?;
     sole_replicas::recover(dir).with_context(dir_error)?;
     let records = sqlite::peek_metadata(dir)?;
     let membership = records.get(MEMBERSHIP_RECORD).map(|bytes| {
@@ -147,7 +144,6 @@ fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
     state.file_lag_us = sqlite::peek_missed_time_us(dir)?;
     Ok(DataDir {
         state,
-        abandoned_clusters: abandoned_stores::clusters(dir).with_context(dir_error)?,
         forked_cluster: record_text(FORKED_CLUSTER_RECORD)
             .and_then(|record_text| serde_json::from_str(record_text).ok()),
         original_dir_location: record_text(DIR_LOCATION_RECORD).map(str::to_owned),
@@ -239,20 +235,18 @@ impl AdmissionController {
 
     /// Returns the status that this node reports to peers that are checking whether they may join
     /// the cluster.
-    pub fn admission_status(&self, startup_state: &StartupState) -> AdmissionStatus {
+    pub fn admission_status(&self) -> AdmissionStatus {
         AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster: None,
             expected_origin: None,
-            is_pinned_to_cluster: startup_state.forked_cluster.is_some()
-                || startup_state.is_pinned_to_cluster,
         }
     }
 
     fn admission_check<'a>(
         &'a self,
         stored_identity: Option<&'a StoredIdentity>,
-        (is_forked, is_pinned_to_cluster): (bool, bool),
+        is_forked: bool,
         is_serving: bool,
     ) -> AdmissionCheck<'a> {
         AdmissionCheck {
@@ -260,7 +254,6 @@ impl AdmissionController {
             process: self.incarnation,
             stored_identity,
             is_forked,
-            is_standalone: is_pinned_to_cluster,
             disk_was_full: self.disk_was_full,
             tombstone_grace_us: self.config.cluster.reap_after.as_micros() as u64,
             now_us: self.clock.now().wall_us,
@@ -268,24 +261,12 @@ impl AdmissionController {
         }
     }
 
-    /// Waits until the node may join the cluster. Never returns if the rejection is permanent.
+    /// Waits until the node may join the cluster, and prepares its data directory. Never returns if
+    /// the rejection is permanent.
     pub async fn wait_for_admission(
         &mut self,
         placeholder: &mut StartupPlaceholder<'_>,
     ) -> anyhow::Result<StartupState> {
-        loop {
-            if let Some(startup_state) = self.admit_data_dir(placeholder).await? {
-                return Ok(startup_state);
-            }
-        }
-    }
-
-    /// Runs the admission check and prepares the data directory. Returns `None` if the node has
-    /// abandoned its cluster, and must repeat the check as an empty node.
-    async fn admit_data_dir(
-        &mut self,
-        placeholder: &mut StartupPlaceholder<'_>,
-    ) -> anyhow::Result<Option<StartupState>> {
         let dir = self.config.node.data_dir.clone();
         let mut dir_state = host::spawn_blocking(move || read_data_dir(&dir)).await??;
         let was_dir_moved = dir_state
@@ -300,7 +281,6 @@ impl AdmissionController {
             is_newly_forked = dir_state.fork_cluster(&name)?;
         }
         let stored_identity = dir_state.state.stored_identity();
-        let is_pinned = dir_state.state.is_pinned_to_cluster(&self.identity);
         let removed_membership = dir_state.state.membership.clone().filter(|membership| {
             let is_removed =
                 |stored_identity: &StoredIdentity| stored_identity.status == MemberStatus::Removed;
@@ -313,12 +293,11 @@ impl AdmissionController {
         if let Some(membership) = removed_membership {
             placeholder.report_removal(&self.identity, membership, dir_state.created_by_v0_1).await;
         }
-        let origin = stored_identity.as_ref().and_then(|stored| stored.origin.clone());
+        let origin = dir_state.state.origin();
         let status = AdmissionStatus {
             incarnation: self.incarnation,
             expected_cluster,
             expected_origin: origin.clone(),
-            is_pinned_to_cluster: dir_state.is_forked() || is_pinned,
         };
         placeholder.serve_admission_queries(status.clone());
         // Report why the node may not join the cluster, unless the node has left or was removed:
@@ -328,43 +307,33 @@ impl AdmissionController {
                 placeholder.report_rejection(fault, dir_state.created_by_v0_1);
             }
         };
-        let standalone_flags = (dir_state.is_forked(), is_pinned);
-        let admission_check =
-            self.admission_check(stored_identity.as_ref(), standalone_flags, false);
+        let is_forked = dir_state.is_forked();
+        let admission_check = self.admission_check(stored_identity.as_ref(), is_forked, false);
         if !was_removed && !admission_check.initial_addresses().is_empty() {
             placeholder.report_phase(StartupPhase::QueryingPeers);
         }
-        let (decision, responses) = self
-            .wait_until_admitted(stored_identity.as_ref(), standalone_flags, report_rejection)
-            .await;
-        let is_forked = dir_state.is_forked();
+        let (decision, responses) =
+            self.wait_until_admitted(stored_identity.as_ref(), is_forked, report_rejection).await;
         placeholder.report_starting();
-        let admission_check = self.admission_check(None, (false, false), false);
+        let admission_check = self.admission_check(None, false, false);
         let self_aliases: Vec<Address> =
             admission_check.own_address_aliases(&responses).cloned().collect();
         let seeds = self.resolve_seed_aliases(&self_aliases);
         let plan = dir_state.state.plan_startup(&decision).expect("the node was admitted");
-        let stays_in_cluster = expected_cluster.is_some() && plan.items != ItemsAction::Import;
-        if let Some(membership) = dir_state.state.membership.as_ref().filter(|_| stays_in_cluster) {
+        if let Some(membership) = &dir_state.state.membership
+            && expected_cluster.is_some()
+        {
             placeholder.serve_early_queries(status, membership.members.clone());
         }
-        self.execute_plan(plan, &decision, expected_cluster).await?;
-        if let AdmissionDecision::Join { address, .. } = decision {
-            // The configured seeds may all belong to the abandoned cluster.
-            self.identity.seeds.push(address);
-            return Ok(None);
-        }
-        let identity = self.identity(&seeds);
+        self.execute_plan(plan, &decision).await?;
         let overrides_membership = is_newly_forked || plan.items == ItemsAction::Rebuild;
         let mut startup_state = StartupState {
-            is_pinned_to_cluster: dir_state.state.is_pinned_to_cluster(&identity),
-            records: dir_state.state.startup_records(&identity),
+            records: dir_state.state.startup_records(),
             membership: dir_state.state.membership.take().filter(|_| overrides_membership),
             seeds,
-            has_found_cluster: decision.has_found_cluster(&responses),
+            has_found_cluster: has_found_cluster(&responses),
             bootstrap_options: BootstrapOptions {
                 require_all_seeds: self.config.node.require_all_seeds,
-                abandoned_clusters: dir_state.abandoned_clusters,
                 origin,
             },
             is_data_dir_stale: plan.has_lost_data(),
@@ -384,7 +353,7 @@ impl AdmissionController {
             // not report the data directory as stale again.
             stored_identity.lease = None;
         }
-        Ok(Some(startup_state))
+        Ok(startup_state)
     }
 
     /// Queries peers until this node may join the cluster, and returns the decision and the peers'
@@ -392,14 +361,14 @@ impl AdmissionController {
     async fn wait_until_admitted(
         &mut self,
         stored_identity: Option<&StoredIdentity>,
-        standalone_flags: (bool, bool),
+        is_forked: bool,
         report_rejection: impl Fn(MembershipFault),
     ) -> (AdmissionDecision, QueryOutcomes) {
         let mut responses = QueryOutcomes::new();
         let mut last_reported_fault = None;
         loop {
             let pending_decision = self.pending_decision.take();
-            let admission_check = self.admission_check(stored_identity, standalone_flags, false);
+            let admission_check = self.admission_check(stored_identity, is_forked, false);
             let decision = match pending_decision {
                 Some(decision) => decision,
                 None => {
@@ -439,12 +408,11 @@ impl AdmissionController {
         self.identity.seeds.iter().map(canonicalize).collect()
     }
 
-    /// Moves outdated data, or the data of an abandoned cluster, into a subdirectory.
+    /// Moves outdated data into a subdirectory.
     async fn execute_plan(
         &self,
         plan: StartupPlan,
         decision: &AdmissionDecision,
-        cluster: Option<ClusterId>,
     ) -> anyhow::Result<()> {
         let node = &self.identity.name;
         let dir = self.config.node.data_dir.clone();
@@ -477,15 +445,6 @@ impl AdmissionController {
                     host::spawn_blocking(move || sqlite::restore_strict_store(&dir, &aside))
                         .await??;
                 }
-            }
-            ItemsAction::Import => {
-                let cluster = cluster.context("the data directory has no cluster to leave")?;
-                let task = host::spawn_blocking(move || abandoned_stores::abandon(&dir, cluster));
-                let aside = task.await??;
-                tracing::warn!(
-                    %node, ?decision, ours = %cluster, aside = %aside.display(),
-                    "this node's cluster was provisional, and a seed belongs to another cluster; joining that cluster and importing the local items"
-                );
             }
         }
         Ok(())
@@ -531,13 +490,11 @@ impl AdmissionController {
             let stored_identity =
                 node.members.identity_record(startup_state.stored_identity.as_ref());
             let identity = self.identity(&startup_state.seeds);
-            let is_pinned_to_cluster =
-                startup_state.is_pinned_to_cluster || node.cluster.has_strict_groups();
             let admission_check = AdmissionCheck {
                 identity: &identity,
                 ..self.admission_check(
                     Some(&stored_identity),
-                    (startup_state.forked_cluster.is_some(), is_pinned_to_cluster),
+                    startup_state.forked_cluster.is_some(),
                     true,
                 )
             };
@@ -549,17 +506,11 @@ impl AdmissionController {
                 // Query one random peer per round, which covers all peers over time.
                 let peer_index = rng.next_u64() as usize % addresses.len().max(1);
                 addresses = addresses.into_iter().skip(peer_index).take(1).collect();
-                // A provisional cluster must stop serving as soon as the original one is back.
-                addresses.extend(stored_identity.missing_seeds().cloned());
             }
             let mut responses = QueryOutcomes::new();
             let mut decision =
                 query_peers(&self.peer_identity, &admission_check, addresses, &mut responses).await;
-            let is_conclusive = matches!(
-                decision,
-                AdmissionDecision::Start { is_stale: false } | AdmissionDecision::Join { .. }
-            );
-            if !is_conclusive {
+            if decision != (AdmissionDecision::Start { is_stale: false }) {
                 // A single peer may be wrong, so query all the others before stopping this node.
                 let mut remaining_addresses = admission_check.initial_addresses();
                 remaining_addresses.retain(|address| !responses.contains_key(address));

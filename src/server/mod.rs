@@ -6,7 +6,6 @@
 //! requests get up to [`DRAIN_TIMEOUT`] to finish, and the store closes cleanly. If an fsync fails,
 //! the process exits with [`EXIT_FAILED_SYNC`] before it responds to any client.
 
-mod abandoned_stores;
 mod admission;
 pub mod connections;
 mod directory;
@@ -15,7 +14,6 @@ mod host;
 mod module_files;
 mod peer_gate;
 mod placeholder;
-mod rejoin;
 mod reload;
 mod replication_source;
 pub mod scheduling;
@@ -23,6 +21,7 @@ mod secrets;
 mod sole_replicas;
 mod start;
 pub mod supervisor;
+mod unfinished_import;
 mod unused_modules;
 
 use std::future::Future;
@@ -163,7 +162,7 @@ pub async fn serve(
         if !startup_state.keeps_strict_tables {
             node.storage.report_discarded_writes(&tables_written_alone);
         }
-        peer_gate.serve_queries(node, admission.admission_status(&startup_state));
+        peer_gate.serve_queries(node, admission.admission_status());
         peer_gate.accept_connections(components.transport.clone());
         let secrets = admission.secrets();
         let (api, yjs, _jobs) =

@@ -24,8 +24,6 @@ pub struct AdmissionStatus {
     pub expected_cluster: Option<ClusterId>,
     /// The stored origin of `expected_cluster`.
     pub expected_origin: Option<ClusterOrigin>,
-    /// Whether the node never abandons its cluster to join another one.
-    pub is_pinned_to_cluster: bool,
 }
 
 /// Determines how incoming peer connections are handled.
@@ -74,9 +72,6 @@ impl Reporter {
         let id = NodeId::from_name(name);
         let stored_member = stored_members.iter().find(|member| member.node == id);
         report.known = report.known.or(stored_member.map(Member::report));
-        if status.is_pinned_to_cluster {
-            report.would_join.clear();
-        }
         Some(report)
     }
 }

@@ -14,9 +14,9 @@ use kinfold_store::sqlite::{SqliteStore, StoreOptions};
 use kinfold_store::{Store, copy_rows};
 use serde::{Deserialize, Serialize};
 
-use super::abandoned_stores::{is_archive_complete, undo_archiving};
-
 const MARKER_FILE: &str = "sole-replicas.json";
+/// The file that [`archive_store`](kinfold_store::sqlite::archive_store) moves last.
+const LAST_MOVED_FILE: &str = "items-00.db";
 
 /// The contents of [`MARKER_FILE`].
 #[derive(Serialize, Deserialize)]
@@ -57,6 +57,26 @@ pub fn recover(data_dir: &Path) -> io::Result<()> {
         undo_archiving(&archive_dir, data_dir)?;
     }
     remove_marker(data_dir)
+}
+
+/// Returns whether a whole store has been moved into `archive_dir`.
+fn is_archive_complete(archive_dir: &Path) -> bool {
+    archive_dir.join(LAST_MOVED_FILE).exists()
+}
+
+/// Moves the files of an incomplete archive back into the data directory.
+fn undo_archiving(archive_dir: &Path, data_dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(archive_dir)? {
+        let entry = entry?;
+        let original_path = data_dir.join(entry.file_name());
+        if original_path.is_dir() {
+            // This is the placeholder of the strict store.
+            fs::remove_dir_all(&original_path)?;
+        }
+        fs::rename(entry.path(), original_path)?;
+    }
+    fs::remove_dir(archive_dir)?;
+    sync_dir(data_dir)
 }
 
 /// Copies the marked replicas into `store`, if there are any. Blocks until they are stored.

@@ -45,10 +45,7 @@ use tokio::task::JoinSet;
 use super::admission::{self, AdmissionController, StartupState};
 use super::host::{self, Host};
 use super::placeholder::StartupPlaceholder;
-use super::{
-    EXIT_FAILED_SYNC, abandoned_stores, directory, health_warnings, rejoin, reload, sole_replicas,
-    unused_modules,
-};
+use super::{EXIT_FAILED_SYNC, directory, health_warnings, reload, sole_replicas, unused_modules};
 use crate::config::{Config, Durability};
 
 /// Gives the node access to WASM modules through the on-disk registry and the sandbox.
@@ -428,8 +425,7 @@ pub(super) async fn start(
     };
     let node = Node::new(config.node.name.clone(), machine, services);
     node.members.set_security_status(admission.secrets().security_status());
-    let transport =
-        start_with_transport(config, admission, startup_state, &node, &address, initial_effects);
+    let transport = start_with_transport(config, admission, &node, &address, initial_effects);
     let built_ins = if config.node.has_built_ins { describe_built_ins() } else { Vec::new() };
     node.admin.propose_built_ins(built_ins).await?;
     let config_applier = Arc::new(reload::start_applier(&node, config).await?);
@@ -442,9 +438,6 @@ pub(super) async fn start(
     monitors.spawn(cluster_events::monitor_liveness(Arc::downgrade(&node)));
     monitors.spawn(health_warnings::monitor_health(Arc::downgrade(&node), config.clone()));
     monitors.spawn(unused_modules::remove_periodically(Arc::downgrade(&node), registry));
-    let stores_to_import = abandoned_stores::pending(&data_dir)?;
-    node.storage.set_importing(!stores_to_import.is_empty());
-    tokio::spawn(rejoin::import_abandoned_stores(node.clone(), stores_to_import));
     Ok(NodeComponents { node, store, transport, workers, metrics, config_applier, monitors })
 }
 
@@ -453,7 +446,6 @@ pub(super) async fn start(
 fn start_with_transport(
     config: &Config,
     admission: &AdmissionController,
-    startup_state: &StartupState,
     node: &Arc<Node>,
     address: &str,
     initial_effects: Vec<Effect>,
@@ -464,8 +456,7 @@ fn start_with_transport(
             Some(node) => node.driver.step_with_inbox(inputs),
             None => inputs.clear(),
         });
-    let mut identity = admission.secrets().identity(&config.node.name, address);
-    identity.abandoned_clusters.clone_from(&startup_state.bootstrap_options.abandoned_clusters);
+    let identity = admission.secrets().identity(&config.node.name, address);
     // Set a stored cluster id before the first handshake. If the id changes during a handshake, the
     // peer rejects this node as unauthenticated.
     if let Some(cluster) = node.members.peer_report(&config.node.name).cluster {

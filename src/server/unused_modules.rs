@@ -17,8 +17,8 @@ pub(super) async fn remove_periodically(node: Weak<Node>, registry: Arc<Registry
     loop {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
-        // A node that is not ready may not have the cluster's catalog yet, and an import adds to it.
-        if node.readiness.check().is_err() || node.storage.is_importing() {
+        // A node that is not ready may not have the cluster's catalog yet.
+        if node.readiness.check().is_err() {
             continue;
         }
         let (needed, registry) = (node.catalog().module_digests(), registry.clone());

@@ -146,7 +146,9 @@ fn wiped_first_seed_waits_for_a_seed_that_reported_a_cluster() {
     assert_starts_without_bootstrapping(first_seed);
 }
 
+/// Asserts that a first seed waits even though it is allowed to bootstrap without the other seeds.
 fn assert_starts_without_bootstrapping(first_seed: &Node) {
+    first_seed.set_args(&["--require-all-seeds=false"]);
     first_seed.start();
     eventually("the first seed has started", || first_seed.try_cluster_status());
     // The outage lasts longer than a node waits for a seed that it knows nothing about.

@@ -1,73 +1,78 @@
 //! Tests cluster bootstrap when nodes start in the wrong order or with the wrong seeds.
 
-use std::fs;
-
-use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url, wait_until};
+use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n";
 
-#[test]
-fn wiped_first_seed_rejoins_existing_cluster() {
+/// Waits until `/readyz` and the log of a first seed tell the operator to start `silent_seeds`.
+#[track_caller]
+fn wait_until_awaiting(first_seed: &Node, silent_seeds: &[&Node]) {
+    let addresses = Vec::from_iter(silent_seeds.iter().map(|seed| seed.address()));
+    let remedy = format!("start {}, or correct node.seeds", addresses.join(", "));
+    first_seed.wait_for_readiness_error(&remedy);
+    first_seed.wait_for_log(&remedy);
+}
+
+/// Returns a stopped cluster that has the item `old`, and whose first seed has lost its disk.
+fn cluster_with_wiped_first_seed() -> Cluster {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     cluster.client(0).put(&format!("{}?w=3", item_url("raw", "old")), "v").assert_status(204);
-    cluster.client(0).put("/v1/tables/gone", "{}").assert_status(201);
-    cluster.client(0).delete("/v1/tables/gone?confirm=gone").assert_status(204);
-    for node in &cluster.nodes {
-        node.stop();
-    }
-    let first_seed = &cluster.nodes[0];
-    first_seed.wipe_data();
-    first_seed.start_and_wait();
-    let provisional_id = first_seed.try_cluster_status().expect("a status")["cluster"].clone();
-    // Writes that the wiped seed accepts before it finds the old cluster must survive.
-    for table in ["mine", "gone"] {
-        let path = format!("/v1/tables/{table}");
-        first_seed.http().put(&path, r#"{"n":1}"#).assert_status(201);
-        first_seed.http().put(&item_url(table, "k"), "taken").assert_status(204);
-    }
-    first_seed.http().put(&format!("{}?w=1", item_url("raw", "new")), "taken").assert_status(204);
-    first_seed
-        .http()
-        .put("/v1/tables/sessions", r#"{"n":1,"expire_after":"1h"}"#)
-        .assert_status(201);
-    let expiries =
-        [("mine", "2h"), ("sessions", "3h"), ("sessions", "never")].map(|(table, ttl)| {
-            let url = item_url(table, ttl);
-            first_seed.http().put(&format!("{url}?expires={ttl}"), "v").assert_status(204);
-            let expiry = first_seed.http().get(&url).header("kinfold-expires").map(str::to_owned);
-            (url, expiry)
-        });
-    cluster.nodes[1].start();
-    cluster.nodes[2].start();
-    first_seed.wait_for_log("joining that cluster");
+    cluster.nodes.iter().for_each(|node| assert!(node.stop().success()));
+    cluster.nodes[0].wipe_data();
+    cluster
+}
+
+#[test]
+fn first_seed_bootstraps_only_after_all_other_seeds_have_answered() {
+    let cluster = Cluster::prepare(3, ClusterConfig::default());
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
+    a.start();
+    wait_until_awaiting(a, &[b, c]);
+    b.start();
+    wait_until_awaiting(a, &[c]);
+    c.start();
     assert!(cluster.wait_healthy());
-    for node in &cluster.nodes {
-        wait_until("both values are there", || {
-            let get = |key| node.http().get(&format!("{}?r=3", item_url("raw", key)));
-            get("old").status == 200
-                && get("new").status == 200
-                && node.http().get(&item_url("mine", "k")).status == 200
-        });
-        assert_eq!(node.members(), ["a", "b", "c"]);
-    }
-    // A table that the old cluster had dropped stays dropped. Its items move to a new table.
-    first_seed.http().get(&item_url("gone", "k")).assert_error(404, "no_such_table");
-    first_seed.wait_for_log("imported the items");
-    let new_table = format!("gone-from-{}", provisional_id.as_str().expect("an id"));
-    assert_eq!(first_seed.http().get_text(&item_url(&new_table, "k")), "taken");
-    for (url, expiry) in expiries {
-        let response = first_seed.http().get(&url);
-        assert_eq!(
-            response.assert_status(200).header("kinfold-expires"),
-            expiry.as_deref(),
-            "{url}"
-        );
-    }
-    let mut entries = fs::read_dir(first_seed.data_dir()).expect("a data directory");
-    assert!(entries.any(|entry| {
-        let name = entry.expect("an entry").file_name();
-        name.to_str().expect("a name").starts_with("done-left-cluster-")
-    }));
+}
+
+#[test]
+fn wiped_first_seed_waits_for_its_cluster_and_joins_through_any_seed() {
+    let cluster = cluster_with_wiped_first_seed();
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
+    a.start();
+    wait_until_awaiting(a, &[b, c]);
+    a.http().put(&format!("{}?w=1", item_url("raw", "new")), "v").assert_error(503, "not_ready");
+
+    b.start();
+    cluster.wait_for_peer_status(0, 1, true);
+    c.start();
+    assert!(cluster.wait_healthy());
+    assert_eq!(a.http().get_text(&item_url("raw", "old")), "v");
+}
+
+#[test]
+fn cluster_bootstrapped_without_all_seeds_never_merges() {
+    let cluster = cluster_with_wiped_first_seed();
+    cluster.expect_errors(&["belongs to cluster"]);
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
+    let [old_item, new_item] = ["old", "new"].map(|key| item_url("raw", key));
+    a.set_args(&["--require-all-seeds=false"]);
+    a.start_and_wait();
+    a.http().put(&format!("{new_item}?w=1"), "v").assert_status(204);
+    a.http().put("/v1/tables/locks", r#"{"consistency":"strict"}"#).assert_status(201);
+
+    // The node stops serving when the earlier cluster, which expects it as a member, returns.
+    b.start();
+    c.start();
+    a.wait_for_readiness_error("Clusters never merge");
+    b.wait_ready();
+    c.wait_ready();
+    assert_eq!(b.http().get_text(&format!("{old_item}?r=1")), "v");
+    b.http().get(&format!("{new_item}?r=1")).assert_error(404, "not_found");
+
+    a.stop();
+    a.configure(&[], TABLE_CONFIG);
+    a.start_and_wait();
+    assert_eq!(a.http().get_text(&format!("{new_item}?r=1")), "v");
 }
 
 /// If a staging node is given production's seeds by mistake, none of its data may reach production.
@@ -84,7 +89,7 @@ fn standalone_node_does_not_merge_into_another_cluster() {
     let production = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     staging.configure(&production.seeds(), TABLE_CONFIG);
     staging.start();
-    staging.wait_for_readiness_error("cluster that was bootstrapped without other seeds");
+    staging.wait_for_readiness_error("Clusters never merge");
     staging.stop();
     for node in &production.nodes {
         node.http().get(&item_url("raw", "staging")).assert_status(404);

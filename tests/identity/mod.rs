@@ -6,7 +6,6 @@
 mod bootstrap;
 mod cloned_cluster;
 mod node_names;
-mod provisional_cluster;
 mod rejected_startup;
 
 use std::collections::BTreeMap;
@@ -14,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Reads all files under a directory recursively, keyed by path.
-fn dir_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub fn dir_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();

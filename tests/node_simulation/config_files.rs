@@ -19,7 +19,7 @@ pub async fn bootstrap(site: &Site, size: usize) {
     let mut nodes = Vec::from_iter((0..size).map(|_| cluster.add_host()));
     let seeds = Vec::from_iter(nodes.iter().take(3).map(|&node| cluster.address(node)));
     let template = json!({
-        "node": {"seeds": seeds, "require_all_seeds": true},
+        "node": {"seeds": seeds},
         "cluster": {
             "partitions": site.choose(&[2, 4, 4, 8]),
             "replicas": size.min(3),

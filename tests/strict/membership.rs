@@ -52,8 +52,7 @@ fn membership_changes_cause_no_client_errors() {
     let cluster = Cluster::prepare(4, ClusterConfig::default());
     let [a, b, c, d] = &cluster.nodes[..] else { unreachable!("four nodes") };
     for node in [a, b, c] {
-        // List only the three initial nodes as seeds, because the Raft groups of strict tables
-        // bootstrap only once every seed has joined.
+        // List only the three initial nodes as seeds, because the bootstrap waits for every seed.
         node.configure(&cluster.seeds()[..3], "");
         node.start();
     }

@@ -63,8 +63,8 @@ fn table_name_can_be_reused_after_drop() {
     }
 }
 
-/// If the first seed node is wiped while its peers are down, it bootstraps a new, empty cluster.
-/// The node must reject strict table writes, which could conflict with the old cluster's data.
+/// If the first seed node is wiped while its peers are down, it must reject strict table writes,
+/// which could conflict with the cluster's data.
 #[test]
 fn wiped_first_seed_rejects_strict_writes_until_peers_return() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
@@ -75,7 +75,8 @@ fn wiped_first_seed_rejects_strict_writes_until_peers_return() {
     cluster.nodes.iter().for_each(Node::kill9);
 
     cluster.nodes[0].wipe_data();
-    cluster.restart(0);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_readiness_error(&cluster.nodes[2].address());
     let rejected = cluster.client(0).send(create_if_absent("second")).assert_status(503).text();
     assert!(rejected.contains(&cluster.nodes[2].address()), "{rejected}");
 
@@ -89,7 +90,8 @@ fn wiped_first_seed_rejects_strict_writes_until_peers_return() {
 fn first_seed_serves_strict_tables_once_all_seeds_are_ready() {
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
     let path = item_url("locks", "ann");
-    cluster.restart(0);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_readiness_error(&cluster.nodes[2].address());
     cluster.client(0).get(&path).assert_error(503, "not_ready");
     cluster.nodes[1..].iter().for_each(Node::start);
     cluster.nodes.iter().rev().for_each(Node::wait_ready);

@@ -63,15 +63,6 @@ impl Endpoint {
           "type": ["string", "null"],
           "description": "The cluster's id, assigned at bootstrap."
         },
-        "provisional": {
-          "type": "object",
-          "description": [
-            "Present while seeds that did not respond at bootstrap have not joined. If one of them",
-            "belongs to an earlier cluster, all members rejoin that cluster."
-          ],
-          "properties": {"missing_seeds": {"type": "array", "items": {"type": "string"}}},
-          "required": ["missing_seeds"]
-        },
         "oldest_release": {
           "type": "object",
           "description": "The oldest release that can still open the data, and the feature that needs it.",
@@ -112,10 +103,6 @@ impl Endpoint {
             },
             "required": ["node", "count", "differences"]
           }
-        },
-        "importing": {
-          "type": "boolean",
-          "description": "Present while this node imports the items of a provisional cluster."
         },
         "partitions": {"type": "integer", "description": "How many partitions the ring has."},
         "layout_version": {"type": "integer"},
@@ -279,13 +266,6 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     }
     if !config_drift.is_empty() {
         document["config_drift"] = json!(config_drift);
-    }
-    let missing_seeds = node.cluster.missing_seeds();
-    if !missing_seeds.is_empty() {
-        document["provisional"] = json!({"missing_seeds": missing_seeds});
-    }
-    if node.storage.is_importing() {
-        document["importing"] = json!(true);
     }
     if let Some(strict) = strict {
         document["strict"] = strict::status_to_json(&strict);

@@ -361,8 +361,7 @@ impl Catalog {
         Some(self.tables.get(table)?.entry().settings.as_ref()?.get(setting)?.version)
     }
 
-    /// Returns whether any strict (linearizable) table exists. Such a cluster must never be
-    /// abandoned to join another cluster, because acknowledged writes must stay valid.
+    /// Returns whether any strict (linearizable) table exists.
     pub fn has_strict_tables(&self) -> bool {
         self.tables().any(|(_, definition)| definition.is_strict())
     }

@@ -4,7 +4,7 @@
 //!
 //! - A cluster is bootstrapped once, by the node that is first in its own seed list. All other
 //!   nodes join it, in any start order.
-//! - Two clusters never mix their state.
+//! - Two clusters never merge, or mix their state.
 //! - The member list, layout and catalog converge on all nodes.
 //! - A former member can rejoin without a seed, and a node that lost its own state recovers it from
 //!   its peers.
@@ -17,9 +17,8 @@
 //!   the other side's changes.
 //! - A member removed by an operator during a network partition cannot be distinguished from one
 //!   that was dead.
-//! - If the first seed is wiped and no other seed responds within the seed timeout, it bootstraps a
-//!   second cluster, because that looks exactly like a first start. That cluster is
-//!   [provisional](origin), and its members abandon it when the two meet.
+//! - Only seeds are asked for an existing cluster. A wiped first seed bootstraps a second one if all
+//!   other seeds are wiped too, or if they are down and `require_all_seeds` is off.
 //!
 //! Submodules: `bootstrap` discovers or creates a cluster. `gossip` exchanges state (Dynamo,
 //! section 4.8.1; push-pull as in Demers et al., *Epidemic algorithms*, PODC 1987), and `merge`
@@ -281,7 +280,6 @@ impl Membership {
             if self.cluster.is_none() {
                 self.discover_cluster(now_ms, now_us, rng);
             } else if self.bootstrap.is_durable() {
-                self.update_missing_seeds();
                 self.propose_layout_if_due(now_ms);
                 self.advance_changes_of_n();
                 self.run_gossip_round(now_ms, now_us, rng);
@@ -302,7 +300,7 @@ impl Membership {
         now_ms: u64,
         now_us: u64,
     ) -> Vec<MembershipEffect> {
-        if self.may_gossip() && !self.is_from_abandoned_cluster(&message) {
+        if self.may_gossip() {
             match message {
                 GossipMessage::Digest(digest) => self.on_digest(from, *digest, now_ms, now_us),
                 GossipMessage::Delta(delta) => self.on_delta(from, *delta, now_ms, now_us),

@@ -24,13 +24,8 @@ pub enum PlantedBug {
     /// A node restored from a backup older than the last tombstone GC replicates its stale rows,
     /// which can resurrect deleted items.
     StaleDiskMerged,
-    /// A node that formed a single-node cluster never abandons that cluster to join the existing
-    /// one.
-    SingletonClusterNeverJoins,
-    /// A provisional cluster with several members never rejoins the original cluster.
-    ProvisionalClusterNeverRejoins,
-    /// A provisional cluster yields to a cluster that was formed after it.
-    OriginalClusterYields,
+    /// The first seed bootstraps a cluster although another seed has not answered.
+    BootstrapWithoutSeeds,
 }
 
 impl Bug for PlantedBug {

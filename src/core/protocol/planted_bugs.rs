@@ -93,8 +93,6 @@ pub enum PlantedBug {
     LwwLosersDelayExpiry,
     /// Modules do not receive the operation ids that they need to deduplicate retries.
     OperationIdsOmitted,
-    /// The first seed bootstraps the Raft groups before the other seeds have responded.
-    BootstrapWithoutSeeds,
     /// Replication between clusters omits deleted items.
     ReplicationSkipsTombstones,
     /// A replication's checkpoint covers changes that are not applied yet.

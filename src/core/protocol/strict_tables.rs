@@ -5,8 +5,6 @@
 //!
 //! - A node without strict tables does no Raft work.
 //! - Each client request gets exactly one response.
-//! - The first seed node does not bootstrap Raft groups if it may have lost its disk, because a
-//!   second set of groups could create a table whose name is already taken.
 
 pub mod conversions;
 pub mod derivations;
@@ -43,7 +41,6 @@ use crate::effect::{
 };
 use crate::io::{Io, Job};
 use crate::message::{Message, MessageId};
-use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::write_validation::{CheckStep, TableRules, WriteChecks};
 
 /// Tick interval for the Raft groups while they are idle.
@@ -402,25 +399,6 @@ impl StrictTables {
         self.deliver_event(io, Event::OperationFinished { job: job_id, result: operation_result });
     }
 
-    /// Returns why this node must not bootstrap Raft groups, or `None` if bootstrapping is safe. A
-    /// seed node that has not responded might already have Raft groups.
-    fn bootstrap_blocker(&self, io: &Io<'_>) -> Option<String> {
-        if self.groups.is_some() || is_planted(PlantedBug::BootstrapWithoutSeeds) {
-            return None;
-        }
-        let unresponsive_seeds = io.cluster.membership.unresponsive_seeds();
-        let unresponsive_seeds: Vec<String> =
-            unresponsive_seeds.iter().map(ToString::to_string).collect();
-        (!unresponsive_seeds.is_empty()).then(|| {
-            format!(
-                "strict tables are bootstrapped only after all seeds respond, because a seed may \
-                 already have some; start {}, or remove them from the first seed's `seeds` and \
-                 restart it",
-                unresponsive_seeds.join(" and ")
-            )
-        })
-    }
-
     /// Passes a client request to the Raft groups, or rejects it if the node is not ready.
     pub fn on_client_request(
         &mut self,
@@ -442,7 +420,7 @@ impl StrictTables {
                  paused; nothing was done, so retry it"
                     .to_owned(),
             ),
-            Ok(()) => self.bootstrap_blocker(io),
+            Ok(()) => None,
         };
         if let Some(reason) = rejection_reason {
             return respond(io, request_id, Response::Rejected(Rejection::NotReady(reason)));
@@ -473,12 +451,8 @@ impl StrictTables {
     pub fn on_message(&mut self, io: &mut Io<'_>, from: NodeId, message: GroupMessage) {
         let membership = &io.cluster.membership;
         let is_member = membership.can_participate() && membership.cluster().is_some();
-        // Even if this node may not bootstrap Raft groups itself, start them when the sender is a
-        // current cluster member that already has Raft groups.
-        let may_start = || self.bootstrap_blocker(io).is_none() || message.is_bootstrapped();
         // An unknown sender shows that this node's layout is outdated, so it must not bootstrap with it.
-        if is_member && (self.groups.is_some() || membership.member(from).is_some() && may_start())
-        {
+        if is_member && (self.groups.is_some() || membership.member(from).is_some()) {
             self.start_groups(io);
             self.deliver_event(io, Event::Peer { from, message });
         }

@@ -5,7 +5,7 @@
 
 pub(crate) mod error;
 mod formats;
-mod import;
+mod local_tables;
 mod table_checks;
 mod tables;
 

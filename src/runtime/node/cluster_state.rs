@@ -11,7 +11,7 @@ use std::time::Duration;
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ClusterId, NodeId, Partition, RingPosition, TableId};
 use kinfold_cluster::catalog::{Catalog, Table};
-use kinfold_cluster::membership::{Address, MemberStatus};
+use kinfold_cluster::membership::MemberStatus;
 use kinfold_protocol::format;
 use kinfold_protocol::machine::Machine;
 use kinfold_protocol::message::Rejection;
@@ -175,16 +175,6 @@ impl ClusterState {
             .filter(|member| member.status == MemberStatus::Up && machine.is_up(member.node))
             .map(|member| (member.node, member.name.clone()))
             .collect()
-    }
-
-    /// Returns the seeds whose absence makes the cluster provisional.
-    pub fn missing_seeds(&self) -> Vec<Address> {
-        self.machine().membership().missing_seeds().cloned().collect()
-    }
-
-    /// Returns whether any seed has not responded yet, which delays the first strict table.
-    pub(crate) fn has_unreachable_seeds(&self) -> bool {
-        !self.machine().membership().unresponsive_seeds().is_empty()
     }
 
     /// Returns the time since any peer was last heard from, or `None` in a single-node cluster.

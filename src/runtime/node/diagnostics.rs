@@ -119,7 +119,7 @@ impl Diagnostics {
     }
 
     pub(crate) fn local_config_report(&self) -> ConfigReport {
-        let is_initializing = self.readiness.is_creating_tables();
+        let is_initializing = self.readiness.config_status.is_initializing();
         let mut report = ConfigReport {
             is_initializing,
             ..self.readiness.config_status.report(&self.cluster.catalog())

@@ -265,23 +265,6 @@ impl Modules {
         self.announce_loaded(self.registry.loaded_digests());
     }
 
-    /// Loads the catalog's modules that are on this node's disk, and fails if one does not load.
-    pub(crate) async fn load_all_stored(&self) -> Result<(), AdminError> {
-        let modules = self.registry.clone();
-        let digests = self.cluster.catalog().module_digests();
-        let load_task = host::spawn_compilation(&self.runtime, move || {
-            let loaded_digests = modules.loaded_digests();
-            for digest in digests.into_iter().filter(|digest| !loaded_digests.contains(digest)) {
-                if let Some(bytes) = modules.bytes(digest)? {
-                    modules.install(digest, &bytes)?;
-                }
-            }
-            Ok::<_, ModuleError>(modules.loaded_digests())
-        });
-        self.announce_loaded(map_join_error(load_task.await)??);
-        Ok(())
-    }
-
     /// Responds to a peer's request for a module.
     pub(crate) fn serve(self: &Arc<Self>, to: NodeId, address: Address, digest: Digest) {
         let modules = self.clone();

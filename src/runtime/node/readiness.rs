@@ -60,16 +60,11 @@ impl Readiness {
             return Err(NotReadyError::ShuttingDown);
         }
         self.cluster.machine().readiness()?;
-        if self.is_creating_tables() { Err(NotReadyError::CreatingTables) } else { Ok(()) }
-    }
-
-    /// Returns whether readiness must wait for the config file's tables. Returns false if they wait
-    /// for seeds, because an orchestrator may start those only after this node is ready.
-    pub(crate) fn is_creating_tables(&self) -> bool {
-        let status = &self.config_status;
-        status.is_initializing()
-            && !(status.deferred_table(&self.cluster.catalog()).is_some()
-                && self.cluster.has_unreachable_seeds())
+        if self.config_status.is_initializing() {
+            Err(NotReadyError::CreatingTables)
+        } else {
+            Ok(())
+        }
     }
 
     /// Succeeds if an unknown table can safely be reported as nonexistent. Otherwise returns the

@@ -1,7 +1,6 @@
 //! The node's own storage: its free space, its background work, and the data that it has lost.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kinfold_causality::id::{ItemKey, TableId};
@@ -19,7 +18,6 @@ pub struct Storage {
     driver: Arc<Driver>,
     cluster: Arc<ClusterState>,
     store: Arc<dyn Store>,
-    is_importing: AtomicBool,
 }
 
 impl Storage {
@@ -28,12 +26,7 @@ impl Storage {
         cluster: &Arc<ClusterState>,
         store: &Arc<dyn Store>,
     ) -> Arc<Self> {
-        Arc::new(Storage {
-            driver: driver.clone(),
-            cluster: cluster.clone(),
-            store: store.clone(),
-            is_importing: AtomicBool::default(),
-        })
+        Arc::new(Storage { driver: driver.clone(), cluster: cluster.clone(), store: store.clone() })
     }
 
     /// Records that the store lost its catalog along with items, and that no peer has replaced it.
@@ -99,16 +92,6 @@ impl Storage {
     /// Returns the newest format in which this node has stored a row.
     pub(crate) fn row_format(&self) -> u32 {
         self.store.row_format()
-    }
-
-    /// Returns whether this node has yet to import items from a cluster that it abandoned.
-    pub fn is_importing(&self) -> bool {
-        self.is_importing.load(Ordering::Relaxed)
-    }
-
-    /// Sets the result of [`Storage::is_importing`].
-    pub fn set_importing(&self, is_importing: bool) {
-        self.is_importing.store(is_importing, Ordering::Relaxed);
     }
 
     /// Reads a metadata record of this node.

@@ -293,7 +293,7 @@ mod tests {
             w: QuorumSize::Count(1),
             ..TableDefinition::default()
         };
-        node.admin.import_table("carts", &definition).await.expect("a table");
+        node.admin.propose_table("carts", definition).await.expect("a table");
         wait_until(|| node.cluster.tables().contains_key("carts")).await;
         let has_panicked = || !clock.should_panic.load(Ordering::SeqCst);
         // Repeat the injected clock panic, because it usually hits the request but sometimes hits

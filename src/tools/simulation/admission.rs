@@ -3,11 +3,8 @@
 //! The decisions come from the same code as in the server. A rejected start leaves the disk
 //! unchanged. Peer queries take no simulated time and use no random numbers, so they do not affect
 //! runs without identity faults.
-//!
-//! Unlike the server, the simulator does not migrate the data of a provisional cluster when its
-//! nodes join the original one.
 
-use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::id::NodeId;
 use kinfold_cluster::membership::admission::{
     AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, SoleReplicas,
     StoredIdentity,
@@ -27,9 +24,6 @@ use crate::{SimEvent, Simulation, address};
 /// Interval between checks of whether a node may be a cluster member. Applies to running nodes and
 /// to nodes waiting to start.
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
-/// Metadata record with the ids of the clusters that a node has abandoned. The server reads them from
-/// the names of subdirectories.
-const ABANDONED_RECORD: &str = "abandoned";
 
 impl Simulation {
     fn process_instance(&self, node: usize) -> ProcessInstance {
@@ -64,11 +58,6 @@ impl Simulation {
         }
         let mut report = machine.peer_report(&self.nodes[from].identity.name);
         report.life = Some(self.process_instance(target));
-        if !report.would_join.is_empty()
-            && self.read_data_dir(target).is_pinned_to_cluster(&sim_node.identity)
-        {
-            report.would_join.clear();
-        }
         QueryOutcome::Report(Box::new(report))
     }
 
@@ -106,8 +95,6 @@ impl Simulation {
             process: self.process_instance(node),
             stored_identity: prior_state,
             is_forked: false,
-            is_standalone: dir_state.is_pinned_to_cluster(identity)
-                || self.machine(node).is_some_and(Machine::has_strict_groups),
             disk_was_full: dir_state.disk_was_full,
             tombstone_grace_us: self.settings.repair.tombstone_grace_ms.saturating_mul(1_000),
             now_us: self.now(node).wall_us,
@@ -159,7 +146,6 @@ impl Simulation {
         (plan, decision): (StartupPlan, &AdmissionDecision),
         mut dir_state: DataDirState,
     ) -> StoreResult<Option<MembershipRecord>> {
-        let mut records = Vec::new();
         let name = self.trace_name(node);
         match plan.items {
             ItemsAction::Keep | ItemsAction::Resync if plan.keeps_strict_tables => {}
@@ -171,17 +157,8 @@ impl Simulation {
                 };
                 self.discard_items(node, kept, plan.keeps_strict_tables);
             }
-            ItemsAction::Import => {
-                self.trace_event(None, || format!("{name} abandons its cluster"));
-                let cluster = dir_state.membership.and_then(|record| record.cluster);
-                let mut ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
-                ids.extend(cluster.expect("the node has a cluster").0.to_be_bytes());
-                self.wipe_disk(node);
-                records.push((ABANDONED_RECORD, ids));
-                dir_state = self.read_data_dir(node);
-            }
         }
-        records.extend(dir_state.startup_records(&self.nodes[node].identity));
+        let records = dir_state.startup_records();
 
         let mut has_lost_data = plan.has_lost_data();
         if let Some(storage) = self.nodes[node].disk.storage() {
@@ -222,9 +199,6 @@ impl Simulation {
             node,
             &self.admission_request(node, &identity, stored_identity.as_ref(), false),
         );
-        if let AdmissionDecision::Join { address, .. } = &decision {
-            self.nodes[node].identity.seeds.push(address.clone());
-        }
         if let Some(plan) = dir_state.plan_startup(&decision) {
             return self.execute_plan(node, (plan, &decision), dir_state).map(Some);
         }
@@ -257,12 +231,10 @@ impl Simulation {
         let record = self.machine(node).expect("the node is up").encode_membership_record();
         self.write_record(node, MEMBERSHIP_RECORD, record)?;
 
-        let ids = self.read_record(node, ABANDONED_RECORD).unwrap_or_default();
-        let ids = ids.as_chunks().0.iter().map(|id| ClusterId(u64::from_be_bytes(*id)));
+        let is_restart = self.nodes[node].incarnation > 1;
         let options = BootstrapOptions {
-            require_all_seeds: self.settings.setup.requires_all_seeds,
-            abandoned_clusters: ids.collect(),
-            origin: self.read_data_dir(node).stored_identity().and_then(|stored| stored.origin),
+            require_all_seeds: self.settings.setup.requires_all_seeds || is_restart,
+            origin: self.read_data_dir(node).origin(),
         };
         self.nodes[node].machine.as_mut().expect("the node is up").set_bootstrap_options(options);
         Ok(())
@@ -279,8 +251,7 @@ impl Simulation {
         }
     }
 
-    /// Checks again whether a running node may be a cluster member. A rejected node is stopped. A
-    /// node that must join another cluster is restarted.
+    /// Checks again whether a running node may be a cluster member. A rejected node is stopped.
     pub(super) fn recheck_admission(&mut self, node: usize) {
         let uptime_ms = self.now_ms - self.nodes[node].started_ms;
         if !self.rechecks_admission || !uptime_ms.is_multiple_of(ADMISSION_INTERVAL_MS) {
@@ -293,13 +264,8 @@ impl Simulation {
         let identity = self.nodes[node].identity.clone();
         let admission_request =
             self.admission_request(node, &identity, Some(&stored_identity), true);
-        match self.run_admission_check(node, &admission_request) {
-            AdmissionDecision::Reject(_) => self.terminate(node, false),
-            AdmissionDecision::Join { .. } => {
-                self.terminate(node, false);
-                self.start(node);
-            }
-            _ => {}
+        if let AdmissionDecision::Reject(_) = self.run_admission_check(node, &admission_request) {
+            self.terminate(node, false);
         }
     }
 
@@ -342,7 +308,7 @@ impl Simulation {
 #[cfg(test)]
 mod disk_stall_tests;
 #[cfg(test)]
-mod provisional_tests;
+mod wiped_seed_tests;
 
 #[cfg(test)]
 mod tests {

@@ -79,8 +79,8 @@ fault_kinds! {
     WrongName = "wrong-name",
     /// A disk is restored from a snapshot that was taken while its node ran.
     SnapshotRollback = "snapshot",
-    /// The first seed node starts with an empty disk while isolated, and may bootstrap a second
-    /// cluster.
+    /// The first seed node starts with an empty disk while isolated, and must not bootstrap a
+    /// second cluster.
     IsolatedBootstrap = "founding",
     /// A node has the wrong cluster secret, so peer authentication fails.
     WrongSecret = "wrong-secret",

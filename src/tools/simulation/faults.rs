@@ -99,9 +99,7 @@ impl Nemesis {
             remaining_joins: 2,
             pending_rollback: None,
         };
-        // Enable periodic admission checks for faults that can confuse a node's identity. These
-        // include disk wipes, because an isolated node with an empty disk may bootstrap a second
-        // cluster.
+        // Enable periodic admission checks for faults that can confuse a node's identity.
         let identity_faults =
             [FaultKind::ClonedNode, FaultKind::IsolatedBootstrap, FaultKind::Wipe];
         sim.rechecks_admission = enabled_faults.contains_any(&identity_faults);

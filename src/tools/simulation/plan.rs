@@ -280,11 +280,6 @@ impl SimulationPlan {
                 plan.faults = plan.faults.with(kind);
             }
         }
-        if plan.uses_ttl {
-            // In runs with TTLs, disable the fault that makes node 0 bootstrap its own cluster:
-            // that node may have a wrong clock, and would have no peer to correct it.
-            plan.faults = plan.faults.without(FaultKind::IsolatedBootstrap);
-        }
         if may_lose_data && rng.next_u64().is_multiple_of(2) {
             plan.settings.durability = Durability::Os;
         }

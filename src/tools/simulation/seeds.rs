@@ -113,8 +113,7 @@ pub const REGRESSION_SEEDS: &[RegressionSeed] = &[
         tempo: Tempo::Calm,
         faults: "partition,wipe",
         duration_ms: 34_337,
-        description: "a wiped first seed node bootstrapped a second cluster while isolated: \
-                docs/guarantees.md says how to avoid it",
+        description: "a wiped first seed node bootstrapped a second cluster while isolated",
     },
     RegressionSeed {
         seed: 42,

@@ -38,7 +38,8 @@ pub enum SeedList {
 pub struct Setup {
     pub table_source: TableSource,
     pub seed_list: SeedList,
-    /// Whether the first seed bootstraps only after all other seeds have responded.
+    /// Whether the first seed waits for all other seeds at its first start. It always does after a
+    /// restart, because it could otherwise bootstrap a second cluster on a wiped disk.
     pub requires_all_seeds: bool,
     /// If not 0, the nodes start in random order, at most this far apart.
     pub max_start_gap_ms: u64,

@@ -11,7 +11,7 @@ async fn start_nodes(cluster: &Cluster, count: usize) {
         let index = cluster.add_host();
         let config = format!(
             "[node]\nname = 'n{index}'\nlisten = '{address}'\ndata_dir = {:?}\nseeds = {seeds:?}\n\
-             require_all_seeds = true\n[cluster]\npartitions = 4\n\
+             [cluster]\npartitions = 4\n\
              [tables.plain]\n[tables.strict]\nconsistency = 'strict'\n",
             cluster.data_dir(index)
         );

@@ -76,11 +76,6 @@ function summarizeCluster(cluster) {
       `${pluralize(cluster.under_replicated, 'partition')} on this node ${cluster.under_replicated === 1 ? 'is' : 'are'} under-replicated.`,
     );
   }
-  if (cluster.provisional) {
-    sentences.push(
-      `The cluster is provisional: it was bootstrapped without ${cluster.provisional.missing_seeds.join(', ')}, which may belong to an earlier cluster.`,
-    );
-  }
   for (const warning of cluster.warnings ?? []) sentences.push(`Warning: ${warning}.`);
   for (const { node, count, differences } of cluster.config_drift ?? []) {
     const [example] = differences.map(
@@ -88,15 +83,13 @@ function summarizeCluster(cluster) {
     );
     sentences.push(`The config file of ${node} has ${pluralize(count, 'difference')}: ${example}.`);
   }
-  if (cluster.importing) sentences.push('This node is importing the items of its former cluster.');
   sentences.push(isRebalancing ? 'Rebalancing is in progress.' : 'No rebalancing in progress.');
   // The API returns lower-case clauses, as the CLI prints them. Turn each into a sentence.
   const strictWarnings = cluster.strict?.says ?? [];
   sentences.push(
     ...strictWarnings.map((clause) => `${clause.charAt(0).toUpperCase()}${clause.slice(1)}.`),
   );
-  const hasWarning = cluster.provisional || cluster.importing || cluster.warnings;
-  const isDegraded = hasWarning || isRebalancing || hints > 0 || strictWarnings.length > 0;
+  const isDegraded = cluster.warnings || isRebalancing || hints > 0 || strictWarnings.length > 0;
   const severity = down.length > 0 ? 'bad' : isDegraded ? 'warn' : 'good';
   return { severity: /** @type {'good' | 'warn' | 'bad'} */ (severity), text: sentences.join(' ') };
 }

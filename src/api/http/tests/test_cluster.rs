@@ -81,7 +81,7 @@ impl TestCluster {
         let built_in = modules::built_in_modules();
         node.admin.propose_built_ins(built_in).await.expect("modules");
         for (name, definition) in default_tables() {
-            node.admin.import_table(&name, &definition).await.expect("a table");
+            node.admin.propose_table(&name, definition).await.expect("a table");
         }
         cluster.advance_until(|node| node.tables().len() == default_tables().len()).await;
         cluster

@@ -33,8 +33,6 @@ use crate::format;
 use crate::layout::{Layout, PlacementCandidate};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
-mod provisional;
-
 /// Maximum number of seed and member addresses that a starting node queries to verify its identity.
 /// A few responses are enough, and each query costs a connection.
 pub const MAX_QUERIED_ADDRESSES: usize = 128;
@@ -91,8 +89,8 @@ pub struct PeerReport {
     /// own startup checks.
     pub serves: bool,
     pub cluster: Option<ClusterId>,
-    /// If the responder is alone in its cluster and willing to join another, the seed addresses
-    /// through which it would join. Empty otherwise.
+    /// Empty, and ignored if a peer sets it. Up to release 0.8, the seeds whose cluster the
+    /// responder would join in place of its own.
     #[serde(default)]
     pub would_join: Vec<Address>,
     /// The minimum format version of the responder's cluster.
@@ -109,7 +107,7 @@ pub struct PeerReport {
     /// How the responder's cluster was bootstrapped, if the responder knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<ClusterOrigin>,
-    /// The clusters that the responder has abandoned to join another.
+    /// Empty, and ignored if a peer sets it. Up to release 0.8, the responder's former clusters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub abandoned: Vec<ClusterId>,
 }
@@ -141,7 +139,6 @@ pub struct StoredIdentity {
     pub peer_addresses: Vec<Address>,
     /// The persisted upper bound on the heartbeat counter that the node has gossiped, if any.
     pub lease: Option<HeartbeatLease>,
-    pub origin: Option<ClusterOrigin>,
     /// By how long one of the directory's database files is older than the others, or 0.
     pub file_lag_us: u64,
 }
@@ -149,11 +146,7 @@ pub struct StoredIdentity {
 impl StoredIdentity {
     /// Extracts the node's identity from its membership record. `lease` is the persisted upper
     /// bound on the node's heartbeat counter.
-    pub fn from_record(
-        record: &MembershipRecord,
-        lease: Option<HeartbeatLease>,
-        origin: Option<ClusterOrigin>,
-    ) -> Self {
+    pub fn from_record(record: &MembershipRecord, lease: Option<HeartbeatLease>) -> Self {
         let local_member = record.members.iter().find(|member| member.node == record.node);
         let peers = record
             .members
@@ -170,15 +163,8 @@ impl StoredIdentity {
             // Ignore a heartbeat lease from an earlier incarnation: the node may since have run
             // release 0.1, which does not renew leases.
             lease: lease.filter(|lease| lease.incarnation == record.incarnation),
-            // A forked directory still has the origin of the cluster that it was copied from.
-            origin: origin.filter(|origin| Some(origin.cluster) == record.cluster),
             file_lag_us: 0,
         }
-    }
-
-    /// Returns the seeds whose absence makes the node's cluster provisional.
-    pub fn missing_seeds(&self) -> impl Iterator<Item = &Address> {
-        self.origin.iter().flat_map(|origin| &origin.missing_seeds)
     }
 
     /// Returns whether a peer has seen a higher heartbeat counter from this node than the upper
@@ -205,9 +191,6 @@ pub struct AdmissionCheck<'a> {
     pub stored_identity: Option<&'a StoredIdentity>,
     /// Whether an operator created this cluster as an independent copy of another.
     pub is_forked: bool,
-    /// Whether the node bootstrapped its cluster with no other seeds configured. Such a cluster is
-    /// separate on purpose, so the node never abandons that cluster to join another.
-    pub is_standalone: bool,
     /// See [`DataDirState::disk_was_full`](super::startup::DataDirState::disk_was_full).
     pub disk_was_full: bool,
     /// Minimum age of a tombstone before it may be purged.
@@ -228,21 +211,15 @@ pub enum AdmissionDecision {
     /// The directory is so old that tombstones may have been purged since. Move its items aside and
     /// rebuild from the other members. The `kept` items have no other replica, and are copied back.
     DiscardAndRebuild { staleness_us: u64, kept: SoleReplicas },
-    /// Abandon this provisional or single-node cluster and join the one at `address`, keeping the
-    /// data that clients wrote.
-    Join { address: Address, peer_cluster: ClusterId },
     /// Do not start yet, and retry: the fault may be transient.
     Wait(MembershipFault),
     /// Do not start until an operator intervenes.
     Reject(MembershipFault),
 }
 
-impl AdmissionDecision {
-    /// Returns whether this decision, or a peer's report, shows that a cluster already exists.
-    pub fn has_found_cluster(&self, outcomes: &QueryOutcomes) -> bool {
-        matches!(self, AdmissionDecision::Join { .. })
-            || reports(outcomes).any(|(_, report)| report.cluster.is_some())
-    }
+/// Returns whether a peer has reported that it belongs to a cluster.
+pub fn has_found_cluster(outcomes: &QueryOutcomes) -> bool {
+    reports(outcomes).any(|(_, report)| report.cluster.is_some())
 }
 
 impl AdmissionCheck<'_> {
@@ -252,12 +229,10 @@ impl AdmissionCheck<'_> {
         let stored_identity = self.stored_identity.into_iter();
         let previous_address =
             stored_identity.clone().filter_map(|stored_identity| stored_identity.address.as_ref());
-        let missing_seeds = stored_identity.clone().flat_map(StoredIdentity::missing_seeds);
         let members =
             stored_identity.flat_map(|stored_identity| stored_identity.peer_addresses.iter());
         let mut seen_addresses = BTreeSet::from([&self.identity.address]);
-        let addresses =
-            previous_address.chain(&self.identity.seeds).chain(missing_seeds).chain(members);
+        let addresses = previous_address.chain(&self.identity.seeds).chain(members);
         let addresses = addresses.filter(|address| seen_addresses.insert(*address)).cloned();
         addresses.take(MAX_QUERIED_ADDRESSES).collect()
     }
@@ -383,68 +358,33 @@ impl AdmissionCheck<'_> {
             let address = address.clone();
             return Some(AdmissionDecision::Wait(MembershipFault::ReleaseTooOld { address }));
         }
-        if self.is_forked {
-            return None;
-        }
-        let origin = stored_identity.origin.as_ref();
-        let rejoin = self.find_original_cluster(stored_identity, outcomes);
-        if rejoin.is_some() || origin.is_some_and(ClusterOrigin::is_provisional) {
-            return rejoin;
-        }
         let is_cluster_peer = |report: &PeerReport| {
             report.cluster == Some(local_cluster) && !self.is_own_report(report)
         };
-        let is_only_member = stored_identity.peer_addresses.is_empty();
-        let has_live_peer = reports(outcomes).any(|(_, report)| is_cluster_peer(report));
-        for (address, report) in reports(outcomes) {
-            let Some(peer_cluster) =
-                report.cluster.filter(|peer_cluster| *peer_cluster != local_cluster)
-            else {
-                continue;
-            };
-            let (local_address, address) = (&self.identity.address, address.clone());
-            // A provisional cluster is the one that yields.
-            let provisional_origin = report.origin.as_ref().filter(|other| other.is_provisional());
-            if origin.zip(provisional_origin).is_some_and(|(own, other)| {
-                own.predates(other) || report.would_join.contains(local_address)
-            }) {
-                continue;
-            }
-            if is_only_member && !has_live_peer && self.identity.seeds.contains(&address) {
-                // If both nodes would join each other, the cluster with the smaller id survives.
-                let peer_would_join = report.would_join.contains(local_address);
-                if self.is_standalone {
-                    // Ignore the cluster conflict if this node is already serving (the peer's
-                    // config may be the wrong one) or the peer will join this cluster.
-                    if self.is_serving || peer_would_join {
-                        continue;
-                    } else {
-                        return Some(AdmissionDecision::Wait(
-                            MembershipFault::StandaloneClusterConflict {
-                                address,
-                                peer_cluster,
-                                local_cluster,
-                            },
-                        ));
-                    }
-                }
-                let peer_joins = peer_would_join && local_cluster < peer_cluster;
-                if peer_joins || is_planted(PlantedBug::SingletonClusterNeverJoins) {
-                    continue;
-                }
-                return Some(AdmissionDecision::Join { address, peer_cluster });
-            }
-            let peer_lists_this_node =
-                report.known.as_ref().is_some_and(|member| member.address == *local_address);
-            if peer_lists_this_node && !has_live_peer {
-                return Some(AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch {
+        if self.is_forked || reports(outcomes).any(|(_, report)| is_cluster_peer(report)) {
+            return None;
+        }
+        // A seed of another cluster does not stop a running node: the seed may be the one to blame.
+        let is_starting_alone = !self.is_serving && stored_identity.peer_addresses.is_empty();
+        let fault = reports(outcomes).find_map(|(address, report)| {
+            let peer_cluster = report.cluster.filter(|cluster| *cluster != local_cluster)?;
+            let address = address.clone();
+            if is_starting_alone && self.identity.seeds.contains(&address) {
+                return Some(MembershipFault::SeedInOtherCluster {
                     address,
                     peer_cluster,
                     local_cluster,
-                }));
+                });
             }
-        }
-        None
+            let peer_lists_this_node =
+                report.known.as_ref().is_some_and(|member| member.address == self.identity.address);
+            peer_lists_this_node.then_some(MembershipFault::ClusterIdMismatch {
+                address,
+                peer_cluster,
+                local_cluster,
+            })
+        });
+        fault.map(AdmissionDecision::Wait)
     }
 
     /// Checks whether peers have seen later activity from this node than its data directory

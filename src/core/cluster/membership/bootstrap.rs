@@ -1,26 +1,26 @@
 //! Bootstrap: how a node without persisted state discovers its cluster or creates one.
 //!
-//! Guarantees: only a node that is first in its own seed list bootstraps a cluster, and only if no
-//! other seed reports one. It announces the cluster only after persisting it. All other nodes poll
-//! the seeds until one reports a cluster.
+//! Guarantees: only a node that is first in its own seed list bootstraps a cluster, and only after
+//! every other seed has answered that it has none. It announces the cluster only after persisting
+//! it. All other nodes poll the seeds until one reports a cluster.
 //!
 //! With the seed list a, b, c on every node:
 //!
-//! - a starts first: its connections are refused, and it bootstraps after `seed_timeout_ms`. The
-//!   cluster is [provisional](super::origin) until the others join. With `require_all_seeds`, a
-//!   waits for them instead.
+//! - a starts first: its connections are refused, and it waits for b and c.
 //! - a starts last: b and c report no cluster, so a bootstraps immediately and notifies them, and
 //!   they join.
 //! - a crashes while bootstrapping: the cluster was not announced before it was durable, so a
 //!   either recovers it or bootstraps another. Only one cluster exists.
-//! - a was wiped: b or c reports the cluster, and a joins it. They may be restarting too, which is
-//!   why a waits after a refused connection.
+//! - a was wiped: it waits until b or c reports the cluster, and joins it.
 //! - a restarts with its state: this module is not involved.
+//!
+//! If `require_all_seeds` is off, a seed that stays silent for `seed_timeout_ms` counts as having no
+//! cluster.
 //!
 //! If the seed lists disagree and two nodes would bootstrap, the one with the smaller id does and
 //! the other waits, provided that they can reach each other.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::{ClusterId, NodeId};
 
@@ -30,6 +30,7 @@ use super::{
     NotReadyReason,
 };
 use crate::layout::Layout;
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Number of recent requests tracked per seed. Responses to older requests are ignored.
 const TRACKED_REQUESTS_PER_SEED: usize = 4;
@@ -37,15 +38,20 @@ const TRACKED_REQUESTS_PER_SEED: usize = 4;
 /// unresponsive.
 const MISSED_RESPONSE_THRESHOLD: u32 = 3;
 
-/// The settings and stored state that determine which cluster a node may create or join.
-#[derive(Clone, Debug, Default)]
+/// The settings and stored state that concern the bootstrap of a node's cluster.
+#[derive(Clone, Debug)]
 pub struct BootstrapOptions {
     /// Whether the node bootstraps a cluster only after every seed has reported that it has none.
     pub require_all_seeds: bool,
-    /// The clusters that the node has abandoned. Their remaining members still invite it back.
-    pub abandoned_clusters: Vec<ClusterId>,
     /// The stored origin of the node's cluster.
     pub origin: Option<ClusterOrigin>,
+}
+
+impl Default for BootstrapOptions {
+    /// Returns the options of a new node with the default config.
+    fn default() -> Self {
+        BootstrapOptions { require_all_seeds: true, origin: None }
+    }
 }
 
 /// The state of cluster discovery and bootstrap on this node.
@@ -75,7 +81,6 @@ pub(super) struct BootstrapState {
     expect_joins_until_ms: u64,
     seed_timeout_ms: u64,
     require_all_seeds: bool,
-    abandoned_clusters: Vec<ClusterId>,
 }
 
 #[derive(Debug)]
@@ -91,8 +96,6 @@ enum SeedStatus {
     Unknown,
     Unreachable,
     NoCluster,
-    /// The seed responded as a member of this node's cluster.
-    Member,
     /// The seed address resolves to this node.
     LocalNode,
 }
@@ -128,8 +131,7 @@ impl BootstrapState {
             has_waiting_seeds: false,
             expect_joins_until_ms: 0,
             seed_timeout_ms: 0,
-            require_all_seeds: false,
-            abandoned_clusters: Vec::new(),
+            require_all_seeds: BootstrapOptions::default().require_all_seeds,
         }
     }
 
@@ -193,19 +195,6 @@ impl BootstrapState {
         self.record_seed_status(round, SeedStatus::NoCluster);
     }
 
-    /// Records that the seed polled in `round`, if any, is in this node's cluster.
-    pub(super) fn on_member_response(&mut self, round: u64) {
-        self.record_seed_status(round, SeedStatus::Member);
-    }
-
-    /// Returns whether a member has responded at this seed address, which it need not advertise.
-    pub(super) fn is_member_alias(&self, address: &Address) -> bool {
-        self.seeds.iter().any(|seed| {
-            seed.address == *address
-                && matches!(seed.status, SeedStatus::Member | SeedStatus::LocalNode)
-        })
-    }
-
     fn seeds_without_response(&self) -> impl Iterator<Item = &Address> {
         let has_no_response =
             |seed: &&Seed| matches!(seed.status, SeedStatus::Unknown | SeedStatus::Unreachable);
@@ -243,14 +232,15 @@ impl BootstrapState {
         true
     }
 
-    /// Returns whether this node is the first seed, is not deferring to a peer, and every other
-    /// seed has reported no cluster or timed out.
+    /// Returns whether this node is the first seed, is not deferring to a peer, and need not wait
+    /// for any other seed.
     fn should_bootstrap(&self, now_ms: u64) -> bool {
         let waited_ms = now_ms.saturating_sub(self.started_ms.unwrap_or(now_ms));
+        let waits_for_all_seeds =
+            self.require_all_seeds && !is_planted(PlantedBug::BootstrapWithoutSeeds);
         let all_seeds_resolved = self.seeds.iter().all(|seed| match seed.status {
             SeedStatus::NoCluster | SeedStatus::LocalNode => true,
-            SeedStatus::Member => false,
-            _ if self.require_all_seeds => false,
+            _ if waits_for_all_seeds => false,
             SeedStatus::Unreachable => waited_ms >= self.seed_timeout_ms,
             SeedStatus::Unknown => waited_ms >= 2 * self.seed_timeout_ms,
         });
@@ -267,7 +257,7 @@ impl BootstrapState {
         let is_unresponsive = |seed: &Seed| match seed.status {
             SeedStatus::Unreachable | SeedStatus::LocalNode => true,
             SeedStatus::Unknown => seed.missed_responses >= MISSED_RESPONSE_THRESHOLD,
-            SeedStatus::NoCluster | SeedStatus::Member => false,
+            SeedStatus::NoCluster => false,
         };
         if let Some(first_seed) = self.first_seed.clone().filter(|_| status(SeedStatus::NoCluster))
         {
@@ -284,40 +274,10 @@ impl BootstrapState {
 impl Membership {
     /// Applies `options`. Must be called before the first message is delivered.
     pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
-        // A node that has abandoned a cluster knows that another one exists.
-        self.bootstrap.require_all_seeds =
-            options.require_all_seeds || !options.abandoned_clusters.is_empty();
-        self.bootstrap.abandoned_clusters = options.abandoned_clusters;
+        self.bootstrap.require_all_seeds = options.require_all_seeds;
         if let Some(origin) = options.origin {
             self.merge_origin(origin);
         }
-    }
-
-    /// Returns the clusters that this node has abandoned to join another.
-    pub fn abandoned_clusters(&self) -> &[ClusterId] {
-        &self.bootstrap.abandoned_clusters
-    }
-
-    pub(super) fn is_from_abandoned_cluster(&self, message: &GossipMessage) -> bool {
-        let cluster = match message {
-            GossipMessage::Digest(digest) => digest.cluster,
-            GossipMessage::Delta(delta) => delta.cluster,
-        };
-        self.cluster.is_none()
-            && cluster.is_some_and(|cluster| self.abandoned_clusters().contains(&cluster))
-    }
-
-    /// Returns the seeds that may belong to an earlier cluster. If the cluster's origin is unknown,
-    /// only the first seed reports any, and only while there are fewer members than seeds.
-    pub fn unresponsive_seeds(&self) -> Vec<&Address> {
-        if self.origin.is_some() {
-            return self.missing_seeds().collect();
-        }
-        let bootstrap = &self.bootstrap;
-        if !bootstrap.is_first_seed || self.members.len() > bootstrap.seed_addresses().count() {
-            return Vec::new();
-        }
-        bootstrap.seeds_without_response().filter(|seed| !self.has_seed_joined(seed)).collect()
     }
 
     /// Polls the seeds when due, and bootstraps a cluster if none exists and this node is the first
@@ -343,18 +303,6 @@ impl Membership {
         }
     }
 
-    /// Polls the seeds of a provisional cluster that no member advertises. They may be aliases.
-    pub(super) fn poll_unidentified_seeds(&mut self, now_us: u64) {
-        if self.missing_seeds().next().is_none() {
-            return;
-        }
-        for index in 0..self.bootstrap.seeds.len() {
-            if !self.has_seed_joined(&self.bootstrap.seeds[index].address) {
-                self.poll_seed(index, now_us);
-            }
-        }
-    }
-
     fn poll_seed(&mut self, index: usize, now_us: u64) {
         let digest = self.build_digest(now_us);
         let bootstrap = &mut self.bootstrap;
@@ -377,7 +325,7 @@ impl Membership {
             cluster,
             bootstrap_node: self.identity.node,
             bootstrapped_at_us: now_us,
-            missing_seeds: self.bootstrap.seeds_without_response().cloned().collect(),
+            missing_seeds: BTreeSet::new(),
         });
         let bootstrap_node = self.candidate_of(self.local_member());
         let NodeIdentity { partitions, replicas, .. } = self.identity;

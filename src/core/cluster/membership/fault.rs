@@ -16,16 +16,11 @@ pub enum MembershipFault {
     ClusterIdMismatch { address: Address, peer_cluster: ClusterId, local_cluster: ClusterId },
     #[error(
         "the data directory belongs to cluster {local_cluster}, but the seed {address} belongs to \
-         cluster {peer_cluster}; nothing was changed. A node does not leave a cluster that was \
-         bootstrapped without other seeds, has had other members or has strict tables. To keep \
-         this cluster, remove that seed from node.seeds. To join the seed's cluster, use an empty \
+         cluster {peer_cluster}; nothing was changed. Clusters never merge. To keep this \
+         cluster, remove that seed from node.seeds. To join the seed's cluster, use an empty \
          data_dir; `kinfold backup` and `kinfold restore` can migrate the items"
     )]
-    StandaloneClusterConflict {
-        address: Address,
-        peer_cluster: ClusterId,
-        local_cluster: ClusterId,
-    },
+    SeedInOtherCluster { address: Address, peer_cluster: ClusterId, local_cluster: ClusterId },
     #[error(
         "the names {existing} and {rejected} give the same node id; {rejected} is not a member until \
          its node has another name"
@@ -100,8 +95,8 @@ pub enum NotReadyReason {
     )]
     NoClusterYet { first_seed: Address },
     #[error(
-        "no cluster is bootstrapped until all seeds respond (require_all_seeds); start {seeds}, or \
-         correct the seed list"
+        "this node is the first seed and has no cluster, so it waits for every other seed to answer \
+         whether one exists; start {seeds}, or correct node.seeds"
     )]
     AwaitingSeeds { seeds: String },
     #[error("storing the newly bootstrapped cluster")]

@@ -296,7 +296,6 @@ impl Membership {
                 message,
             });
         }
-        self.poll_unidentified_seeds(now_us);
         let contact_all = std::mem::take(&mut self.gossip.contact_all_seeds);
         let contact_one_seed = is_regular_round_due
             && (peers.is_empty() || rng().is_multiple_of(ROUNDS_PER_SEED_CONTACT));
@@ -475,9 +474,6 @@ impl Membership {
         }
         if let Some(origin) = delta.origin {
             self.merge_origin(origin);
-        }
-        if let Some(ack) = in_reply_to {
-            self.bootstrap.on_member_response(ack.round);
         }
         for member in delta.members {
             self.merge_member(member, now_ms);

@@ -4,7 +4,7 @@
 use kinfold_causality::id::NodeId;
 
 use super::admission::MemberReport;
-use super::{Address, Member, Membership, MembershipFault};
+use super::{Member, Membership, MembershipFault};
 
 impl Member {
     /// Builds a report from this record alone, without liveness information.
@@ -35,15 +35,6 @@ impl Membership {
     /// Returns the interval between gossip rounds, and so between heartbeats.
     pub fn gossip_interval_ms(&self) -> u64 {
         self.timing.gossip_interval_ms
-    }
-
-    /// Returns the seeds whose cluster this node is willing to join. Empty unless this node is the
-    /// only member of its cluster and has no strict tables.
-    pub fn joinable_seeds(&self) -> Vec<Address> {
-        let is_only_member = self.cluster.is_some() && self.peers().next().is_none();
-        let can_join_other_cluster = is_only_member && !self.catalog.has_strict_tables();
-        let seeds = self.bootstrap.seed_addresses().filter(|_| can_join_other_cluster);
-        seeds.cloned().collect()
     }
 
     /// Returns whether `node` is up and reports having all data that the read layout assigns to it.

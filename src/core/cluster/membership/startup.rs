@@ -5,12 +5,7 @@
 use super::admission::{AdmissionDecision, StoredIdentity};
 use super::lease::{HeartbeatLease, LEASE_RECORD};
 use super::origin::{ClusterOrigin, ORIGIN_RECORD};
-use super::{Membership, MembershipRecord, NodeIdentity};
-
-/// Store metadata key of a flag: whether this node should leave its single-node cluster if its seed
-/// nodes turn out to belong to another cluster. Written at startup; absent in releases up to 0.2.
-pub const JOINS_SEED_CLUSTER_RECORD: &str = "yields";
-const JOINS_SEED_CLUSTER_YES: &[u8] = b"yes";
+use super::{Membership, MembershipRecord};
 
 /// The metadata of a data directory that determines how its node starts.
 #[derive(Clone, Debug)]
@@ -18,7 +13,6 @@ pub struct DataDirState {
     pub membership: Option<MembershipRecord>,
     lease: Option<HeartbeatLease>,
     origin: Option<ClusterOrigin>,
-    joins_seed_cluster: bool,
     /// Whether the node last ran release 0.4 or earlier with a full disk, and so exceeded its lease.
     pub disk_was_full: bool,
     /// See [`StoredIdentity::file_lag_us`].
@@ -33,8 +27,6 @@ pub enum ItemsAction {
     Resync,
     /// Set the items aside and rebuild them, but keep the node's membership.
     Rebuild,
-    /// Set the whole store aside, join another cluster as an empty node, and import the items.
-    Import,
 }
 
 /// The steps that prepare a data directory for its node's start.
@@ -66,8 +58,6 @@ impl DataDirState {
             lease,
             origin: read_record(ORIGIN_RECORD)
                 .and_then(|bytes| serde_json::from_slice(&bytes).ok()),
-            joins_seed_cluster: read_record(JOINS_SEED_CLUSTER_RECORD)
-                .is_some_and(|bytes| bytes == JOINS_SEED_CLUSTER_YES),
             disk_was_full: has_disk_full_marker && lease.is_some_and(HeartbeatLease::is_legacy),
             file_lag_us: 0,
         }
@@ -75,35 +65,18 @@ impl DataDirState {
 
     /// Returns the identity to compare with the peers' records, or `None` for an empty directory.
     pub fn stored_identity(&self) -> Option<StoredIdentity> {
-        let identity =
-            StoredIdentity::from_record(self.membership.as_ref()?, self.lease, self.origin.clone());
+        let identity = StoredIdentity::from_record(self.membership.as_ref()?, self.lease);
         Some(StoredIdentity { file_lag_us: self.file_lag_us, ..identity })
     }
 
-    /// Returns whether the node must stay in its cluster even if its seeds belong to another one.
-    /// This does not apply to a provisional cluster. True if any of these holds:
-    ///
-    /// - The cluster has had other members, or has strict tables.
-    /// - The cluster was, or will be, bootstrapped without other seeds.
-    /// - The data directory does not record how the cluster was bootstrapped. Staying is the safe
-    ///   default, because merging clusters cannot be undone.
-    pub fn is_pinned_to_cluster(&self, identity: &NodeIdentity) -> bool {
-        match self.membership.as_ref().filter(|record| record.cluster.is_some()) {
-            Some(record) => {
-                record.members.len() > 1
-                    || record.catalog.has_strict_tables()
-                    || !self.joins_seed_cluster
-            }
-            None => identity.seeds.iter().all(|seed| *seed == identity.address),
-        }
+    /// Returns the origin of the directory's cluster, or `None` if that is not recorded.
+    pub fn origin(&self) -> Option<ClusterOrigin> {
+        self.origin.clone()?.adopt(self.membership.as_ref()?.cluster)
     }
 
     /// Returns the metadata records to store, before the membership record, when the node starts.
-    pub fn startup_records(&self, identity: &NodeIdentity) -> Vec<(&'static str, Vec<u8>)> {
-        let flag = if self.is_pinned_to_cluster(identity) { b"no" } else { JOINS_SEED_CLUSTER_YES };
-        let mut records = vec![(JOINS_SEED_CLUSTER_RECORD, flag.to_vec())];
-        records.extend(self.origin.as_ref().map(|origin| (ORIGIN_RECORD, origin.to_bytes())));
-        records
+    pub fn startup_records(&self) -> Vec<(&'static str, Vec<u8>)> {
+        Vec::from_iter(self.origin().map(|origin| (ORIGIN_RECORD, origin.to_bytes())))
     }
 
     /// Returns the steps that execute `decision`, or `None` if the node may not start.
@@ -119,7 +92,6 @@ impl DataDirState {
             AdmissionDecision::DiscardAndRebuild { .. } => {
                 (ItemsAction::Rebuild, keeps_stale_state)
             }
-            AdmissionDecision::Join { .. } => (ItemsAction::Import, false),
             AdmissionDecision::QueryMore(_)
             | AdmissionDecision::Wait(_)
             | AdmissionDecision::Reject(_) => return None,
@@ -142,7 +114,6 @@ impl Membership {
             incarnation: at_startup.map_or(0, |identity| identity.incarnation),
             peer_addresses: self.peers().map(|member| member.address.clone()).collect(),
             lease: at_startup.and_then(|identity| identity.lease),
-            origin: self.origin.clone(),
             file_lag_us: 0,
         }
     }

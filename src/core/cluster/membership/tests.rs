@@ -13,6 +13,9 @@ mod steady_state;
 use network::{NetworkFaults, TestCluster};
 
 const THREE_NODES: [&str; 3] = ["a", "b", "c"];
+/// The options of a first seed that bootstraps after a timeout.
+const WITHOUT_ALL_SEEDS: BootstrapOptions =
+    BootstrapOptions { require_all_seeds: false, origin: None };
 
 /// Starts [`THREE_NODES`], and waits until they have formed a cluster.
 fn three_converged_nodes(seed: u64) -> TestCluster {
@@ -119,7 +122,7 @@ fn last_surviving_node_becomes_ready() {
 fn node_restored_from_before_the_first_join_is_not_ready_alone() {
     let mut network = TestCluster::new(5, NetworkFaults::default());
     network.add_nodes(&THREE_NODES, &THREE_NODES);
-    network.start("a");
+    network.start_with("a", WITHOUT_ALL_SEEDS);
     network.run_for(3_000);
     let disk_of_only_member = network.disk("a");
     ["b", "c"].iter().for_each(|name| network.start(name));

@@ -19,13 +19,13 @@ impl ClusterView {
             life: None,
             serves: membership.can_participate(),
             cluster: membership.cluster(),
-            would_join: membership.joinable_seeds(),
+            would_join: Vec::new(),
             oldest: membership.catalog().min_format_version(),
             could_refill: sole_replicas == Some(SoleReplicas::default()),
             sole_replicas: sole_replicas.filter(|sole| *sole != SoleReplicas::default()),
             known: member_record,
             origin: membership.cluster().and(membership.origin().cloned()),
-            abandoned: membership.abandoned_clusters().to_vec(),
+            abandoned: Vec::new(),
         }
     }
 

@@ -20,7 +20,7 @@ impl ClusterView {
 impl Io<'_> {
     /// Writes the membership record to the store. `revision` is reported back once it is durable.
     pub fn persist_membership(&mut self, revision: u64) {
-        // Write the origin first: without it, a provisional cluster would count as confirmed.
+        // Write the origin first: no peer could supply it to the node that has bootstrapped.
         if let Some(origin) = self.cluster.membership.origin() {
             let bytes = origin.to_bytes().into();
             self.store(Job::PersistOrigin, StoreRequest::PutMeta { name: ORIGIN_RECORD, bytes });

@@ -106,13 +106,7 @@ impl Machine {
 
     /// Reports this node's information about the node called `name`; see [`PeerReport`].
     pub fn peer_report(&self, name: &str) -> PeerReport {
-        let mut report = self.cluster.peer_report(name);
-        if self.has_strict_groups() {
-            // Report that this node would join no other cluster: a node with Raft groups would lose
-            // acknowledged writes by joining one.
-            report.would_join.clear();
-        }
-        report
+        self.cluster.peer_report(name)
     }
 
     /// Returns whether this node's disk fails reads.
@@ -261,8 +255,7 @@ impl Machine {
         self.cluster.membership.deny_admission(fault);
     }
 
-    /// Restricts the clusters that this node may create or join. Must be called before the first
-    /// [`Machine::step`].
+    /// Applies `options`. Must be called before the first [`Machine::step`].
     pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
         self.cluster.membership.set_bootstrap_options(options);
     }

@@ -180,11 +180,6 @@ impl Message {
             && self.requests.iter().all(is_valid)
     }
 
-    /// Returns true if the sender knows a bootstrap decision.
-    pub fn is_bootstrapped(&self) -> bool {
-        self.bootstrap_id != 0
-    }
-
     /// Returns true if the message carries forwarded client requests.
     pub fn has_client_requests(&self) -> bool {
         !self.requests.is_empty()

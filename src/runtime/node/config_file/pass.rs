@@ -61,7 +61,7 @@ impl<'p> Pass<'p> {
             }
         }
 
-        // Strict tables come last, because only they must wait for missing seeds.
+        // Strict tables come last, because the first of them waits for every node to bootstrap Raft.
         for is_strict in [false, true] {
             self.apply_tables(is_strict, applied).await;
         }
@@ -268,8 +268,6 @@ impl<'p> Pass<'p> {
         let reason = format!("node {creator} creates it from its own config file; see its log");
         if reports[creator].is_initializing {
             Err(Unapplied::Waiting(reason))
-        } else if !membership.unresponsive_seeds().is_empty() {
-            Err(Unapplied::Deferred(reason))
         } else if is_in_catalog(membership.catalog(), &section) {
             // The creator has finished since this change was planned.
             Err(Unapplied::Waiting(reason))

@@ -44,7 +44,6 @@ pub(super) struct Worker {
 struct PassResult {
     unapplied: UnappliedSections,
     catalog: Arc<Catalog>,
-    had_unreachable_seeds: bool,
     /// Since when each pass has had to wait, if this one had.
     waiting_since_ms: Option<u64>,
     /// When to repeat the pass even if the catalog stays the same.
@@ -55,7 +54,6 @@ impl PassResult {
     fn is_outdated(&self, node: &ConfigTarget) -> bool {
         !Arc::ptr_eq(&self.catalog, &node.cluster.catalog())
             || self.retry_at_ms.is_some_and(|at_ms| node.cluster.now_ms() >= at_ms)
-            || (self.had_unreachable_seeds && !node.cluster.has_unreachable_seeds())
     }
 }
 
@@ -115,8 +113,7 @@ impl Worker {
     }
 
     async fn run_pass(&mut self, node: &ConfigTarget) {
-        let (catalog, had_unreachable_seeds) =
-            (node.cluster.catalog(), node.cluster.has_unreachable_seeds());
+        let catalog = node.cluster.catalog();
         let previously_applied = self.applied.clone();
         let pass = Pass::new(node, &self.file, &mut self.checks);
         let mut unapplied = pass.run(&mut self.applied).await;
@@ -144,24 +141,14 @@ impl Worker {
         let retry_at_ms =
             needs_retry.then_some(if is_waiting { now_ms } else { now_ms + RETRY_INTERVAL_MS });
 
-        // Report the result. If seeds are missing, initialization resumes when they respond.
+        // Report the result.
         node.readiness.config_status.update(self.file.clone(), &self.applied, unapplied.clone());
         self.log_unapplied(&unapplied);
         if !is_waiting {
-            let is_deferred =
-                unapplied.values().any(|cause| matches!(cause, Unapplied::Deferred(_)));
-            if !(is_deferred && had_unreachable_seeds) {
-                node.readiness.config_status.set_initializing(false);
-            }
+            node.readiness.config_status.set_initializing(false);
             self.log_drift(node);
         }
-        self.last_pass = Some(PassResult {
-            unapplied,
-            catalog,
-            had_unreachable_seeds,
-            waiting_since_ms,
-            retry_at_ms,
-        });
+        self.last_pass = Some(PassResult { unapplied, catalog, waiting_since_ms, retry_at_ms });
     }
 
     /// Stores the last applied file if it has changed. The next pass retries after a failure.

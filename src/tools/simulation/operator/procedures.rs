@@ -189,8 +189,6 @@ impl Operator {
     }
 
     fn cold_start(&mut self, mut nodes: Vec<usize>) -> Outcome {
-        // An empty first seed may form a provisional cluster, which lacks the clients' items.
-        self.clients.is_active = false;
         self.step(|operator| {
             nodes.iter().for_each(|&node| operator.sim.terminate(node, true));
             let wiped_node = operator.rng.choose(&[operator.sim.members()[0], nodes[0]]);
@@ -200,9 +198,7 @@ impl Operator {
                 operator.start_later(node)?;
             }
             Ok(wiped_node)
-        })?;
-        self.clients.is_active = true;
-        Ok(())
+        })
     }
 
     fn restart_after_disk_stall(&mut self, nodes: &[usize]) -> Outcome {

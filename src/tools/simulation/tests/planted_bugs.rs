@@ -120,8 +120,8 @@ planted_bug_tests! {
         ClusterBug::ForeignDataDirAccepted, "changed its disk", "wrong-name", 3, 3_000, 0..12;
     detects_ignored_snapshot_rollback:
         ClusterBug::DiskRollbackUndetected, STALE_READ, "snapshot", 3, 12_000, 0..48;
-    detects_persistent_second_cluster:
-        ClusterBug::SingletonClusterNeverJoins, "did not settle", "founding", 3, 3_000, 0..12;
+    detects_second_cluster:
+        ClusterBug::BootstrapWithoutSeeds, "did not settle", "founding", 3, 3_000, 0..12;
     detects_unsafe_retry_of_forwarded_write:
         ProtocolBug::ForwardRetriedBlindly, DUPLICATE_WRITE, "kill,slow-node", 6, 3_000, 0..24;
 }
@@ -172,17 +172,11 @@ fn detects_operations_without_deduplication() {
     assert_detected(ProtocolBug::OperationIdsOmitted, "the counter shows", plan, 0..8);
 }
 
-/// Checks that the full-node simulation detects four planted Raft bugs. The Raft group simulator
+/// Checks that the full-node simulation detects three planted Raft bugs. The Raft group simulator
 /// covers the other strict table bugs.
 #[test]
 #[ignore = "planted bug"]
 fn detects_raft_group_bugs() {
-    assert_detected(
-        ProtocolBug::BootstrapWithoutSeeds,
-        NOT_LINEARIZABLE,
-        strict_plan("founding"),
-        0..24,
-    );
     for (bug, check, faults) in [
         (StrictBug::DuplicateRequestAccepted, NOT_LINEARIZABLE, "duplication,read-errors"),
         (StrictBug::FollowerLogLossIgnored, "is under-replicated", "lying-disk,wipe"),

@@ -35,7 +35,6 @@ fn stored_identity() -> StoredIdentity {
         incarnation: 5,
         peer_addresses: vec!["10.0.0.2:1".into()],
         lease: Some(HeartbeatLease { incarnation: 5, heartbeat: 100, alive_us: 60_000_000 }),
-        origin: None,
         file_lag_us: 0,
     }
 }
@@ -81,21 +80,12 @@ fn decide_from_query_outcomes(
     is_serving: bool,
     outcomes: &QueryOutcomes,
 ) -> AdmissionDecision {
-    decide_admission_with_flags(stored_identity, (is_serving, false), outcomes)
-}
-
-fn decide_admission_with_flags(
-    stored_identity: Option<&StoredIdentity>,
-    (is_serving, is_standalone): (bool, bool),
-    outcomes: &QueryOutcomes,
-) -> AdmissionDecision {
     let identity = identity();
     let check = AdmissionCheck {
         identity: &identity,
         process: process(1, false, 10),
         stored_identity,
         is_forked: false,
-        is_standalone,
         disk_was_full: false,
         tombstone_grace_us: HOUR_US,
         now_us: 60_000_000 + HOUR_US,
@@ -277,28 +267,7 @@ fn copy_older_than_tombstone_grace_is_discarded_only_if_rebuildable() {
 }
 
 #[test]
-fn one_of_two_mutually_seeded_single_node_clusters_survives() {
-    let single_node_identity = |local_cluster| StoredIdentity {
-        cluster: Some(ClusterId(local_cluster)),
-        peer_addresses: Vec::new(),
-        ..stored_identity()
-    };
-    let decide_for_clusters = |local_cluster, peer_cluster, would_join: &[&str]| {
-        let report = PeerReport {
-            cluster: Some(ClusterId(peer_cluster)),
-            would_join: would_join.iter().map(|&seed| seed.into()).collect(),
-            ..report_from_b(None)
-        };
-        decide_from_peer_reports(&single_node_identity(local_cluster), vec![("10.0.0.2:1", report)])
-    };
-    let join_decision = |peer_cluster| AdmissionDecision::Join {
-        address: "10.0.0.2:1".into(),
-        peer_cluster: ClusterId(peer_cluster),
-    };
-    assert_eq!(decide_for_clusters(7, 8, &[OWN_ADDRESS]), START_UP_TO_DATE);
-    assert_eq!(decide_for_clusters(8, 7, &[OWN_ADDRESS]), join_decision(7));
-    assert_eq!(decide_for_clusters(7, 8, &[]), join_decision(8));
-    // A cluster with several members never joins another.
+fn member_waits_only_if_another_cluster_lists_it() {
     let report = PeerReport { cluster: Some(ClusterId(8)), ..report_from_b(None) };
     assert_eq!(
         decide_from_peer_reports(&stored_identity(), vec![("10.0.0.2:1", report.clone())]),
@@ -349,39 +318,24 @@ fn each_lease_covers_the_next_block_of_heartbeats() {
 }
 
 #[test]
-fn standalone_cluster_never_joins_another() {
-    let single_node_identity = StoredIdentity { peer_addresses: Vec::new(), ..stored_identity() };
-    let other_cluster_id = ClusterId(8);
-    let seed_outcomes = |would_join: &[&str]| {
-        let would_join = would_join.iter().map(|address| (*address).into()).collect();
-        let report =
-            PeerReport { cluster: Some(other_cluster_id), would_join, ..report_from_b(None) };
-        outcomes_from(vec![("10.0.0.2:1", report)])
+fn single_node_never_joins_the_cluster_of_its_seed() {
+    let single_node = StoredIdentity { peer_addresses: Vec::new(), ..stored_identity() };
+    let (address, local_cluster, peer_cluster) = ("10.0.0.2:1", ClusterId(7), ClusterId(8));
+    let decide = |is_serving, known| {
+        let report = PeerReport { cluster: Some(peer_cluster), ..report_from_b(known) };
+        let outcomes = outcomes_from(vec![(address, report)]);
+        decide_from_query_outcomes(Some(&single_node), is_serving, &outcomes)
     };
-    let decide_admission = |is_serving, is_standalone, outcomes| {
-        decide_admission_with_flags(
-            Some(&single_node_identity),
-            (is_serving, is_standalone),
-            &outcomes,
-        )
+    let fault = MembershipFault::SeedInOtherCluster {
+        address: address.into(),
+        peer_cluster,
+        local_cluster,
     };
-    // A node that booted before its seeds joins their cluster.
-    let join_decision = decide_admission(false, false, seed_outcomes(&[]));
-    assert!(
-        matches!(join_decision, AdmissionDecision::Join { peer_cluster, .. } if peer_cluster == other_cluster_id)
-    );
-    // A standalone node reports a fault if its seeds are in another cluster (for example, a staging
-    // node configured with production seeds).
-    let wait_decision = decide_admission(false, true, seed_outcomes(&[]));
-    assert!(
-        matches!(
-            wait_decision,
-            AdmissionDecision::Wait(MembershipFault::StandaloneClusterConflict { .. })
-        ),
-        "{wait_decision:?}"
-    );
-    // The standalone node proceeds if it is already running, or if the seed would join the
-    // standalone node's cluster.
-    assert_eq!(decide_admission(true, true, seed_outcomes(&[])), START_UP_TO_DATE);
-    assert_eq!(decide_admission(false, true, seed_outcomes(&[OWN_ADDRESS])), START_UP_TO_DATE);
+    assert_eq!(decide(false, None), AdmissionDecision::Wait(fault));
+
+    // A running node stops only if the other cluster expects one of its members at this address.
+    assert_eq!(decide(true, None), START_UP_TO_DATE);
+    let fault =
+        MembershipFault::ClusterIdMismatch { address: address.into(), peer_cluster, local_cluster };
+    assert_eq!(decide(true, Some(member_report(3, 3))), AdmissionDecision::Wait(fault));
 }

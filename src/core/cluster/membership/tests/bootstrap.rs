@@ -61,12 +61,12 @@ fn three_seeds_converge_in_any_start_order() {
 }
 
 #[test]
-fn seedless_node_bootstraps_immediately_and_first_seed_after_timeout() {
+fn seedless_node_bootstraps_immediately_and_first_seed_after_timeout_if_allowed() {
     let mut network = TestCluster::new(1, NetworkFaults::default());
     network.add_node("alone", &[]);
     network.add_nodes(&["a"], &THREE_NODES);
     network.start("alone");
-    network.start("a");
+    network.start_with("a", WITHOUT_ALL_SEEDS);
     network.run_until(100);
     assert_eq!(network.node("alone").is_ready(100), Ok(()));
     assert_eq!(network.node("a").is_ready(100), Err(NotReadyReason::DiscoveringCluster));
@@ -119,7 +119,7 @@ fn a_wiped_first_seed_waits_for_others_that_are_just_starting() {
     let cluster = network.node("b").cluster();
     THREE_NODES.iter().for_each(|name| network.stop(name));
     network.wipe_disk("a");
-    network.start("a");
+    network.start_with("a", WITHOUT_ALL_SEEDS);
     let now_ms = network.now_ms();
     network.run_until(now_ms + 600);
     network.start("b");
@@ -136,13 +136,13 @@ fn crash_during_bootstrap_creates_no_second_cluster() {
         network.set_disk_latency(40);
         network.add_nodes(&THREE_NODES, &THREE_NODES);
         network.start("b");
-        network.start("a");
+        network.start_with("a", WITHOUT_ALL_SEEDS);
         network.run_until(crash_ms);
         network.stop("a");
         network.run_until(crash_ms + 100);
         // Keep node `b`, which may have learned of the cluster, down while node `a` restarts.
         network.stop("b");
-        network.start("a");
+        network.start_with("a", WITHOUT_ALL_SEEDS);
         network.run_until(crash_ms + 3_000);
         network.start("b");
         network.start("c");
@@ -173,13 +173,16 @@ fn conflicting_seed_orders_form_one_cluster() {
 }
 
 #[test]
-fn bootstrap_node_reports_unresponsive_seeds() {
+fn first_seed_names_the_seeds_that_it_waits_for() {
     let mut network = TestCluster::new(1, NetworkFaults::default());
     network.add_nodes(&THREE_NODES, &THREE_NODES);
-    for (started_count, unresponsive_count) in [(1, 2), (2, 1), (3, 0)] {
-        network.start(THREE_NODES[started_count - 1]);
-        let until_ms = network.now_ms() + 20_000;
-        assert!(network.run_until_converged(&THREE_NODES[..started_count], until_ms).is_some());
-        assert_eq!(network.node("a").unresponsive_seeds().len(), unresponsive_count);
+    for (name, silent_seeds) in [("a", "b:1, c:1"), ("b", "c:1")] {
+        network.start(name);
+        network.run_for(120_000);
+        let reason = NotReadyReason::AwaitingSeeds { seeds: silent_seeds.to_owned() };
+        assert_eq!(network.node("a").is_ready(network.now_ms()), Err(reason));
     }
+    network.start("c");
+    let until_ms = network.now_ms() + 3_000;
+    network.run_until_converged(&THREE_NODES, until_ms).expect("the nodes converge");
 }

@@ -196,14 +196,19 @@ impl TestCluster {
     }
 
     pub fn start(&mut self, name: &str) {
+        self.start_with(name, BootstrapOptions::default());
+    }
+
+    pub fn start_with(&mut self, name: &str, options: BootstrapOptions) {
         let round_seed = self.rng.next_u64();
         let host = self.host(name);
         assert!(host.membership.is_none());
         let record = host.persisted_record.as_ref().map(|bytes| {
             postcard::from_bytes::<MembershipRecord>(bytes).expect("a disk holds what was stored")
         });
-        let membership =
+        let mut membership =
             Membership::new(host.identity.clone(), GossipTiming::default(), record, round_seed);
+        membership.set_bootstrap_options(options);
         // Persist the membership record before the first tick, as `Membership::new` requires. Skip
         // the write after a fatal fault, since the disk may belong to another node.
         if membership.fatal_fault.is_none() {

@@ -57,7 +57,7 @@ async fn writes_reach_the_store_in_the_order_of_their_inputs() {
     let node = start_node_on(store.clone(), Arc::default(), Arc::default());
     wait_until(|| node.readiness.check().is_ok()).await;
     let definition = TableDefinition { n: 1, ..TableDefinition::default() };
-    node.admin.import_table("carts", &definition).await.expect("a table");
+    node.admin.propose_table("carts", definition).await.expect("a table");
 
     let queued_keys = Mutex::new(Vec::new());
     let write = || {
