@@ -75,7 +75,7 @@ else
     install_file 644 <(sed "s/^License: none-stated$/License: $license/; /^ The sources do not state/d" deploy/debian/copyright) \
         "$doc/copyright"
 fi
-install --mode=644 docs/*.* "$doc"
+install --mode=644 CHANGELOG.md docs/*.* "$doc"
 install -D --mode=644 --target-directory="$doc/reference" docs/reference/*
 changelog_version=$(sed -n '1s/.*(\(.*\)).*/\1/p' deploy/debian/changelog)
 if [[ $changelog_version != "$version" ]]; then

@@ -1,4 +1,4 @@
-# Publishes a release when a tag such as v0.8.0 is pushed. See CONTRIBUTING.md for the one-time
+# Publishes a release when a tag such as v0.9.0 is pushed. See CONTRIBUTING.md for the one-time
 # setup.
 name: release
 
@@ -101,7 +101,7 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          cp docs/upgrading.md notes.md
+          cp CHANGELOG.md notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "kinfold ${GITHUB_REF_NAME#v}" --notes-file notes.md dist/*
 
   python:

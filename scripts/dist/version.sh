@@ -35,8 +35,8 @@ matches() { sed -n "s/$2/\1/p" "$1"; }
         $(matches clients/typescript/package.json '^  "version": "\(.*\)",$')
     check_version deploy/debian/changelog "the newest entry" \
         $(matches deploy/debian/changelog '^kinfold (\(.*\)) .*' | head -n 1)
-    check_version docs/upgrading.md "the newest release" \
-        $(matches docs/upgrading.md '^## Changes up to \([0-9][^ ]*\).*' | head -n 1)
+    check_version CHANGELOG.md "the newest release" \
+        $(matches CHANGELOG.md '^## \([0-9][^ ]*\).*' | head -n 1)
     check_version deploy/kubernetes/kinfold.yaml "the image" \
         $(matches deploy/kubernetes/kinfold.yaml '^ *image: .*:\([^:]*\)$')
     check_version deploy/kubernetes/offsite.yaml "an image" \

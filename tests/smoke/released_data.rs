@@ -61,6 +61,11 @@ const RELEASE_0_7: ReleaseFixture = ReleaseFixture {
     addresses: ["127.0.0.1:18825", "127.0.0.1:18826", "127.0.0.1:18827"],
 };
 
+const RELEASE_0_8: ReleaseFixture = ReleaseFixture {
+    release: "0.8",
+    addresses: ["127.0.0.1:18829", "127.0.0.1:18830", "127.0.0.1:18831"],
+};
+
 /// Name of the custom module in the archived clusters.
 const UPLOADED_MODULE: &str = "maxbytes";
 
@@ -517,6 +522,11 @@ fn data_from_0_6_is_fully_readable() {
 #[test]
 fn data_from_0_7_is_fully_readable() {
     check_cluster_with_strict_tables(&RELEASE_0_7);
+}
+
+#[test]
+fn data_from_0_8_is_fully_readable() {
+    check_cluster_with_strict_tables(&RELEASE_0_8);
 }
 
 /// Runs all checks on the cluster of release 0.3 or later.

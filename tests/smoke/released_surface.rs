@@ -173,7 +173,7 @@ fn public_interface_is_backward_compatible() {
 
     let current_entries = surface_entries(&surface);
     let mut removed_entries = BTreeSet::new();
-    for release in ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"] {
+    for release in ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"] {
         let path = release_dir.with_file_name(release).join("surface.json");
         let previous_surface = fs::read_to_string(path).expect("a surface");
         let previous_surface =

@@ -9,7 +9,7 @@ use crate::config_files::{TABLES, assert_outdated_file_changes_nothing};
 
 #[test]
 fn new_node_changes_no_table_or_built_in_module_of_a_release() {
-    for release in ["0.2", "0.5", "0.6", "0.7"].into_iter().filter_map(Release::earlier) {
+    for release in ["0.2", "0.5", "0.6", "0.7", "0.8"].into_iter().filter_map(Release::earlier) {
         let cluster = release.start_cluster(ClusterConfig::from_toml(TABLES));
         let digests = || {
             ["lww", "cart-union", "or-cart", "or-set", "pn-counter"].map(|name| {
@@ -26,7 +26,7 @@ fn new_node_changes_no_table_or_built_in_module_of_a_release() {
 
 #[test]
 fn unchanged_file_is_no_edit_after_an_upgrade_or_a_downgrade() {
-    ["0.5", "0.6", "0.7"]
+    ["0.5", "0.6", "0.7", "0.8"]
         .into_iter()
         .filter_map(Release::earlier)
         .for_each(edit_file_across_releases);

@@ -8,8 +8,9 @@ use crate::common::{Cluster, ClusterConfig};
 
 #[test]
 fn ensure_table_changes_only_the_given_settings_on_every_release() {
-    let earlier =
-        ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"].into_iter().filter_map(Release::earlier);
+    let earlier = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"]
+        .into_iter()
+        .filter_map(Release::earlier);
     for release in earlier.chain([Release::under_test()]) {
         let cluster = Cluster::prepare(1, ClusterConfig::default());
         release.install_on(&cluster.nodes[0]);

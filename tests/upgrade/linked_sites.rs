@@ -40,8 +40,14 @@ fn site_of_0_6_replicates_and_switches_over_in_both_directions() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn site_of_0_7_replicates_and_switches_over_in_both_directions() {
     replicate_and_switch_over("0.7");
+}
+
+#[test]
+fn site_of_0_8_replicates_and_switches_over_in_both_directions() {
+    replicate_and_switch_over("0.8");
 }
 
 fn replicate_and_switch_over(old_version: &str) {

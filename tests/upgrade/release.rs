@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use crate::common::{Cluster, ClusterConfig, KINFOLD_BIN, Node, remove_on_exit, report_skipped};
 
 /// The version and commit of each earlier release.
-const EARLIER_RELEASES: [(&str, &str); 7] = [
+const EARLIER_RELEASES: [(&str, &str); 8] = [
     ("0.1", "0eaefda"),
     ("0.2", "f472325"),
     ("0.3", "56fcb7c"),
@@ -19,6 +19,7 @@ const EARLIER_RELEASES: [(&str, &str); 7] = [
     ("0.5", "7af75d4"),
     ("0.6", "94b98be"),
     ("0.7", "791f53a"),
+    ("0.8", "1f5c3d5"),
 ];
 
 /// The errors that 0.4 and 0.5 log on a machine with four or more cores. The current build would log

@@ -133,8 +133,16 @@ fn rolling_upgrade_from_0_6_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn rolling_upgrade_from_0_7_and_downgrade() {
     if let Some(release) = Release::earlier("0.7") {
+        upgrade_and_downgrade(&release, &Release::under_test());
+    }
+}
+
+#[test]
+fn rolling_upgrade_from_0_8_and_downgrade() {
+    if let Some(release) = Release::earlier("0.8") {
         upgrade_and_downgrade(&release, &Release::under_test());
     }
 }
@@ -142,8 +150,9 @@ fn rolling_upgrade_from_0_7_and_downgrade() {
 /// A rebuild waits until the catalogs are equal, which must also happen between releases.
 #[test]
 fn wiped_node_rebuilds_from_nodes_of_each_earlier_release() {
-    for release in
-        ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"].into_iter().filter_map(Release::earlier)
+    for release in ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"]
+        .into_iter()
+        .filter_map(Release::earlier)
     {
         let cluster = release.start_cluster(ClusterConfig::default());
         let path = item_url("notes", "a");

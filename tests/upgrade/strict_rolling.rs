@@ -274,6 +274,12 @@ fn strict_tables_survive_rolling_upgrade_from_0_6_and_downgrade() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn strict_tables_survive_rolling_upgrade_from_0_7_and_downgrade() {
     upgrade_and_downgrade("0.7", assert_json_schema_enforced);
+}
+
+#[test]
+fn strict_tables_survive_rolling_upgrade_from_0_8_and_downgrade() {
+    upgrade_and_downgrade("0.8", assert_json_schema_enforced);
 }

@@ -13,6 +13,7 @@
 //! | 8 | 0.6 | requests for a node's config drift and storage report; responses for a missing leaf index or row copy; reads for a group commit; operations without a view; gossip reports a full disk |
 //! | 9 | 0.7 | which write set an item's expiry; replicas truncate long dot clouds |
 //! | 10 | 0.8 | operations that keep an item's expiry; writes to documents with decimal numbers |
+//! | 11 | 0.9 | nodes with a cluster secret accept TLS from their peers |
 //!
 //! Guarantees:
 //!
@@ -57,7 +58,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 11 } else { 10 };
+pub const NEWEST: u32 = if cfg!(feature = "next-release") { 12 } else { 11 };
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {
@@ -70,7 +71,8 @@ pub fn release_name(version: u32) -> &'static str {
         8 => "0.6",
         9 => "0.7",
         10 => "0.8",
-        _ => "newer than 0.8",
+        11 => "0.9",
+        _ => "newer than 0.9",
     }
 }
 

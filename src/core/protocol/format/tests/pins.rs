@@ -8,6 +8,7 @@ mod release_0_4;
 mod release_0_5;
 mod release_0_6;
 mod release_0_7;
+mod release_0_8;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,7 +37,7 @@ use crate::storage_reports::{StorageReport, StorageReportRequest};
 /// Environment variable that regenerates the golden file of an unreleased format version.
 const REGENERATE_ENV: &str = "KINFOLD_PIN";
 /// The format version of the latest release. Golden files up to this version are never regenerated.
-const LAST_RELEASED_VERSION: u32 = 9;
+const LAST_RELEASED_VERSION: u32 = 10;
 
 fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
@@ -247,11 +248,7 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         messages.extend((910..).zip(release_0_7::messages()));
     }
     if version >= 10 {
-        let response = Box::new(ReadResponse::State(samples::sibling_set(b"value")));
-        messages.push((
-            1_000,
-            Message::InDoubtReadResponse { id: MessageId(1), response, key_hashes: vec![6] },
-        ));
+        messages.extend((1_000..).zip(release_0_8::messages()));
     }
     for (index, message) in &messages {
         let mut frame = BytesMut::new();
@@ -278,6 +275,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let file = record::write_config_tables(&release_0_4::tables());
         lines.push(("config-tables 0.4".into(), hex(&file)));
         lines.push(("backup-stream".into(), hex(&release_0_4::backup_stream())));
+    }
+    if version >= 10 {
+        lines.extend(release_0_8::records(version).map(|(name, text)| (name.into(), text)));
     }
     if version >= 9 {
         let row = row_with_changed_expiry();
