@@ -24,6 +24,11 @@ json_schema = { properties = { age = { type = "integer" } } }
 reconciler = "json"
 reconciler_options = { on_delete = "delete-wins" }
 
+[tables.sessions]
+reconciler = "json"
+reconciler_options = { on_delete = "delete-wins" }
+fold_above = 4
+
 [tables.users]
 reconciler = "json"
 consistency = "strict"
@@ -185,6 +190,53 @@ fn edit_brings_a_deleted_document_back_unless_deletes_win() {
     cluster.client(1).get(&gone).assert_status(404);
     send(2, put(&gone, json!({"d": 1}))).assert_status(204);
     assert_eq!(body(&read(&cluster, &gone)), json!({"d": 1}));
+}
+
+/// Leaves a document with a TTL and a concurrent tombstone, as a race of a patch and a delete does.
+/// The table's `fold_above` keeps the delete from merging them. Returns the 404 of a read.
+fn lose_to_a_delete(cluster: &Cluster, path: &str) -> Reply {
+    let send = |node: usize, request| cluster.client(node).send(request);
+    send(0, put(&format!("{path}?w=all&expires=1h"), json!({"secret": 1}))).assert_status(204);
+    let start = read(cluster, path);
+    let everywhere = format!("{path}?w=all");
+    send(1, patch(&everywhere, MERGE_PATCH, json!({"seen": 1}))).assert_status(200);
+    send(2, after(&start, Request::delete(&everywhere))).assert_status(204);
+    let stored = cluster.client(0).get(&format!("{path}?states=true")).siblings();
+    let tombstones = stored.iter().filter(|sibling| sibling.value.is_none()).count();
+    assert_eq!((stored.len(), tombstones), (2, 1), "the race has left both siblings");
+    cluster.client(0).get(path).assert_status(404)
+}
+
+#[test]
+fn patch_does_not_revive_a_document_that_has_lost_to_a_delete() {
+    let cluster = shared_cluster();
+    let patches = [
+        (MERGE_PATCH, json!({"seen": 2})),
+        (JSON_PATCH, json!([{"op": "add", "path": "/seen", "value": 2}])),
+    ];
+    for (node, (media_type, body)) in patches.into_iter().enumerate() {
+        let path = item_url("sessions", &format!("lost-{node}"));
+        lose_to_a_delete(&cluster, &path);
+        cluster.client(node).send(patch(&path, media_type, body)).assert_error(404, "not_found");
+        cluster.client(2).get(&format!("{path}?r=all")).assert_status(404);
+    }
+}
+
+#[test]
+fn new_document_inherits_nothing_from_one_that_has_lost_to_a_delete() {
+    let cluster = shared_cluster();
+    for (node, (query, has_context)) in
+        [("", false), ("", true), ("?expires=keep", true)].into_iter().enumerate()
+    {
+        let path = item_url("sessions", &format!("replaced-{node}"));
+        let absent = lose_to_a_delete(&cluster, &path);
+        let request = put(&format!("{path}{query}"), json!({"new": 1}));
+        let request = if has_context { after(&absent, request) } else { request };
+        cluster.client(node).send(request).assert_status(204);
+        let created = read(&cluster, &format!("{path}?r=all"));
+        assert_eq!(body(&created), json!({"new": 1}), "{query} {has_context}");
+        assert_eq!(created.header("kinfold-expires"), None, "{query} {has_context}");
+    }
 }
 
 #[test]

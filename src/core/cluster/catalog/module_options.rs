@@ -1,4 +1,4 @@
-//! The table setting `reconciler_options`, a JSON object that only the table's module interprets.
+//! The table setting `reconciler_options`, a JSON object that configures the table's module.
 
 use std::sync::Arc;
 
@@ -26,6 +26,12 @@ impl ModuleOptions {
         let mut policies =
             options["fields"].as_object().into_iter().flat_map(|fields| fields.values());
         policies.any(|policy| policy.get("key").is_some())
+    }
+
+    /// Returns whether these options of a document type let a delete win over a concurrent write.
+    pub fn deletes_win(&self) -> bool {
+        let options = serde_json::from_str::<Value>(&self.0).unwrap_or_default();
+        options["on_delete"] == "delete-wins"
     }
 }
 

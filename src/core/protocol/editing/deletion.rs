@@ -16,7 +16,8 @@ use data_encoding::BASE64URL_NOPAD;
 use kinfold_causality::context::Context;
 use kinfold_causality::incarnation::ItemIncarnation;
 use kinfold_causality::restore::is_restored;
-use kinfold_cluster::catalog::Table;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{ModuleOptions, Table};
 
 use super::node_entries;
 use crate::effect::ModuleSibling;
@@ -32,6 +33,19 @@ const STATE_VERSION: u8 = 1;
 pub fn removes_observed_contents(table: &Table) -> bool {
     table.module.as_ref().is_some_and(|module| module.built_in)
         && matches!(table.definition.reconciler.as_deref(), Some("or-cart" | "or-set" | "lww-map"))
+}
+
+/// Returns whether a document still stores values, but reads as deleted because they are concurrent with a
+/// delete and the table lets deletes win.
+pub(crate) fn has_lost_to_delete(table: &Table, set: &SiblingSet) -> bool {
+    let incarnation = ItemIncarnation::recorded_in(set.context());
+    let has_current_tombstone = set.siblings().any(|(_, version)| {
+        version.is_tombstone() && !incarnation.is_newer_than_tombstone(version)
+    });
+    has_current_tombstone
+        && !set.is_absent()
+        && table.has_documents()
+        && table.definition.reconciler_options.as_ref().is_some_and(ModuleOptions::deletes_win)
 }
 
 /// Returns the media type of a tombstone that supersedes the writes in `context`.

@@ -12,6 +12,7 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 
 use super::rendering::merged_expiry;
+use crate::editing::deletion::has_lost_to_delete;
 
 /// The expiry of a write that keeps the item's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,11 +57,12 @@ impl KeptExpiry {
     }
 }
 
-/// Returns whether the item has no value, or a delete is its last write and wins.
+/// Returns whether the item has no value, or a delete wins over its values.
 fn is_deleted(table: &Table, set: &SiblingSet) -> bool {
     let last_write = set
         .siblings()
         .max_by_key(|(dot, version)| (version.written_at_us, version.effective_dot(*dot)));
     set.is_absent()
+        || has_lost_to_delete(table, set)
         || table.last_write_wins() && last_write.is_some_and(|(_, last)| last.is_tombstone())
 }

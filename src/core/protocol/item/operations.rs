@@ -21,7 +21,7 @@ use super::kept_expiry::KeptExpiry;
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
 use super::validation;
 use crate::editing::documents::{self, WriteReport, WriteWarning};
-use crate::editing::{self, DocumentEdit, decimals};
+use crate::editing::{self, DocumentEdit, decimals, deletion};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
@@ -139,10 +139,15 @@ impl<'a> Operation<'a> {
             }
         };
 
+        // The next incarnation hides the tombstone from the module, so the values must go with it.
+        let has_lost_to_delete = deletion::has_lost_to_delete(table, &row.set);
         let mut row = row.clone();
         self.enter_incarnation(io, &mut row.set)?;
-        let (row, dot, written_at_us) =
+        let (mut row, dot, written_at_us) =
             prepare_operation(row, expires, mint_params, io.cluster_time_us());
+        if has_lost_to_delete {
+            row.set = row.set.without_versions();
+        }
         let change = self.expiry_change(io, &row.set, written_at_us, keeps_expiry);
         let expires = expires.map(|expiry| Expiry { change, ..expiry });
         let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
@@ -382,7 +387,9 @@ impl<'a> Operation<'a> {
         keeps_expiry: bool,
     ) -> Option<Expiry> {
         let now_us = io.cluster_time_us();
-        let creates_item = set.is_absent() || set.is_expired(now_us);
+        let creates_item = set.is_absent()
+            || set.is_expired(now_us)
+            || deletion::has_lost_to_delete(&self.target.table, set);
         let current_expiry = merged_expiry(&self.target.table, set).filter(|_| !creates_item);
         let at_us = self
             .change
