@@ -2,7 +2,17 @@
 
 import pytest
 
-from helpers import client, create_table, http, index, item, put_items, raw_request, standalone_node
+from helpers import (
+    client,
+    create_table,
+    http,
+    index,
+    item,
+    kinfold,
+    put_items,
+    raw_request,
+    standalone_node,
+)
 
 
 @pytest.fixture(scope="module")
@@ -88,3 +98,17 @@ def test_scan_rejects_start_key_of_another_segment(emulator):
     scan = {"TableName": table, "TotalSegments": 8, "ExclusiveStartKey": item(pk="a")}
     responses = [raw_request(emulator, "Scan", scan | {"Segment": n}) for n in range(8)]
     assert sum("Items" in response for response in responses) == 1
+
+
+def test_only_the_emulator_describes_encryption(emulator, cluster, db, tmp_path):
+    local = client(emulator)
+    table = create_table(local, name="encrypted", SSESpecification={"Enabled": True})
+    assert local.describe_table(TableName=table)["Table"]["SSEDescription"]["Status"] == "ENABLED"
+
+    # A restore stores the setting on a regular node, as release 0.8 did.
+    backup = tmp_path / "emulator.backup"
+    kinfold("--endpoint", emulator, "backup", backup, "--table", table)
+    kinfold("--endpoint", cluster.endpoints[0], "restore", backup, "--table", table, "--as", table)
+    assert "SSEDescription" not in db.describe_table(TableName=table)["Table"]
+    updated = db.update_table(TableName=table, TableClass="STANDARD")
+    assert "SSEDescription" not in updated["TableDescription"]

@@ -90,7 +90,7 @@ def test_terraform_call_sequence(clients):
     one, two, three = clients
     table, tags = {"TableName": "planned"}, [{"Key": "team", "Value": "shop"}]
     params = {"DeletionProtectionEnabled": True, "TableClass": "STANDARD_INFREQUENT_ACCESS"}
-    params |= {"Tags": tags, "SSESpecification": {"Enabled": True}}
+    params |= {"Tags": tags, "SSESpecification": {"Enabled": False}}
     indexes = [index("by_g", "g", projection="KEYS_ONLY")]
     create_table(
         one, types={"pk": "S", "g": "N"}, name="planned", GlobalSecondaryIndexes=indexes, **params
@@ -109,7 +109,7 @@ def test_terraform_call_sequence(clients):
         attribute_definitions(pk="S", g="N"),
     )
     assert description["TableClassSummary"]["TableClass"] == params["TableClass"]
-    assert description["SSEDescription"]["Status"] == "ENABLED"
+    assert "SSEDescription" not in description
     assert "ContinuousBackupsDescription" in one.describe_continuous_backups(**table)
     assert two.describe_time_to_live(**table)["TimeToLiveDescription"]["AttributeName"] == "ends"
     assert three.list_tags_of_resource(ResourceArn=description["TableArn"])["Tags"] == tags

@@ -89,6 +89,24 @@ fn invalid_definitions_create_no_table() {
 }
 
 #[test]
+fn request_for_encryption_is_rejected() {
+    let table = TestTable::create("plaintext", json!({"SSESpecification": {"Enabled": false}}));
+    for specification in [
+        json!({"Enabled": true}),
+        json!({"Enabled": true, "SSEType": "KMS", "KMSMasterKeyId": "alias/patients"}),
+        json!({"SSEType": "KMS"}),
+        json!({"KMSMasterKeyId": "alias/patients"}),
+    ] {
+        let params = json!({"SSESpecification": specification});
+        let definition = merge_objects(table_definition("encrypted"), params.clone());
+        assert_invalid("CreateTable", definition, "does not encrypt");
+        assert_invalid("UpdateTable", table.request(params), "does not encrypt");
+    }
+    assert!(!is_listed("encrypted"));
+    assert_eq!(table.describe().get("SSEDescription"), None);
+}
+
+#[test]
 fn billing_changes_are_validated_and_described() {
     let table = TestTable::create("billing", inverted_index(json!({})));
     let assert_update_invalid =

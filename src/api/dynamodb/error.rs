@@ -369,6 +369,7 @@ errors! {
     warm_throughput_too_low(member, current) Validation "One or more parameter values were invalid: Requested {member} for WarmThroughput is lower than the current value of {current}; decreasing WarmThroughput is not supported";
     encryption_disabled(member) Validation "One or more parameter values were invalid: {member} can not be specified if Enabled is false";
     unsupported_encryption_type() Validation "One or more parameter values were invalid: SSEType AES256 is not supported";
+    no_encryption() Validation "kinfold does not encrypt its files; leave out SSESpecification, and put the data directories on encrypted disks instead";
     empty_list(member) Validation "One or more parameter values were invalid: List of {member} is empty";
     local_needs_sort_key() Validation "One or more parameter values were invalid: Table KeySchema does not have a range key, which is required when specifying a LocalSecondaryIndex";
     local_index_missing_sort_key(name) Validation "One or more parameter values were invalid: Index KeySchema does not have a range key for index: {name}";

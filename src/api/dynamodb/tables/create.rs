@@ -106,6 +106,7 @@ pub async fn create_table(
     let (name, schema) = parse_request(request, context.node.cluster.cluster_time_us(), has_log)?;
     let (name, schema) = (name.as_str(), Arc::new(schema));
     context.authorize_table(Action::Define, name)?;
+    informational::reject_encryption(context, request)?;
     // The table name counts as available if no table has the name, or if this same request created
     // the table.
     let check_name_available = || match context

@@ -124,7 +124,7 @@ pub(super) fn table_summary(
             .with("LatestStreamArn", streams::stream_arn(context, &table.name, stream))
             .with("LatestStreamLabel", streams::stream_label(stream));
     }
-    informational::describe_table_settings(schema, context.node.cluster.cluster_time_us(), reply)
+    informational::describe_table_settings(context, schema, reply)
 }
 
 pub async fn describe_table(

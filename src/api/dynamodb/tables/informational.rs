@@ -1,6 +1,6 @@
 //! Settings that have no effect in kinfold: table class, encryption, and on-demand and warm
 //! throughput. They are validated and stored, so that tools such as Terraform read back what they
-//! set.
+//! set. Only `kinfold dynamodb` accepts and describes encryption, because no node encrypts its files.
 //!
 //! Each setting is a JSON value in [`Schema::shown`]. Its key is `NAME` for a table and
 //! `INDEX/NAME` for a global index. Release 0.3 copies every entry into its table descriptions,
@@ -9,6 +9,7 @@
 use kinfold_attributes::schema::{Index, Schema, Throughput};
 use serde_json::{Value, json};
 
+use crate::context::RequestContext;
 use crate::error::{self, Result};
 use crate::params::{ParamValidator, Params};
 use crate::reply::{JsonObject, epoch_seconds};
@@ -239,6 +240,24 @@ pub fn store_storage_settings(
     Ok(table_class.is_some() || encryption.is_some())
 }
 
+/// Fails if a `CreateTable` or `UpdateTable` request asks a regular node for encryption.
+pub fn reject_encryption(context: &RequestContext<'_>, request: &Params<'_>) -> Result<()> {
+    let Some(specification) = request.object("SSESpecification")? else { return Ok(()) };
+    let is_enabled = !parse_encryption(&specification)?.is_null();
+    // A type or a key is a request for encryption too, even without `Enabled`.
+    let names_key = specification.string("KMSMasterKeyId")?.is_some_and(|key| !key.is_empty());
+    let wants_encryption = is_enabled || names_key || specification.has("SSEType");
+    if wants_encryption && !emulates_encryption(context) {
+        return Err(error::no_encryption());
+    }
+    Ok(())
+}
+
+/// Returns true for `kinfold dynamodb`, which runs table definitions that were written for AWS.
+fn emulates_encryption(context: &RequestContext<'_>) -> bool {
+    context.node.indexes.is_emulator()
+}
+
 /// Converts an `SSESpecification` into an `SSEDescription`, or `null` if it is not enabled.
 fn parse_encryption(specification: &Params<'_>) -> Result<Value> {
     let mut validator = ParamValidator::default();
@@ -286,7 +305,18 @@ pub fn record_capacity_changes(old: &Schema, new: &mut Schema, now_us: u64) {
 }
 
 /// Adds the billing mode, capacity, table class and encryption to a table's description.
-pub fn describe_table_settings(schema: &Schema, now_us: u64, reply: JsonObject) -> JsonObject {
+pub fn describe_table_settings(
+    context: &RequestContext<'_>,
+    schema: &Schema,
+    reply: JsonObject,
+) -> JsonObject {
+    let now_us = context.node.cluster.cluster_time_us();
+    // On a regular node, the setting can come from release 0.8, a backup or a linked cluster.
+    let encryption = if emulates_encryption(context) {
+        Resource::Table.get(schema, ENCRYPTION)
+    } else {
+        Value::Null
+    };
     let mode = schema.throughput.map_or("PAY_PER_REQUEST", |_| "PROVISIONED");
     let billing =
         JsonObject::from_field("BillingMode", mode).with(ON_DEMAND_SINCE, on_demand_since(schema));
@@ -294,5 +324,5 @@ pub fn describe_table_settings(schema: &Schema, now_us: u64, reply: JsonObject) 
         .describe_capacity(schema, now_us, reply)
         .with_object("BillingModeSummary", billing)
         .with(TABLE_CLASS, Resource::Table.get(schema, TABLE_CLASS))
-        .with(ENCRYPTION, Resource::Table.get(schema, ENCRYPTION))
+        .with(ENCRYPTION, encryption)
 }

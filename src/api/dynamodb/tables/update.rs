@@ -194,6 +194,7 @@ pub async fn update_table(
         if let Some(key) = definitions.iter().find(is_redefined) {
             return Err(error::redefined(&key.name));
         }
+        informational::reject_encryption(context, request)?;
         let has_other_changes =
             informational::store_storage_settings(schema, request, Some(now_us))?
                 || !capacity.is_empty()
