@@ -48,9 +48,12 @@ pub struct GetArgs {
     key: OsString,
     /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
-    /// Show the stored siblings without merging them
+    /// Show what each sibling reads as, without merging them
     #[arg(long)]
     siblings: bool,
+    /// Show the siblings as they are stored, for `reconciler replay`. Needs the permission define
+    #[arg(long, conflicts_with_all = ["siblings", "explain", "stale"])]
+    states: bool,
     /// Explain which replicas and siblings produce the result
     #[arg(long, conflicts_with_all = ["siblings", "context_file"])]
     explain: bool,
@@ -79,6 +82,9 @@ pub async fn run(global_args: &GlobalArgs, args: GetArgs) -> Result<(), CliError
     let mut request = args.quorum.apply(Request::get(name.path()));
     if args.siblings {
         request = request.query("siblings", "true");
+    }
+    if args.states {
+        request = request.query("states", "true");
     }
     if args.explain {
         request = request.query("explain", "true");
@@ -110,7 +116,7 @@ pub async fn run(global_args: &GlobalArgs, args: GetArgs) -> Result<(), CliError
     item::print_warnings(&reply);
     match reply.status {
         StatusCode::NOT_MODIFIED => Err(CliError::NotModified { item: name.display() }),
-        StatusCode::OK if args.siblings => print_siblings(&output, &reply),
+        StatusCode::OK if args.siblings || args.states => print_siblings(&output, &reply),
         _ => print_item(&output, &name, reply).map_err(|error| error.reworded(&ERROR_WORDING)),
     }
 }

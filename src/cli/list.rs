@@ -46,9 +46,12 @@ pub struct ListArgs {
     segment: Option<String>,
     #[command(flatten)]
     pages: PageArgs,
-    /// Show the stored siblings without merging them
+    /// Show what each sibling reads as, without merging them
     #[arg(long, conflicts_with = "keys_only")]
     siblings: bool,
+    /// Show the siblings as they are stored. Needs the permission define
+    #[arg(long, conflicts_with_all = ["keys_only", "siblings"])]
+    states: bool,
     #[command(flatten)]
     quorum: ReadQuorumArgs,
 }
@@ -67,7 +70,8 @@ impl ListArgs {
                 request = request.query_bytes(name, value.as_encoded_bytes());
             }
         }
-        let flags = [("reverse", self.reverse), ("siblings", self.siblings)];
+        let flags =
+            [("reverse", self.reverse), ("siblings", self.siblings), ("states", self.states)];
         for (name, _) in flags.iter().filter(|(_, is_set)| *is_set) {
             request = request.query(name, "true");
         }

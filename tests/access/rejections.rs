@@ -9,7 +9,8 @@ use crate::common::{
     Cluster, ClusterConfig, Reply, Request, ResponseExt, item_url, read_module, wait_until,
 };
 
-fn start_secured_node() -> Cluster {
+/// Starts one node that enforces access keys.
+pub(super) fn start_secured_node() -> Cluster {
     let cluster = Cluster::prepare(1, ClusterConfig::default());
     run_cli_ok(cluster.dir(), &["access", "init"], &[]);
     let secret = cluster.dir().join("kinfold.secret");
@@ -22,7 +23,7 @@ fn start_secured_node() -> Cluster {
 
 /// Creates an access key that is named after its permission. Returns its bearer token and its AWS
 /// access key id.
-fn create_key(cluster: &Cluster, allow: &str) -> (String, String) {
+pub(super) fn create_key(cluster: &Cluster, allow: &str) -> (String, String) {
     let arguments =
         ["access", "create", allow, "--allow", allow, "--aws", "--secret-file", "kinfold.secret"];
     let endpoint = cluster.nodes[0].endpoint();
@@ -33,7 +34,8 @@ fn create_key(cluster: &Cluster, allow: &str) -> (String, String) {
     (token.to_owned(), id.to_owned())
 }
 
-fn send(cluster: &Cluster, key: &str, request: Request) -> Reply {
+/// Sends a request with a JSON content type and this access key.
+pub(super) fn send(cluster: &Cluster, key: &str, request: Request) -> Reply {
     let request = with_header(request, "content-type", "application/json");
     cluster.client(0).send(with_header(request, "authorization", &format!("Bearer {key}")))
 }
@@ -80,6 +82,14 @@ fn counterexample_of_the_audit_requires_read_permission() {
     let redacted = violation(&observer);
     let fields = Vec::from_iter(redacted.as_object().expect("a violation").keys());
     assert_eq!(fields, ["active", "at", "count", "digest", "law", "node", "table"]);
+
+    // The siblings of a table with a data type are states, which also need `define`.
+    let (reader, _) = create_key(&cluster, "read,observe:*");
+    assert!(violation(&reader)["counterexample"].is_object());
+    let switch = Request::new(Method::PATCH, "/v1/tables/orders?confirm=orders");
+    send(&cluster, &admin, switch.body(r#"{"reconciler":"json"}"#)).assert_status(200);
+    assert!(violation(&admin)["counterexample"].is_object());
+    assert_eq!(Vec::from_iter(violation(&reader).as_object().expect("a violation").keys()), fields);
 }
 
 #[test]

@@ -126,8 +126,8 @@ fn query(file: &Path, sql: &str) -> Vec<String> {
 /// restore.
 fn table_contents(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
     let mut items = BTreeMap::new();
-    for siblings in [false, true] {
-        let query = format!("limit=1000&siblings={siblings}&r=all");
+    for states in [false, true] {
+        let query = format!("limit=1000&states={states}&r=all");
         // Follow the scan's cursors: pages also have a time limit, so a slow machine may need
         // several pages.
         for mut item in scan_all(cluster, table, &query) {
@@ -141,7 +141,7 @@ fn table_contents(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
                 versions.sort_by_key(Value::to_string);
             }
             let name = format!(
-                "{}{}/{}{} {siblings}",
+                "{}{}/{}{} {states}",
                 item["partition_key"],
                 item["partition_key_base64"],
                 item["sort_key"],

@@ -71,6 +71,22 @@ test('the item list flags a document with conflicts', async () => {
   await check();
 });
 
+test('siblings show what they read as, or why the module cannot read them', async () => {
+  await send(node, 'PUT', 'v1/tables/converted', { n: 1, r: 1, w: 1 });
+  for (const value of [{ left: 1 }, { right: 2 }])
+    await send(node, 'PUT', 'v1/tables/converted/items/both', value);
+  await send(node, 'PATCH', 'v1/tables/converted?confirm=converted', { reconciler: 'json' });
+  const { page, check } = await open(browser, node, '#/tables/converted/items/both');
+  const cards = page.getByRole('listitem').filter({ hasText: 'Written via' });
+  await cards.filter({ hasText: 'left' }).filter({ hasNotText: 'right' }).waitFor();
+  await cards.filter({ hasText: 'right' }).filter({ hasNotText: 'left' }).waitFor();
+
+  await send(node, 'PATCH', 'v1/tables/converted?confirm=converted', { reconciler: 'text' });
+  await page.getByRole('button', { name: 'Refresh' }).click();
+  await cards.filter({ hasText: 'module cannot read' }).first().waitFor();
+  await check();
+});
+
 /** Returns a list that receives the body of each write that the page sends. */
 function recordWrites(page) {
   const bodies = [];

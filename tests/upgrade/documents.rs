@@ -31,7 +31,7 @@ fn save_note(cluster: &Cluster, node: usize, number: usize) {
 }
 
 fn state_bytes(cluster: &Cluster) -> usize {
-    cluster.client(0).get(&format!("{}&siblings=true", path())).text().len()
+    cluster.client(0).get(&format!("{}&states=true", path())).assert_status(200).text().len()
 }
 
 #[test]

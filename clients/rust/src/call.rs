@@ -166,7 +166,7 @@ impl Call<Item> {
         self.parameter("stale", true)
     }
 
-    /// Reads the item's siblings without merging them. Eventual tables only.
+    /// Reads each of the item's siblings on its own, without merging them. Eventual tables only.
     pub fn siblings(self) -> Self {
         self.parameter("siblings", true).parse_with(Item::from_siblings_reply)
     }

@@ -23,7 +23,7 @@ export interface ReadOptions extends CallOptions {
 export interface GetOptions extends ReadOptions, Pick<Conditions, "ifMatch"> {
   /** Reads only the nearest replica, which may be stale. Strict tables only. */
   stale?: boolean | undefined;
-  /** Returns the siblings in `versions` without merging them. Eventual tables only. */
+  /** Returns what each sibling reads as in `versions`, unmerged. Eventual tables only. */
   siblings?: boolean | undefined;
 }
 

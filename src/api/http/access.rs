@@ -12,6 +12,7 @@ mod permissions;
 pub mod rate_limits;
 mod rejection_log;
 pub mod signing_secrets;
+mod states;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -38,6 +39,7 @@ use crate::path;
 use crate::problem::{ErrorCode, Problem, ProblemCode, bounded_message};
 
 pub use self::permissions::RequiredPermission;
+pub use self::states::StateAccess;
 
 /// How often the node rechecks that it is in contact with its peers and that its access keys are
 /// current.
@@ -355,13 +357,24 @@ pub struct ReadAuthorization {
     table: Arc<str>,
     partition_key: Option<Vec<u8>>,
     stale_after: Option<Duration>,
+    /// Whether the response has stored states, which also need `define`.
+    has_states: bool,
 }
 
 impl ReadAuthorization {
     /// Fails if the access key has since expired, been revoked or lost the read permission, or if
     /// the node has been isolated for `stale_after`.
     pub fn check(&self, node: &Node) -> Result<(), Problem> {
+        if self.has_states {
+            let whole_table = ReadAuthorization { partition_key: None, ..self.clone() };
+            whole_table.check_action(node, Action::Define)?;
+        }
         self.check_action(node, Action::Read)
+    }
+
+    /// Makes [`ReadAuthorization::check`] also require the permission to see stored states.
+    pub fn with_states(self) -> Self {
+        ReadAuthorization { has_states: true, ..self }
     }
 
     /// Like [`ReadAuthorization::check`], for another action on the same scope.
@@ -407,6 +420,7 @@ impl Caller<'_> {
             table: table.clone(),
             partition_key: partition_key.map(<[u8]>::to_vec),
             stale_after: self.access_control.stale_after,
+            has_states: false,
         }
     }
 

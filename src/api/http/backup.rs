@@ -22,8 +22,8 @@ use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::StateHash;
+use kinfold_cluster::access::Action;
 use kinfold_cluster::access::limits::Usage;
-use kinfold_cluster::access::{Action, Scope as AccessScope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::effect::{
@@ -80,8 +80,7 @@ impl Endpoint {
             }
             // Also admit callers that may restore but not read the table, so that they can verify a
             // restore. `read_page` returns only state hashes to such callers.
-            auth.authorize_table(Action::Read)
-                .or_else(|read_error| authorize_restore().map_err(|_| read_error))
+            auth.authorize_copy().or_else(|read_error| authorize_restore().map_err(|_| read_error))
         }),
         metric_label: "copies",
         handler: Handler::Function(|api, path_params, request| {
@@ -102,7 +101,8 @@ impl Endpoint {
     "tags": ["backups"], "operationId": "readCopies",
     "summary": "Read stored items, a page at a time, as `kinfold backup` does",
     "description": [
-      "Throttled as background work. A page's last record has the next page's cursor."
+      "Needs `read` and `observe`. Throttled as background work. A page's last record has the",
+      "next page's cursor."
     ],
     "parameters": [
       "segment", "cursor",
@@ -246,7 +246,7 @@ async fn read_page(
         segment_boundary(segment_number).saturating_sub(1),
     );
     if query.flag("sums")? {
-        request.caller.authorize(Action::Read, AccessScope::Table(&table.name))?;
+        request.caller.authorize_copy(&table.name)?;
         return checksums(node, table, first_partition.0..=last_partition, quorum).await;
     }
     let scope_parts = [
@@ -263,7 +263,7 @@ async fn read_page(
     let hashes_only = query.flag("states")?;
     let is_restore_check = hashes_only && table.definition.restoring.is_some();
     if !is_restore_check {
-        request.caller.authorize(Action::Read, AccessScope::Table(&table.name))?;
+        request.caller.authorize_copy(&table.name)?;
     }
     let mut scan_request = ScanPageRequest {
         table: table.id,

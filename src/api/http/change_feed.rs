@@ -29,7 +29,7 @@ use kinfold_strict::derived::history::HistoryDefinition;
 use tokio::sync::mpsc;
 
 use crate::access::rate_limits::{RateLimitScope, usage};
-use crate::access::{Caller, RequiredPermission};
+use crate::access::{Caller, RequiredPermission, StateAccess};
 use crate::cursor::{self, CursorScope};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::held_bytes::Purpose;
@@ -40,6 +40,7 @@ use crate::pagination::{self, PageStream, StreamPage};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, parse_u64};
 use crate::response_body::ResponseBody;
+use crate::siblings::views;
 use crate::{items, path};
 
 /// The default number of items per response.
@@ -62,6 +63,7 @@ struct ChangeFeedReader {
     history: Option<HistoryDefinition>,
     feed_request: ChangeFeedRequest,
     rate_limits: RateLimitScope,
+    state_access: StateAccess,
 }
 
 /// One page of changes and the cursor at which to resume.
@@ -144,7 +146,8 @@ impl Endpoint {
       "410": [
         "`cursor_expired`: take a fresh cursor, list the table, then follow from that cursor"
       ],
-      "429": "Throttled", "503": "Unavailable"
+      "429": "Throttled", "500": "`reconcile_failed`: the table's data type cannot read an item",
+      "503": "Unavailable"
     }
   },
   "schemas": {
@@ -182,8 +185,7 @@ async fn handle(
     let advice = "changes are sent as application/json, or streamed as application/x-ndjson";
     let is_streaming = pagination::wants_stream(parts, advice)?;
     let table = items::resolve_table(node, table)?;
-    let rate_limits = RateLimitScope::new(caller, &table);
-    let reader = ChangeFeedReader::new(node, table, parts, is_streaming, rate_limits);
+    let reader = ChangeFeedReader::new(node, table, parts, is_streaming, caller);
     let mut reader = reader.map_err(|problem| or_not_ready(node, problem))?;
     reader.rate_limits.admit(node, usage::SINGLE_READ)?;
     let (page, _permit) = reader.first_page(node, limiter.try_acquire_for(parts)?).await?;
@@ -220,7 +222,7 @@ impl ChangeFeedReader {
         table: Arc<Table>,
         parts: &Parts,
         is_streaming: bool,
-        rate_limits: RateLimitScope,
+        caller: &Caller<'_>,
     ) -> Result<Self, Problem> {
         let query = Query::parse(parts.uri.query(), &["cursor", "every", "limit", "wait"])?;
         let history = resolve_history(&table, query.flag("every")?)?;
@@ -241,7 +243,10 @@ impl ChangeFeedReader {
             wait_ms,
             raw: false,
         };
-        let mut reader = ChangeFeedReader { table, history, feed_request, rate_limits };
+        let (rate_limits, state_access) =
+            (RateLimitScope::new(caller, &table), caller.state_access(&table));
+        let mut reader =
+            ChangeFeedReader { table, history, feed_request, rate_limits, state_access };
         reader.feed_request.start = match query.get("cursor") {
             None | Some("") => ChangeFeedStart::Now,
             Some("start") => ChangeFeedStart::Start,
@@ -273,11 +278,15 @@ impl ChangeFeedReader {
     }
 
     /// Fetches the next page of changes after the reader's position.
-    async fn next_page(&self, node: &Node) -> Result<ChangePage, Rejection> {
+    async fn next_page(&self, node: &Node) -> Result<ChangePage, Problem> {
         let feed_request = self.feed_request.clone();
         let Some(history) = self.history else {
             let ChangeFeedPage { items, cursor, .. } =
                 node.feeds.read_changes(feed_request).await?;
+            let table = views::current_table(node, &self.table);
+            for item in &items {
+                views::ensure_no_states(&table, &item.key, &item.response, self.state_access)?;
+            }
             let without_history =
                 |new_item| HistoryEvent { new_item, old_item: None, transaction_id: None };
             let changes = items.into_iter().map(without_history).collect();
@@ -293,7 +302,7 @@ impl ChangeFeedReader {
             if lacks_position && expires_at_us <= node.cluster.cluster_time_us()
                 || node.strict().may_have_untracked_gap(&self.table, &groups, expires_at_us).await?
             {
-                return Err(Rejection::CursorExpired);
+                return Err(Rejection::CursorExpired.into());
             }
         }
         let (changes, cursor) =
@@ -319,7 +328,8 @@ impl ChangeFeedReader {
         page.changes.iter().map(|change| {
             let mut item = ItemJson::from_change(&self.table, &change.new_item);
             let old = change.old_item.as_ref();
-            item.old = old.map(|old| Box::new(ItemJson::from_page_item(&self.table, old, false)));
+            item.old =
+                old.map(|old| Box::new(ItemJson::from_page_item(&self.table, old, None, false)));
             let transaction_id =
                 change.transaction_id.map(|transaction_id| u128::from_be_bytes(transaction_id.0));
             item.transaction =
@@ -436,7 +446,7 @@ async fn stream_changes(stream: PageStream, mut reader: ChangeFeedReader, mut pa
             let fetched = tokio::select! {
                 biased;
                 () = stream.sender.closed() => return,
-                fetched = reader.next_page(&stream.node) => fetched.map_err(Problem::from),
+                fetched = reader.next_page(&stream.node) => fetched,
             };
             let problem = match fetched.and_then(|page| reader.advance(page, &stream.limiter)) {
                 Ok(page) => break page,

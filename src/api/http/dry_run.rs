@@ -29,6 +29,7 @@ use kinfold_node::dry_run::{
     DryRunReport, InvalidItem, MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
 };
 use kinfold_node::{AdminError, Node};
+use kinfold_protocol::may_hold_states;
 use kinfold_protocol::message::Rejection;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
@@ -67,6 +68,10 @@ async fn handle(
     let table = path::decode_string(table)?
         .and_then(|name| node.tables().get(name.as_str()).cloned())
         .ok_or_else(|| no_such_table(node))?;
+    if may_hold_states(&table) {
+        // The report has stored states, and the caller chooses the module that renders them.
+        request.caller.authorize_states(&table.name)?;
+    }
     let plan = parse_plan(node, table, request).await?;
     let run_handle = node.dry_runs.start(plan).await?;
     let mut response = if media_type == NDJSON {

@@ -35,8 +35,12 @@ impl EntityTag {
     }
 
     /// Computes the ETag of unmerged siblings returned as `media_type`.
-    pub fn for_siblings(set: &SiblingSet, media_type: &str) -> Self {
-        Self::new(&set.hash().0, None, media_type.as_bytes())
+    pub fn for_siblings(table: &Table, set: &SiblingSet, media_type: &str) -> Self {
+        // What the siblings of a data type read as depends on its module and options.
+        let module = table.module.as_ref().filter(|_| table.is_data_type());
+        let options = table.definition.reconciler_options.as_ref().filter(|_| module.is_some());
+        let variant = [media_type.as_bytes(), options.map_or(&[], ModuleOptions::as_bytes)];
+        Self::new(&set.hash().0, module.map(|module| module.digest), &variant.concat())
     }
 
     /// Computes the ETag of a strict item from its version and a hash of its key, so that it never

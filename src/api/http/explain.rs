@@ -26,8 +26,9 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::access::StateAccess;
 use crate::problem::Problem;
-use crate::siblings::rfc3339;
+use crate::siblings::{rfc3339, views};
 use crate::{Body, context_token};
 
 /// Maps node ids, which are hashes of names, back to node names.
@@ -72,7 +73,11 @@ fn plural(count: usize, noun: &str) -> String {
 }
 
 /// Returns the status, error code and detail that a plain GET would return.
-fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<String>) {
+fn plain_get_status(
+    item @ (table, key): (&Table, &ItemKey),
+    response: &NodeResponse,
+    access: StateAccess,
+) -> (u16, Option<String>, Option<String>) {
     let from_problem = |problem: Problem| {
         let document = problem.to_json();
         let text = |key: &str| document[key].as_str().map(str::to_owned);
@@ -81,11 +86,14 @@ fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<Str
     };
     match response {
         NodeResponse::Value(_) | NodeResponse::Written { .. } => (200, None, None),
-        NodeResponse::Siblings { .. } => (300, None, None),
+        NodeResponse::Siblings { .. } => views::ensure_no_states(table, key, response, access)
+            .map_or_else(from_problem, |()| (300, None, None)),
         NodeResponse::Absent { .. } => from_problem(crate::items::not_found()),
         NodeResponse::Rejected(rejection) => from_problem(rejection.clone().into()),
-        NodeResponse::Explained(explanation) => plain_get_status(&explanation.response),
-        NodeResponse::Warned(response, _) => plain_get_status(response),
+        NodeResponse::Explained(explanation) => {
+            plain_get_status(item, &explanation.response, access)
+        }
+        NodeResponse::Warned(response, _) => plain_get_status(item, response, access),
     }
 }
 
@@ -216,6 +224,7 @@ fn sibling_to_json(
     explanation: &Explanation,
     dot: Dot,
     version: &Version,
+    access: StateAccess,
 ) -> Value {
     let mut held_by: Vec<String> = explanation
         .replicas
@@ -234,7 +243,8 @@ fn sibling_to_json(
         "size_bytes": version.value.as_ref().map_or(0, |value| value.len()),
         "content_type": version.media_type(),
         "deleted": version.is_tombstone(),
-        "hash": value_sha256(version),
+        // The hash of a state would confirm a guess at a removed value.
+        "hash": value_sha256(version).filter(|_| access == StateAccess::Allowed),
         "made_by_fold": version.is_merge_result(dot),
         "held_by": held_by,
     })
@@ -243,12 +253,12 @@ fn sibling_to_json(
 /// Builds the JSON response for an explained read.
 pub fn explanation_response(
     node: &Node,
-    table: &Table,
-    key: &ItemKey,
+    item @ (table, key): (&Table, &ItemKey),
     explanation: &Explanation,
+    access: StateAccess,
 ) -> Response<Body> {
     let names = NodeNames::from_cluster(node);
-    let (status, code, detail) = plain_get_status(&explanation.response);
+    let (status, code, detail) = plain_get_status(item, &explanation.response, access);
     let (value, value_base64, content_type) = match &explanation.response {
         NodeResponse::Value(value) => {
             let (json_value, is_base64) = value_as_json(&value.value, &value.content_type);
@@ -262,14 +272,16 @@ pub fn explanation_response(
         _ => (None, false, None),
     };
     let reason = match &explanation.response {
-        NodeResponse::Siblings { reason, .. } => reason.clone(),
+        NodeResponse::Siblings { reason, .. } => {
+            reason.as_deref().map(|reason| access.module_message(reason).into_owned())
+        }
         NodeResponse::Rejected(rejection) => Some(rejection.to_string()),
         _ => None,
     };
     let siblings: Vec<Value> = explanation
         .set
         .siblings()
-        .map(|(dot, version)| sibling_to_json(&names, explanation, dot, version))
+        .map(|(dot, version)| sibling_to_json(&names, explanation, dot, version, access))
         .collect();
     let reconciler = explanation
         .module

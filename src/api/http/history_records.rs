@@ -7,7 +7,6 @@
 
 use hyper::Response;
 use kinfold_causality::format;
-use kinfold_cluster::access::Action;
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::KeyPrefix;
 use kinfold_strict::request::Version;
@@ -52,7 +51,7 @@ impl Endpoint {
     pub const HISTORY_RECORDS: Self = Endpoint {
         methods: "POST",
         category: EndpointCategory::Items,
-        permission: RequiredPermission::Table(Action::Read),
+        permission: RequiredPermission::Custom(|auth| auth.authorize_copy()),
         metric_label: "copies",
         handler: Handler::Function(|api, path_params, request| {
             buffered(handle(api, path_params[0], request))

@@ -23,6 +23,7 @@ use serde_json::value::RawValue;
 use crate::context_token;
 use crate::etag::EntityTag;
 use crate::headers::{JSON, MAX_CONTENT_TYPE_BYTES, OCTET_STREAM, content_type_text};
+use crate::siblings::views::{SiblingViews, shown_siblings};
 use crate::siblings::{Base64, format_expiry, rfc3339};
 
 /// Maximum nesting depth of a value embedded as JSON. Some parsers allow little more than 100
@@ -126,9 +127,12 @@ struct SiblingJson<'a> {
     expires: Option<String>,
 }
 
-fn siblings_to_json(set: &SiblingSet) -> Vec<SiblingJson<'_>> {
-    let siblings = set.siblings();
-    siblings
+fn siblings_to_json<'a>(
+    set: &'a SiblingSet,
+    views: Option<&'a SiblingViews>,
+) -> Vec<SiblingJson<'a>> {
+    shown_siblings(set, views)
+        .into_iter()
         .map(|(dot, version)| {
             let bytes = version.value.as_ref();
             let (value, value_base64) = bytes
@@ -149,7 +153,7 @@ fn siblings_to_json(set: &SiblingSet) -> Vec<SiblingJson<'_>> {
 
 /// Serializes an item's unmerged siblings in the format used by scans.
 pub fn siblings_json_string(set: &SiblingSet) -> String {
-    serde_json::to_string(&siblings_to_json(set)).expect("all map keys are strings")
+    serde_json::to_string(&siblings_to_json(set, None)).expect("all map keys are strings")
 }
 
 /// The JSON form of an item in scan, batch and change feed responses.
@@ -265,13 +269,19 @@ impl<'a> ItemJson<'a> {
         item
     }
 
-    /// Converts a scanned item. Omits its value if `keys_only` is set.
-    pub fn from_page_item(table: &Table, item: &'a PageItem, keys_only: bool) -> Self {
+    /// Converts a scanned item, with `views` in place of its siblings. Omits its value if
+    /// `keys_only` is set.
+    pub(crate) fn from_page_item(
+        table: &Table,
+        item: &'a PageItem,
+        views: Option<&'a SiblingViews>,
+        keys_only: bool,
+    ) -> Self {
         let mut item_json = Self::from_key(&item.key);
         match &item.response {
             Response::Value(value) => item_json.set_value(table, &item.key, value),
             Response::Siblings { set, reason, .. } => {
-                item_json.set_siblings(&item.key, set, reason.as_deref());
+                item_json.set_siblings(table, &item.key, set, views, reason.as_deref());
             }
             // Other response kinds carry no value.
             _ => {}
@@ -298,7 +308,7 @@ impl<'a> ItemJson<'a> {
 
     /// Converts a change feed entry, which is an item or a deletion.
     pub fn from_change(table: &Table, item: &'a PageItem) -> Self {
-        let mut item_json = Self::from_page_item(table, item, false);
+        let mut item_json = Self::from_page_item(table, item, None, false);
         if let Response::Absent { context } = &item.response {
             item_json.deleted = true;
             item_json.expired = item.is_expired;
@@ -345,12 +355,19 @@ impl<'a> ItemJson<'a> {
         self.expires = value.expires_at_us.and_then(format_expiry);
     }
 
-    /// Sets the unmerged siblings and the reason that they were not merged.
-    pub fn set_siblings(&mut self, key: &ItemKey, set: &'a SiblingSet, reason: Option<&'a str>) {
-        self.conflict = Some(siblings_to_json(set));
+    /// Sets the unmerged siblings, or their `views`, and the reason that they were not merged.
+    pub(crate) fn set_siblings(
+        &mut self,
+        table: &Table,
+        key: &ItemKey,
+        set: &'a SiblingSet,
+        views: Option<&'a SiblingViews>,
+        reason: Option<&'a str>,
+    ) {
+        self.conflict = Some(siblings_to_json(set, views));
         self.reason = reason;
         self.context = Some(context_token::encode_for_siblings(key, set));
-        self.etag = Some(EntityTag::for_siblings(set, JSON));
+        self.etag = Some(EntityTag::for_siblings(table, set, JSON));
         self.siblings = Some(set.len() as u32);
         self.written_at = Some(rfc3339(set.newest_us()));
         self.expires = set.expires_at_us().and_then(format_expiry);

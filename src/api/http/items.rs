@@ -49,6 +49,7 @@ use crate::lookup_errors::no_such_table_named;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{Query, QuorumOptions};
 use crate::response_body::no_content;
+use crate::siblings::views::{self, ReadForm, SiblingViews};
 use crate::siblings::{self, rfc3339};
 use crate::{
     ApiRequest, ApiResult, Body, accept, context_token, document_warnings, explain, idempotency,
@@ -93,7 +94,13 @@ pub async fn handle(
     let access = if is_read { KeyAccess::Read } else { KeyAccess::Write };
     node.hot_keys.record(target.table.id, &target.partition_key, access);
     let result = execute(node, metrics, &target, request, permit).await;
-    result.map_err(|problem| if target.may_read(request) { problem } else { problem.redacted() })
+    result.map_err(|problem| {
+        if target.may_read(request) {
+            problem.for_state_access(request.caller.state_access(&target.table))
+        } else {
+            problem.redacted()
+        }
+    })
 }
 
 /// Dispatches an item request by table type and method.
@@ -283,8 +290,8 @@ async fn get(
     request: &ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    const READ_PARAMS: [&str; 7] =
-        ["r", "w", "quorum", "timeout_ms", "siblings", "explain", "view"];
+    const READ_PARAMS: [&str; 8] =
+        ["r", "w", "quorum", "timeout_ms", "siblings", "states", "explain", "view"];
     let (parts, header_flags) = (request.parts, request.header_flags);
     let query = Query::parse(parts.uri.query(), &READ_PARAMS).map_err(|problem| {
         let has_scan_params = scans::has_scan_params(parts.uri.query().unwrap_or_default());
@@ -299,13 +306,17 @@ async fn get(
         }
     })?;
     let wants_conflicts = documents::wants_conflicts(&target.table, &query)?;
-    let raw = query.flag("siblings")? || wants_conflicts;
+    let form = ReadForm::from_query(&query)?;
+    let raw = form != ReadForm::Value || wants_conflicts;
     let is_explain = query.flag("explain")?;
-    if raw && is_explain {
-        return Err(Problem::bad_request(
-            "siblings=true and explain=true cannot be combined: an explanation lists the \
-             siblings, and siblings=true gives their values",
-        ));
+    if is_explain && let Some(parameter) = form.parameter() {
+        return Err(Problem::bad_request(format_args!(
+            "{parameter} and explain=true cannot be combined: an explanation lists the siblings, \
+             and {parameter} gives their values"
+        )));
+    }
+    if form == ReadForm::States {
+        request.caller.authorize_states(&target.table.name)?;
     }
     let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
     reject_preconditions(header_flags, &parts.headers, &[IF_MATCH, IF_UNMODIFIED_SINCE])?;
@@ -321,18 +332,24 @@ async fn get(
     if unreserved_bytes > 0 && permit.reservation.is_empty() {
         Box::pin(permit.reserve_large_item(unreserved_bytes, &mut quorum.timeout_ms)).await?;
     }
+    let item = (&*target.table, &target.key);
+    let mut sibling_views = None;
     match &result {
         NodeResponse::Value(value) => metrics.record_read_siblings(u64::from(value.siblings)),
-        NodeResponse::Siblings { set, .. } => metrics.record_read_siblings(set.len() as u64),
+        NodeResponse::Siblings { set, .. } => {
+            metrics.record_read_siblings(set.len() as u64);
+            let access = request.caller.state_access(&target.table);
+            sibling_views = Box::pin(views::render(node, item, &result, form, access)).await?;
+        }
         NodeResponse::Explained(explanation) => {
-            let response =
-                explain::explanation_response(node, &target.table, &target.key, explanation);
-            return Ok(response);
+            let access = request.caller.state_access(&target.table);
+            return Ok(explain::explanation_response(node, item, explanation, access));
         }
         _ => {}
     }
     let warnings = warnings.iter().map(document_warnings::describe);
-    match to_http_response(target, header_flags, &parts.headers, result, AccessKind::Read) {
+    let access = AccessKind::Read(sibling_views.as_ref());
+    match to_http_response(target, header_flags, &parts.headers, result, access) {
         Ok(response) => Ok(index_warnings::attach(response, warnings)),
         // The unreachable primaries may have a newer item than the one that was deleted or has expired.
         Err(problem) => Err(warnings.fold(problem, |problem, warning| {
@@ -559,9 +576,10 @@ pub fn without_view(result: NodeResponse) -> NodeResponse {
 
 /// Whether a response is for a read or a write. A write never gets 406, which would suggest that
 /// nothing was written.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AccessKind {
-    Read,
+#[derive(Clone, Copy)]
+enum AccessKind<'a> {
+    /// A read, with the result of [`views::render`].
+    Read(Option<&'a SiblingViews>),
     Write,
 }
 
@@ -571,12 +589,15 @@ fn to_http_response(
     header_flags: HeaderFlags,
     request_headers: &HeaderMap,
     result: NodeResponse,
-    access: AccessKind,
+    access: AccessKind<'_>,
 ) -> ApiResult {
     let with_context = |problem: Problem, context: Option<Context>| {
         let context = context.unwrap_or_else(absent_context);
         problem.with_header(headers::CONTEXT, context_token::header_for_read(&target.key, &context))
     };
+    if let AccessKind::Write = access {
+        views::ensure_write_has_no_states(&target.table, &result)?;
+    }
     match result {
         NodeResponse::Value(value) => {
             value_response(target, header_flags, request_headers, value, access)
@@ -585,9 +606,13 @@ fn to_http_response(
             Err(with_context(not_found(), None))
         }
         NodeResponse::Siblings { set, reason, raw } => {
-            let media_type = accept::best_match(request_headers, &[JSON, MULTIPART])
-                .or((access == AccessKind::Write).then_some(JSON));
-            siblings_response(target, request_headers, &set, reason.as_deref(), raw, media_type)
+            let media_type = accept::best_match(request_headers, &[JSON, MULTIPART]);
+            let (views, media_type) = match access {
+                AccessKind::Read(views) => (views, media_type),
+                AccessKind::Write => (None, media_type.or(Some(JSON))),
+            };
+            let reason = reason.as_deref();
+            siblings_response(target, request_headers, &set, views, reason, raw, media_type)
         }
         NodeResponse::Absent { context } => Err(with_context(not_found(), context)),
         NodeResponse::Rejected(rejection @ Rejection::ItemDeleted) => {
@@ -626,9 +651,10 @@ fn value_response(
     header_flags: HeaderFlags,
     request_headers: &HeaderMap,
     value: ValueResponse,
-    access: AccessKind,
+    access: AccessKind<'_>,
 ) -> ApiResult {
-    if access == AccessKind::Read && accept::is_excluded(request_headers, &value.content_type) {
+    let is_read = matches!(access, AccessKind::Read(_));
+    if is_read && accept::is_excluded(request_headers, &value.content_type) {
         return Err(Problem::new(
             ErrorCode::NotAcceptable,
             format_args!("the value is {}", value.content_type),
@@ -668,6 +694,7 @@ fn siblings_response(
     target: &ItemTarget<'_>,
     request_headers: &HeaderMap,
     set: &SiblingSet,
+    views: Option<&SiblingViews>,
     reason: Option<&str>,
     raw: bool,
     media_type: Option<&str>,
@@ -694,7 +721,7 @@ fn siblings_response(
         response_headers.insert(headers::RECONCILE_ERROR, headers::sanitized_value(reason));
     }
     if raw {
-        let etag = EntityTag::for_siblings(set, media_type);
+        let etag = EntityTag::for_siblings(&target.table, set, media_type);
         let is_not_modified = etag.matches_if_none_match(request_headers);
         headers::set_etag(response_headers, etag.to_header_value());
         if is_not_modified {
@@ -705,9 +732,9 @@ fn siblings_response(
         *response.status_mut() = StatusCode::MULTIPLE_CHOICES;
     }
     let (content_type, body) = if media_type == MULTIPART {
-        siblings::to_multipart(set)
+        siblings::to_multipart(set, views)
     } else {
-        (JSON.into(), siblings::to_json(set, &token))
+        (JSON.into(), siblings::to_json(set, views, &token))
     };
     headers::set_sandboxed_content_type(response.headers_mut(), &content_type);
     *response.body_mut() = Full::new(body);

@@ -153,6 +153,8 @@ pub struct Problem {
     code: ErrorCode,
     /// Whether the write may have been applied; `None` for reads.
     stored: Option<WriteApplied>,
+    /// Whether the detail has the message of a module that failed.
+    quotes_module: bool,
     detail: String,
     headers: Vec<(HeaderName, HeaderValue)>,
     extra_fields: Map<String, Value>,
@@ -164,6 +166,7 @@ impl Problem {
         Problem {
             code,
             stored: None,
+            quotes_module: false,
             detail: bounded_message(detail),
             headers: Vec::new(),
             extra_fields: Map::new(),
@@ -365,7 +368,7 @@ impl From<Rejection> for Problem {
                 ErrorCode::StorageFailed
             }
         };
-        let problem = Problem::with_storage_remedy(code, &rejection);
+        let problem = Problem::with_storage_remedy(code, &rejection).quoting_failed_module();
         match &rejection {
             // Mark the write's outcome as unknown: some replicas may have stored the write, and a
             // commit that reported an I/O error may still have reached the disk.

@@ -22,7 +22,7 @@ use kinfold_strict::derived::index::SecondaryIndex;
 use tokio::sync::mpsc;
 
 use crate::access::rate_limits::{RateLimitScope, usage};
-use crate::access::{Caller, ReadAuthorization, RequiredPermission};
+use crate::access::{Caller, ReadAuthorization, RequiredPermission, StateAccess};
 use crate::cursor::CursorScope;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::item_json::ItemJson;
@@ -32,6 +32,7 @@ use crate::pagination::{self, NDJSON, PageStream, StreamPage};
 use crate::problem::Problem;
 use crate::query::{Query, QuorumOptions, parse_u64};
 use crate::response_body::ResponseBody;
+use crate::siblings::views::{self, ReadForm, SiblingViews};
 use crate::{items, path, strict};
 
 /// The default number of items per page.
@@ -59,9 +60,18 @@ pub struct Scan {
     /// The query parameters to which this scan's cursors are bound. See [`CursorScope`].
     cursor_scope: Vec<Vec<u8>>,
     keys_only: bool,
+    form: ReadForm,
+    state_access: StateAccess,
     /// The number of items that a stream may still send; `None` for no limit.
     remaining_items: Option<u64>,
     rate_limits: RateLimitScope,
+}
+
+/// A page whose items are ready to be shown to the client.
+struct RenderedPage {
+    page: ScanPage,
+    /// The views of each item's siblings, by position. Empty for a keys-only scan.
+    views: Vec<Option<SiblingViews>>,
 }
 
 impl Endpoint {
@@ -92,8 +102,8 @@ impl Endpoint {
       "its items."
     ],
     "parameters": [
-      "limit", "cursor", "keys_only", "siblings", "segment", "r", "quorum", "timeout_ms",
-      "background"
+      "limit", "cursor", "keys_only", "siblings", "states", "segment", "r", "quorum",
+      "timeout_ms", "background"
     ],
     "responses": {
       "200": {
@@ -105,7 +115,7 @@ impl Endpoint {
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_table`", "406": "`not_acceptable`", "429": "Throttled",
-      "503": "Unavailable"
+      "500": "`reconcile_failed`: the table's data type cannot read an item", "503": "Unavailable"
     }
   },
   "schemas": {
@@ -141,7 +151,7 @@ impl Endpoint {
         "conflict": {
           "type": "array", "items": {"$ref": "Version"},
           "description": [
-            "Instead of a value: unmerged siblings, or all with siblings=true."
+            "Instead of a value: unmerged siblings, or all with siblings=true or states=true."
           ]
         },
         "reason": {"type": "string", "description": "Why the reconciler did not merge them."},
@@ -216,8 +226,17 @@ pub fn wants_stream(parts: &Parts) -> Result<bool, Problem> {
 
 /// Parses the query string, allowing the common scan parameters and `extra_params`.
 pub fn parse_query(parts: &Parts, extra_params: &[&str]) -> Result<Query, Problem> {
-    const COMMON_PARAMS: [&str; 8] =
-        ["limit", "cursor", "keys_only", "siblings", "r", "quorum", "timeout_ms", "background"];
+    const COMMON_PARAMS: [&str; 9] = [
+        "limit",
+        "cursor",
+        "keys_only",
+        "siblings",
+        "states",
+        "r",
+        "quorum",
+        "timeout_ms",
+        "background",
+    ];
     Query::parse(parts.uri.query(), &[&COMMON_PARAMS, extra_params].concat())
 }
 
@@ -312,12 +331,12 @@ impl Scan {
     ) -> Result<Self, Problem> {
         let is_strict = table.definition.is_strict();
         let quorum = parse_quorum(query, &table.definition)?;
-        let (keys_only, raw) = (query.flag("keys_only")?, query.flag("siblings")?);
-        if keys_only && raw {
-            return Err(Problem::bad_request(
-                "keys_only=true and siblings=true cannot be combined: one leaves values out, the \
-                 other gives all of them",
-            ));
+        let (keys_only, form) = (query.flag("keys_only")?, ReadForm::from_query(query)?);
+        if keys_only && let Some(parameter) = form.parameter() {
+            return Err(Problem::bad_request(format_args!(
+                "keys_only=true and {parameter} cannot be combined: one leaves values out, the \
+                 other gives all of them"
+            )));
         }
         let first_partition = scan_range.first_partition;
         let (limit, remaining_items) = parse_limit(query, is_streaming)?;
@@ -330,7 +349,7 @@ impl Scan {
                 buckets: None,
                 reverse: query.flag("reverse")?,
                 limit,
-                raw,
+                raw: form != ReadForm::Value,
                 // For a keys-only scan of a strict table, leaders need not send the values.
                 hash_only: keys_only && is_strict,
                 include_deleted: false,
@@ -343,6 +362,8 @@ impl Scan {
             index: scan_range.index,
             cursor_scope: scan_range.cursor_scope,
             keys_only,
+            form,
+            state_access: StateAccess::Denied,
             remaining_items,
             rate_limits: RateLimitScope::default(),
         };
@@ -357,9 +378,14 @@ impl Scan {
         mut self,
         node: &Arc<Node>,
         (limiter, permit): (&Arc<ConcurrencyLimiter>, &mut RequestPermit<'_>),
-        (caller, authorization): (&Caller<'_>, ReadAuthorization),
+        (caller, mut authorization): (&Caller<'_>, ReadAuthorization),
         is_streaming: bool,
     ) -> Result<Response<ResponseBody>, Problem> {
+        if self.form == ReadForm::States {
+            caller.authorize_states(&self.table.name)?;
+            authorization = authorization.with_states();
+        }
+        self.state_access = caller.state_access(&self.table);
         node.cluster.require_scan_support("lists and batches")?;
         self.rate_limits = if self.page_request.low_priority {
             RateLimitScope::for_background_work(caller, &self.table)
@@ -388,9 +414,9 @@ impl Scan {
         } else {
             let text = pagination::to_json_page(
                 self.items(&page),
-                self.encode_cursor(page.next_position.as_ref()),
+                self.encode_cursor(page.page.next_position.as_ref()),
             );
-            let cost = usage::for_page(page.items.len(), text.len());
+            let cost = usage::for_page(page.page.items.len(), text.len());
             self.rate_limits.charge(node, cost);
             ResponseBody::Buffered(mem::take(&mut permit.reservation).attach_to(text).into())
         };
@@ -404,7 +430,7 @@ impl Scan {
         node: &Node,
         permit: &mut RequestPermit<'_>,
         mut timeout_ms: u64,
-    ) -> Result<ScanPage, Problem> {
+    ) -> Result<RenderedPage, Problem> {
         let mut page_request = self.page_request.clone();
         let largest_item_bytes = node.storage.max_large_item_bytes(page_request.table);
         permit.reserve_large_item(largest_item_bytes, &mut timeout_ms).await?;
@@ -415,19 +441,26 @@ impl Scan {
                 Box::pin(node.indexes.query_index(&self.table, index, page_request)).await
             }
             None => node.scans.scan_page(page_request).await,
-        };
-        Ok(page?)
+        }?;
+        if self.keys_only {
+            return Ok(RenderedPage { page, views: Vec::new() });
+        }
+        let table = views::current_table(node, &self.table);
+        let views =
+            views::render_page(node, &table, &page.items, self.form, self.state_access).await?;
+        Ok(RenderedPage { page, views })
     }
 
     /// Serializes a page of a stream, and moves the scan past it. Changes nothing if there is no memory.
     fn advance(
         &mut self,
-        page: ScanPage,
+        page: RenderedPage,
         limiter: &ConcurrencyLimiter,
         permit: &mut RequestPermit<'_>,
     ) -> Result<StreamPage, Problem> {
-        let cursor = self.encode_cursor(page.next_position.as_ref());
+        let cursor = self.encode_cursor(page.page.next_position.as_ref());
         let lines = pagination::to_ndjson(self.items(&page), cursor);
+        let RenderedPage { page, .. } = page;
         let lines = mem::take(&mut permit.reservation).attach_to(lines);
         let stream_page = StreamPage::new(limiter, lines, page.items.len())?;
         if let Some(remaining_items) = &mut self.remaining_items {
@@ -471,9 +504,11 @@ impl Scan {
         position.map(|position| self.with_scope(|scope| scope.encode(position)))
     }
 
-    fn items<'a>(&'a self, page: &'a ScanPage) -> impl Iterator<Item = ItemJson<'a>> {
-        let items = page.items.iter();
-        items.map(|item| ItemJson::from_page_item(&self.table, item, self.keys_only))
+    fn items<'a>(&'a self, page: &'a RenderedPage) -> impl Iterator<Item = ItemJson<'a>> {
+        page.page.items.iter().enumerate().map(|(position, item)| {
+            let views = page.views.get(position).and_then(Option::as_ref);
+            ItemJson::from_page_item(&self.table, item, views, self.keys_only)
+        })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Encodes an item's siblings for clients, as JSON or `multipart/mixed`.
 
+pub(crate) mod views;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::display::Base64Display;
@@ -9,6 +11,7 @@ use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::siblings::{SiblingSet, Version};
 use serde::{Serialize, Serializer};
 
+use self::views::{SiblingViews, shown_siblings};
 use crate::headers;
 
 /// 9999-12-31T23:59:59.999999Z, the latest time that RFC 3339 can represent. Later times are
@@ -54,6 +57,9 @@ struct SiblingJson<'a> {
     expires: Option<String>,
     #[cfg(feature = "next-release")]
     next_release: serde_json::Value,
+    /// Whether `value` is what a data type's state reads as, and not the state.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    rendered: bool,
     /// The sibling's value, or `None` for a tombstone.
     value: Option<Base64<'a>>,
     written_at: String,
@@ -64,14 +70,15 @@ const SIBLING_OVERHEAD_BYTES: usize = 256;
 
 /// Encodes siblings on one line as
 /// `{"context","siblings":[{"value","content_type","written_at","dot"}]}`. A value is base64, or
-/// null for a tombstone. Siblings with a TTL also have `expires`.
-pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
-    let siblings = set.siblings().map(|(dot, version)| SiblingJson {
+/// null for a tombstone. Siblings with a TTL also have `expires`, and `views` have `rendered`.
+pub(crate) fn to_json(set: &SiblingSet, views: Option<&SiblingViews>, token: &str) -> Bytes {
+    let siblings = shown_siblings(set, views).into_iter().map(|(dot, version)| SiblingJson {
         content_type: version.media_type(),
         dot: dot.to_string(),
         expires: format_expiry(version.expires_at_us()),
         #[cfg(feature = "next-release")]
         next_release: serde_json::json!(version.next_release),
+        rendered: views.is_some(),
         value: version.value.as_deref().map(Base64),
         written_at: rfc3339(version.written_at_us),
     });
@@ -89,10 +96,10 @@ pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
 
 /// Chooses a multipart boundary that occurs in no sibling value. The boundary is derived from the
 /// state hash, so it is hard to predict, and is lengthened on a collision.
-fn boundary(set: &SiblingSet) -> String {
+fn boundary(set: &SiblingSet, views: Option<&SiblingViews>) -> String {
     let mut boundary = format!("kinfold-{}", set.hash());
     let occurs_in_value = |boundary: &str| {
-        set.siblings().any(|(_, version)| {
+        shown_siblings(set, views).iter().any(|(_, version)| {
             let value = version.value.as_deref().unwrap_or_default();
             value.windows(boundary.len()).any(|window| window == boundary.as_bytes())
         })
@@ -107,12 +114,12 @@ fn boundary(set: &SiblingSet) -> String {
 /// Encodes siblings as `multipart/mixed` (RFC 2046), and returns the content type and body. Each
 /// part has `Content-Type`, `Kinfold-Dot` and `Kinfold-Written-At`. A tombstone is an empty part
 /// with `Kinfold-Tombstone: true`.
-pub fn to_multipart(set: &SiblingSet) -> (String, Bytes) {
-    let boundary = boundary(set);
-    let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
+pub(crate) fn to_multipart(set: &SiblingSet, views: Option<&SiblingViews>) -> (String, Bytes) {
+    let (boundary, siblings) = (boundary(set, views), shown_siblings(set, views));
+    let values = siblings.iter().filter_map(|(_, version)| version.value.as_ref());
     let bytes = values.map(Bytes::len).sum::<usize>();
     let mut body = BytesMut::with_capacity(bytes + (set.len() + 1) * SIBLING_OVERHEAD_BYTES);
-    for (dot, version) in set.siblings() {
+    for (dot, version) in siblings {
         body.put_slice(format!("--{boundary}\r\n").as_bytes());
         put_part_headers(&mut body, version);
         if let Some(expires) = format_expiry(version.expires_at_us()) {
@@ -169,10 +176,10 @@ mod tests {
         let dot = Dot { actor, counter: 1 };
         // The state hash covers dots but not values, so the test can predict the boundary.
         let empty_value_set = SiblingSet::delta(&Context::new(), dot, version(Bytes::new()));
-        let initial_boundary = boundary(&empty_value_set);
+        let initial_boundary = boundary(&empty_value_set, None);
         let colliding_set =
             SiblingSet::delta(&Context::new(), dot, version(initial_boundary.clone().into()));
-        let (content_type, body) = to_multipart(&colliding_set);
+        let (content_type, body) = to_multipart(&colliding_set, None);
         assert_eq!(content_type, format!("multipart/mixed; boundary={initial_boundary}x"));
         let text = String::from_utf8(body.to_vec()).unwrap();
         assert!(!text.contains("X-Forged"), "{text}");

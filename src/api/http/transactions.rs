@@ -224,7 +224,9 @@ fn to_http_response(
             (committed, results)
         }
         NodeResponse::Rejected(rejection) => {
-            let problem = rejection_to_problem(rejection);
+            let problem = entries.iter().fold(rejection_to_problem(rejection), |problem, entry| {
+                problem.for_state_access(entry.state_access)
+            });
             let may_read = entries.iter().all(|entry| entry.may_read_value);
             return Err(if may_read { problem } else { problem.redacted() });
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_api::access::StateAccess;
 use kinfold_api::problem::{ErrorCode, Problem};
 use kinfold_api::query::{DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, QuorumOptions};
 use kinfold_api::write_checks;
@@ -161,7 +162,7 @@ impl Document {
         });
         // The editor has no place for a warning, and its update is complete without a read.
         match response.await.split_warnings().0 {
-            Response::Rejected(rejection) => Err(rejection.into()),
+            Response::Rejected(rejection) => Err(without_states(rejection.into())),
             response => Ok(response),
         }
     }
@@ -248,7 +249,8 @@ impl Document {
             Content::Siblings(set) => {
                 let table = self.table()?;
                 let module = table.module.as_ref().ok_or_else(Problem::no_such_reconciler)?;
-                self.run_module(read_request(&table, &self.key, module, &set)).await
+                let request = read_request(&table, &self.key, module, &set);
+                self.run_module(request).await.map_err(without_states)
             }
         }
     }
@@ -302,4 +304,9 @@ impl Document {
         }
         self.diff(&update, [EMPTY_STATE_VECTOR, &deletions].concat().into()).await.map(Some)
     }
+}
+
+/// Removes a failed module's message, which can quote a state, because a room's clients share errors.
+fn without_states(problem: Problem) -> Problem {
+    problem.for_state_access(StateAccess::Denied)
 }

@@ -28,15 +28,16 @@ use crate::cli::table::{read_options, table_path};
 
 pub const EXAMPLES: &str = "\
 Merges siblings locally with the module, and checks the laws on them. They come from an item
-in the cluster, from the saved output of `kinfold get --siblings --json`, from a violation
+in the cluster, from the saved output of `kinfold get --states --json`, from a violation
 that the nodes have found, or from files with one value each. The module gets the table's name
-and options, and the item's key. Nothing is uploaded or changed.
+and options, and the item's key. Nothing is uploaded or changed. Reading an item from the
+cluster needs the permissions read and define.
 
 Examples:
   kinfold reconciler replay my_merge.wasm carts alice
   kinfold reconciler replay my_merge.wasm --values a.json b.json
   kinfold reconciler replay my_merge.wasm --violation my-merge
-  kinfold get carts alice --siblings --json > conflict.json
+  kinfold get carts alice --states --json > conflict.json
   kinfold reconciler replay my_merge.wasm carts alice --from conflict.json
   kinfold reconciler replay my_merge.wasm carts alice --save samples/ && \\
     kinfold reconciler check my_merge.wasm --samples samples/";

@@ -107,7 +107,8 @@ pub mod strict_tables;
 pub use cluster::ReadinessError;
 pub use item::kept_expiry::KeptExpiry;
 pub use item::rendering::{
-    ensure_reconciler_known, merged_content_type, read_request, render_with_module,
+    ensure_reconciler_known, holds_states, may_hold_states, merged_content_type, read_request,
+    render_with_module,
 };
 pub mod machine;
 pub mod message;

@@ -30,7 +30,7 @@ class ReadOptions(QuorumOptions, total=False):
     stale: bool
     """Reads only the nearest replica, which may be stale. Strict tables only."""
     siblings: bool
-    """Returns the siblings in `.versions` without merging them. Eventual tables only."""
+    """Returns what each sibling reads as in `.versions`, unmerged. Eventual tables only."""
     if_match: str | Item | None
     """Raises `PreconditionFailed` if the item has another ETag. Strict tables only."""
 
@@ -86,7 +86,7 @@ class Bounds(ScanOptions, QuorumOptions, total=False):
     reverse: bool
     """Returns items in descending order."""
     siblings: bool
-    """Returns siblings without merging them. Eventual tables only."""
+    """Returns what each sibling reads as, unmerged. Eventual tables only."""
     segment: str | None
     """One part of a parallel table scan: "2/8" is the second of eight."""
 

@@ -89,6 +89,11 @@ impl AuthorizationRequest<'_> {
         self.caller.authorize(action, Scope::Table(&self.resource_name()))
     }
 
+    /// Requires the permissions to copy the table in the path as it is stored.
+    pub fn authorize_copy(&self) -> Result<(), Problem> {
+        self.caller.authorize_copy(&self.resource_name())
+    }
+
     /// Requires permission for `action` on all tables.
     pub fn authorize_global(&self, action: Action) -> Result<(), Problem> {
         self.caller.authorize(action, Scope::Cluster)

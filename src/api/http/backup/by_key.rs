@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
-use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::format::NEWEST;
@@ -55,7 +54,7 @@ pub async fn read(
     let query = Query::parse(request.parts.uri.query(), &parameters)?;
     let mut quorum = parse_quorum(&query, table)?;
     let in_background = is_in_background(&query)?;
-    request.caller.authorize(Action::Read, Scope::Table(&table.name))?;
+    request.caller.authorize_copy(&table.name)?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, table);
     rate_limits.admit(node, usage::SINGLE_READ)?;
     let largest_item_bytes = node.storage.max_large_item_bytes(table.id);

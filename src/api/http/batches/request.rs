@@ -20,7 +20,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::MAX_BATCH_REQUESTS;
-use crate::access::Caller;
+use crate::access::{Caller, StateAccess};
 use crate::items::{clear, documents, edits};
 use crate::lookup_errors::{blocked_table, no_such_table};
 use crate::problem::{ErrorCode, Problem};
@@ -176,6 +176,8 @@ pub struct ValidatedEntry {
     pub kind: EntryKind,
     /// Whether the client may see the resulting value.
     pub may_read_value: bool,
+    /// Whether the client may see the message of a module that fails on the item.
+    pub state_access: StateAccess,
     pub table: Arc<Table>,
     pub key: ItemKey,
     pub node_request: NodeRequest,
@@ -319,6 +321,7 @@ fn validate_entry(
     Ok(ValidatedEntry {
         kind,
         may_read_value: kind.is_read_only() || caller.is_allowed(Action::Read, scope),
+        state_access: caller.state_access(&table),
         table,
         key,
         node_request,

@@ -12,6 +12,7 @@ use super::request::{EntryKind, NodeRequest, ValidatedEntry};
 use crate::index_warnings::Warning;
 use crate::item_json::{self, ItemJson};
 use crate::problem::{ErrorCode, Problem};
+use crate::siblings::views;
 use crate::strict::condition::Precondition;
 use crate::{context_token, document_warnings, index_warnings, items, strict};
 
@@ -127,6 +128,14 @@ impl<'a> EntryResponse<'a> {
 
     fn from_eventual(entry: &ValidatedEntry, result: &'a Response, timed_out: bool) -> Self {
         let key = &entry.key;
+        let state_check = if entry.kind.is_read_only() {
+            views::ensure_no_states(&entry.table, key, result, entry.state_access)
+        } else {
+            views::ensure_write_has_no_states(&entry.table, result)
+        };
+        if let Err(problem) = state_check {
+            return Self::problem(entry, problem);
+        }
         let mut item = match entry.kind {
             EntryKind::Get | EntryKind::Operation => ItemJson::from_key(key),
             _ => ItemJson::default(),
@@ -137,7 +146,7 @@ impl<'a> EntryResponse<'a> {
                 200
             }
             Response::Siblings { set, reason, .. } if !set.is_empty() => {
-                item.set_siblings(key, set, reason.as_deref());
+                item.set_siblings(&entry.table, key, set, None, reason.as_deref());
                 300
             }
             Response::Written { context }
@@ -262,7 +271,11 @@ impl<'a> EntryResponse<'a> {
             EntryKind::Get | EntryKind::Check => problem,
             _ => problem.for_method(&Method::PUT),
         };
-        let problem = if entry.may_read_value { problem } else { problem.redacted() };
+        let problem = if entry.may_read_value {
+            problem.for_state_access(entry.state_access)
+        } else {
+            problem.redacted()
+        };
         let may_have_written = problem.may_be_stored();
         let mut body = problem.to_json_map();
         body.remove("type");

@@ -83,25 +83,25 @@ async function renderYjsDocument(name, keys, signal) {
  * @param {ExplainedSibling} sibling
  * @param {StoredSibling | undefined} stored
  * @param {string[]} unreadNodes the replicas whose state the read did not get
- * @param {{ isDataType: boolean, hideValue: boolean, onKeep: (() => void) | null }} options `hideValue`
- *   is set if the page already shows this value
+ * @param {{ error: string | undefined, hideValue: boolean, onKeep: (() => void) | null }} options
+ *   `error` says why the siblings could not be read. `hideValue` is set if the page already shows
+ *   this value
  */
-function renderSibling(sibling, stored, unreadNodes, { isDataType, hideValue, onKeep }) {
+function renderSibling(sibling, stored, unreadNodes, { error, hideValue, onKeep }) {
   const { node, written_at: written, deleted, size_bytes: size, held_by: holders } = sibling;
   const origin = sibling.made_by_fold ? 'Merged on' : deleted ? 'Deleted via' : 'Written via';
   const title = h('h3', {}, `${origin} ${node}`);
   const unread = unreadNodes.length > 0 ? ` (not read: ${unreadNodes.join(', ')})` : '';
   const details = definitionList([
-    ['Content type', deleted ? null : renderText(sibling.content_type)],
-    ['Size', deleted ? null : formatBytes(size)],
+    ['Content type', deleted ? null : renderText((stored ?? sibling).content_type)],
+    [stored?.rendered ? 'Stored size' : 'Size', deleted ? null : formatBytes(size)],
     ['Expires', stored?.expires ? renderTime(stored.expires) : null],
     ['Stored on', holders.join(', ') + unread],
     ['Dot', h('code', {}, sibling.dot)],
   ]);
   let value = null;
   if (hideValue) value = null;
-  else if (isDataType)
-    value = h('p', { class: 'muted' }, 'Internal state that only the module can decode.');
+  else if (!deleted && error) value = h('p', { class: 'muted' }, renderText(error));
   else if (!deleted && stored?.value)
     value = renderBytesValue(decodeBase64(stored.value), stored.content_type);
   else if (!deleted && stored) value = renderBytesValue(new Uint8Array(), stored.content_type);
@@ -182,8 +182,8 @@ async function showEventualItem(view, definition, keys, container) {
     /** @type {Promise<Explanation>} */ (
       fetchJson(`${path}?explain=true${quorumParam}`, { signal })
     ),
-    /** @type {Promise<{ siblings?: StoredSibling[] }>} */ (
-      fetchJson(`${path}?siblings=true`, { signal, allowedStatuses: [404, 503] })
+    /** @type {Promise<{ siblings?: StoredSibling[], detail?: string }>} */ (
+      fetchJson(`${path}?siblings=true`, { signal, allowedStatuses: [404, 500, 503] })
     ),
     fetchReconciler(definition, signal),
   ]);
@@ -292,11 +292,12 @@ async function showEventualItem(view, definition, keys, container) {
     .map(({ node }) => node);
   const siblingCards = sorted.map((sibling) => {
     const storedSibling = stored.siblings?.find(({ dot }) => dot === sibling.dot);
-    const isSelectable = siblings.length > 1 && !isDataType && storedSibling?.value;
+    const isSelectable =
+      siblings.length > 1 && !isDataType && !storedSibling?.rendered && storedSibling?.value;
     const isText = isSelectable && decodeUtf8(decodeBase64(storedSibling.value ?? '')) !== null;
-    const hideValue = onlySibling !== undefined;
+    const hideValue = onlySibling !== undefined || outcome === 'rendered';
     return renderSibling(sibling, storedSibling, unreadNodes, {
-      isDataType,
+      error: stored.detail,
       hideValue,
       onKeep: isText ? resolveWith(storedSibling) : null,
     });

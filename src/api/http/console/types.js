@@ -13,7 +13,7 @@
  * @typedef {{
  *   node: string, cluster?: string | null, partitions?: number, layout_version: number,
  *   layout_read: number, members: Member[], under_replicated: number, strays: number,
- *   transfers: Transfer[], provisional?: { missing_seeds: string[] }, importing?: boolean,
+ *   transfers: Transfer[],
  *   config_drift?: { node: string, count: number,
  *     differences: { key: string, file: string, cluster: string }[] }[],
  *   warnings?: string[],
@@ -78,9 +78,11 @@
  *   leader?: string | null, version?: number, etag?: string,
  * }} Explanation
  *
- * A sibling as returned by `?siblings=true`. A null value is a tombstone.
+ * A sibling as returned by `?siblings=true`. A null value is a tombstone. `rendered` marks what a
+ * data type's state reads as.
  * @typedef {{
  *   value: string | null, content_type: string, written_at: string, dot: string, expires?: string,
+ *   rendered?: boolean,
  * }} StoredSibling
  *
  * @typedef {{ json?: unknown, text?: string, hex?: string } | null} Sample

@@ -16,6 +16,7 @@ use kinfold_protocol::{read_request, render_with_module};
 use crate::headers::JSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
+use crate::siblings::views::ReadForm;
 use crate::{ApiRequest, headers, json_body, write_checks};
 
 const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
@@ -75,9 +76,13 @@ pub fn wants_conflicts(table: &Table, query: &Query) -> Result<bool, Problem> {
         Some("conflicts") if !table.has_documents() => {
             Err(Problem::bad_request(format_args!("view=conflicts: {ADVICE}")))
         }
-        Some("conflicts") if !query.flag("siblings")? && !query.flag("explain")? => Ok(true),
+        Some("conflicts")
+            if ReadForm::from_query(query)? == ReadForm::Value && !query.flag("explain")? =>
+        {
+            Ok(true)
+        }
         Some(_) => Err(Problem::bad_request(
-            "the only view is view=conflicts, without siblings or explain",
+            "the only view is view=conflicts, without siblings, states or explain",
         )),
     }
 }

@@ -21,16 +21,16 @@ impl Endpoint {
     "tags": ["items"], "operationId": "getItem",
     "summary": "Read an item; in tables with sort keys, list those of a partition key",
     "parameters": [
-      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "limit", "cursor", "keys_only",
-      "prefix", "start", "end", "reverse", "background", "stale", "wait_for_item", "item_view",
-      "If-None-Match", "If-Match"
+      "r", "w", "quorum", "timeout_ms", "siblings", "states", "explain", "limit", "cursor",
+      "keys_only", "prefix", "start", "end", "reverse", "background", "stale", "wait_for_item",
+      "item_view", "If-None-Match", "If-Match"
     ],
     "responses": {
       "200": {
         "description": [
           "The value, under the type that it was written with; in tables with sort keys a page",
-          "of the key's items, an `ItemPage`. With siblings=true the siblings, `Siblings`;",
-          "with explain=true an `Explanation`."
+          "of the key's items, an `ItemPage`. With siblings=true or states=true the siblings,",
+          "`Siblings`; with explain=true an `Explanation`."
         ],
         "headers": [
           "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Siblings", "Kinfold-Reconciler",
@@ -54,7 +54,8 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`not_found` (with Kinfold-Context), `no_such_table`",
       "406": "`not_acceptable`",
-      "412": "Unmet", "429": "Throttled", "503": "Unavailable"
+      "412": "Unmet", "429": "Throttled",
+      "500": "`reconcile_failed`: the table's data type cannot read the item", "503": "Unavailable"
     }
   },
   "put": {
@@ -198,7 +199,11 @@ impl Endpoint {
                 "type": "string", "format": "date-time",
                 "description": "The expiry time, if any."
               },
-              "dot": {"type": "string"}
+              "dot": {"type": "string"},
+              "rendered": {
+                "type": "boolean",
+                "description": "The value is what a data type's state reads as, and not the state."
+              }
             },
             "required": ["value", "content_type", "written_at", "dot"]
           }
@@ -211,7 +216,7 @@ impl Endpoint {
       "properties": {
         "table": {"type": "string"},
         "status": {
-          "type": "integer", "description": "The status of a plain GET: 200, 300, 404 or 503."
+          "type": "integer", "description": "The status of a plain GET: 200, 300, 404, 500 or 503."
         },
         "code": {
           "type": ["string", "null"],
@@ -246,7 +251,10 @@ impl Endpoint {
               "written_at": {"type": "string", "format": "date-time"},
               "size_bytes": {"type": "integer"}, "content_type": {"type": "string"},
               "deleted": {"type": "boolean"},
-              "hash": {"type": ["string", "null"], "description": "SHA-256 of the value."},
+              "hash": {
+                "type": ["string", "null"],
+                "description": "SHA-256 of the stored value. For a data type, it needs `define`."
+              },
               "made_by_fold": {"type": "boolean"},
               "held_by": {"type": "array", "items": {"type": "string"}}
             }
@@ -294,14 +302,14 @@ impl Endpoint {
   "get": {
     "operationId": "getSortedItem", "summary": "Read an item",
     "parameters": [
-      "r", "w", "quorum", "timeout_ms", "siblings", "explain", "stale", "wait_for_item", "item_view",
-      "If-None-Match", "If-Match"
+      "r", "w", "quorum", "timeout_ms", "siblings", "states", "explain", "stale", "wait_for_item",
+      "item_view", "If-None-Match", "If-Match"
     ],
     "responses": {
       "200": {
         "description": [
-          "The value, under the type that it was written with. With siblings=true the",
-          "siblings, `Siblings`; with explain=true an `Explanation`."
+          "The value, under the type that it was written with. With siblings=true or",
+          "states=true the siblings, `Siblings`; with explain=true an `Explanation`."
         ],
         "content": {"application/x-ndjson": null}
       }

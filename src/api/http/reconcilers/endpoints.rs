@@ -207,11 +207,11 @@ impl Endpoint {
         "digest": {"$ref": "Digest"}, "table": {"type": "string"}, "law": {"type": "string"},
         "count": {"type": "integer", "description": "The number of audited merges that violated a law."},
         "active": {"type": "boolean", "description": "Whether the table still has this version and its options."},
-        "item": {"type": "string", "description": "The path of the item, if the caller may read it."},
-        "text": {"type": "string", "description": "The differing results, if the caller may read the item."},
+        "item": {"type": "string", "description": "The path of the item, if the caller may read it and, for a data type, has `define`."},
+        "text": {"type": "string", "description": "The differing results, if `item` is shown."},
         "counterexample": {
           "type": "object",
-          "description": "With `siblings=true`, if the caller may read the item, and it has at most 1 MiB.",
+          "description": "With `siblings=true`, if `item` is shown, and it has at most 1 MiB.",
           "properties": {
             "key": {"type": "string", "description": "In base64."},
             "sort_key": {"type": ["string", "null"], "description": "In base64."},

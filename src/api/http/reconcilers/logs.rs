@@ -1,9 +1,11 @@
 //! `GET /v1/reconcilers/{name}/logs`: a module's recent failures and messages from all nodes.
 //!
 //! Guarantees: a message can quote stored values, so a caller sees only the messages about items
-//! that it may read. Messages about dropped tables are not shown, because the name may be reused.
+//! that it may read, and needs `define` for those of a data type. Messages about dropped tables are
+//! not shown, because the name may be reused.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -14,7 +16,7 @@ use kinfold_node::{ModuleStatus, Node, uses_other_name};
 use kinfold_protocol::module_logs::LogEntry;
 use serde_json::{Value, json};
 
-use crate::access::{Caller, RequiredPermission};
+use crate::access::{Caller, RequiredPermission, StateAccess};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use crate::lookup_errors::or_not_ready;
 use crate::problem::Problem;
@@ -77,7 +79,7 @@ impl Endpoint {
         "digest": {"$ref": "Digest"}, "kind": {"enum": ["failure", "rejection", "output"]},
         "table": {"type": "string"},
         "item": {"type": "string", "description": "The path of the item."},
-        "text": {"type": "string", "description": "May contain stored values and control characters."}
+        "text": {"type": "string", "description": "May contain stored values and control characters. For a data type, it needs `define`."}
       },
       "required": ["at", "node", "digest", "kind", "table", "item", "text"]
     }
@@ -102,8 +104,11 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
             && !uses_other_name(&catalog, &entry.table, &name, entry.digest)
     };
     let log = node.diagnostics.module_logs(&digests, timeout, is_visible).await;
-    let entries: Vec<Value> =
-        log.entries.iter().map(|(node, entry)| entry_to_json(&catalog, node, entry)).collect();
+    let describe = |(author, entry): &(Arc<str>, LogEntry)| {
+        let access = state_access(node, caller, &entry.table, &entry.key);
+        entry_to_json(&catalog, author, entry, access)
+    };
+    let entries: Vec<Value> = log.entries.iter().map(describe).collect();
     let document = json!({
         "entries": entries,
         "unreachable_nodes": log.missing_nodes.unreachable,
@@ -116,7 +121,22 @@ pub(super) fn may_read(caller: &Caller<'_>, table: &str, key: &ItemKey) -> bool 
     caller.is_allowed(Action::Read, Scope::Items(table, &key.partition_key()))
 }
 
-fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry) -> Value {
+/// Returns whether the caller may see how an item is stored. If its table was dropped, it may have
+/// had a data type.
+pub(super) fn state_access(
+    node: &Node,
+    caller: &Caller<'_>,
+    table: &str,
+    key: &ItemKey,
+) -> StateAccess {
+    match node.tables().get(table).filter(|current| current.id == key.table()) {
+        Some(table) => caller.state_access(table),
+        None if caller.is_allowed(Action::Define, Scope::Table(table)) => StateAccess::Allowed,
+        None => StateAccess::Denied,
+    }
+}
+
+fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry, access: StateAccess) -> Value {
     json!({
         "at": rfc3339(entry.at_us),
         "node": node,
@@ -124,7 +144,7 @@ fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry) -> Value {
         "kind": entry.kind.as_str(),
         "table": entry.table,
         "item": super::item_path(catalog, &entry.table, &entry.key),
-        "text": entry.text,
+        "text": access.module_message(&entry.text),
     })
 }
 
@@ -139,10 +159,12 @@ pub(super) fn redacted_status(
     let mut status = node.modules.status(catalog, name);
     for ModuleStatus { health, .. } in status.values_mut() {
         for failure in health.last_failure.iter_mut().chain(&mut health.regressed_items) {
-            if !may_read(caller, &failure.table, &failure.key) {
-                failure.error =
-                    "the message is shown only to an access key with read permission".to_owned();
-            }
+            failure.error = if may_read(caller, &failure.table, &failure.key) {
+                let access = state_access(node, caller, &failure.table, &failure.key);
+                access.module_message(&failure.error).into_owned()
+            } else {
+                "the message is shown only to an access key with read permission".to_owned()
+            };
         }
     }
     status

@@ -1,6 +1,7 @@
 //! Reports the law violations that the nodes have found in real merges.
 //!
-//! Guarantees: a caller sees a violation's item and values only if it may read that item.
+//! Guarantees: a caller sees a violation's item and values only if it may read that item. For
+//! a data type, it also needs `define`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use kinfold_protocol::module_violations::{ModuleViolation, ViolationsRequest};
 use serde_json::{Value, json};
 
 use super::{item_path, logs};
-use crate::access::Caller;
+use crate::access::{Caller, StateAccess};
 use crate::siblings::{Base64, rfc3339};
 
 /// Time for a peer to report its violations. A hung peer delays the response by this much, until it is
@@ -74,7 +75,9 @@ let name = name.filter(|name| only_module.is_none_or(|only| only == *name))?;
                 "count": violation.count,
                 "active": tables.get(table).is_some_and(|table| violation.is_active_in(table)),
             });
-            if !logs::may_read(caller, table, key) {
+            let may_see_values = logs::may_read(caller, table, key)
+                && logs::state_access(node, caller, table, key) == StateAccess::Allowed;
+            if !may_see_values {
                 return document;
             }
             document["item"] = item_path(&catalog, table, key).into();

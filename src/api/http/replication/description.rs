@@ -3,7 +3,6 @@
 
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::release_of_format;
 use kinfold_node::Node;
 use kinfold_protocol::replication::wire;
@@ -29,10 +28,7 @@ impl Endpoint {
     pub const REPLICATION_SOURCE: Self = Endpoint {
         methods: READ_METHODS,
         category: EndpointCategory::Items,
-        permission: RequiredPermission::Custom(|auth| {
-            auth.authorize_table(Action::Read)?;
-            auth.authorize_table(Action::Observe)
-        }),
+        permission: RequiredPermission::Custom(|auth| auth.authorize_copy()),
         metric_label: "replication",
         handler: Handler::Function(|api, path_params, request| {
             buffered(describe(api, path_params[0], request))

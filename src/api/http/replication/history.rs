@@ -1,7 +1,6 @@
 //! `POST /v1/tables/{table}/replication/history`: serves a [`PullRequest`] of a standby.
 
 use hyper::Response;
-use kinfold_cluster::access::Action;
 use kinfold_replication::standby;
 use kinfold_strict::standby::messages::PullRequest;
 
@@ -19,7 +18,7 @@ impl Endpoint {
     pub const STANDBY_SOURCE: Self = Endpoint {
         methods: "POST",
         category: EndpointCategory::Items,
-        permission: RequiredPermission::Table(Action::Read),
+        permission: RequiredPermission::Custom(|auth| auth.authorize_copy()),
         metric_label: "replication",
         handler: Handler::Function(|api, path_params, request| {
             buffered(handle(api, path_params[0], request))

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use kinfold_cluster::access::Action;
 use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
 use kinfold_replication::description::no_change_feed;
 
@@ -23,7 +22,7 @@ impl Endpoint {
     pub const REPLICATION_ITEMS: Self = Endpoint {
         methods: "POST",
         category: EndpointCategory::Items,
-        permission: RequiredPermission::Table(Action::Read),
+        permission: RequiredPermission::Custom(|auth| auth.authorize_copy()),
         metric_label: "replication_items",
         handler: Handler::Function(|api, path_params, request| {
             buffered(handle(api, path_params[0], request))

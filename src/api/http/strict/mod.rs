@@ -39,6 +39,7 @@ use crate::items::{ItemTarget, documents, prefers_representation, reject_partial
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, Query, QuorumOptions};
+use crate::siblings::views::ReadForm;
 use crate::{
     ApiRequest, ApiResult, change_feed, document_warnings, expires, headers, index_warnings, path,
     write_checks,
@@ -102,14 +103,13 @@ pub fn check_quorum<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<(), Pro
     }
 }
 
-/// Rejects `siblings=true`, because strict items have no siblings.
+/// Rejects `siblings=true` and `states=true`, because strict items have no siblings.
 fn reject_siblings(query: &Query) -> Result<(), Problem> {
-    if query.flag("siblings")? {
-        Err(Problem::bad_request(
-            "siblings=true: an item of a strict table has one value, and no siblings; leave it out",
-        ))
-    } else {
-        Ok(())
+    match ReadForm::from_query(query)?.parameter() {
+        Some(parameter) => Err(Problem::bad_request(format_args!(
+            "{parameter}: an item of a strict table has one value, and no siblings; leave it out"
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -145,8 +145,18 @@ async fn get(
     request: &ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    let allowed_params =
-        ["r", "w", "quorum", "timeout_ms", "stale", "siblings", "explain", "wait", "view"];
+    let allowed_params = [
+        "r",
+        "w",
+        "quorum",
+        "timeout_ms",
+        "stale",
+        "siblings",
+        "states",
+        "explain",
+        "wait",
+        "view",
+    ];
     let query = Query::parse(request.parts.uri.query(), &allowed_params)?;
     check_quorum(|name| query.get(name))?;
     reject_siblings(&query)?;

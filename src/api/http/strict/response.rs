@@ -51,7 +51,7 @@ impl From<Rejection> for Problem {
             Rejection::TransactionConflict => (ErrorCode::TransactionContention, false),
             Rejection::TableDropped => (ErrorCode::NoSuchTable, false),
         };
-        let problem = Problem::with_storage_remedy(code, &rejection);
+        let problem = Problem::with_storage_remedy(code, &rejection).quoting_failed_module();
         if may_be_applied { problem.with_unknown_outcome() } else { problem }
     }
 }

@@ -138,7 +138,7 @@ fn item_reads_declare_defaults_only_for_universal_parameters() {
         .filter(|parameter| !parameter["schema"]["default"].is_null())
         .filter_map(|parameter| parameter["name"].as_str())
         .collect();
-    assert_eq!(names, ["timeout_ms", "siblings"]);
+    assert_eq!(names, ["timeout_ms", "siblings", "states"]);
 }
 
 /// Generated clients also send the defaults of a body's fields, which a PATCH would then change.

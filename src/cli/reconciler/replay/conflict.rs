@@ -42,7 +42,7 @@ pub(super) async fn load(
             parse_siblings(&document.map_err(not_json)?)?
         }
         (None, Some(name)) if args.values.is_empty() => {
-            let request = Request::get(name.path()).query("siblings", "true");
+            let request = Request::get(name.path()).query("states", "true");
             parse_siblings(&expect_success(global_args.client()?.send(request).await?)?.json()?)?
         }
         (None, _) => {
@@ -86,7 +86,8 @@ async fn fetch_violation(global_args: &GlobalArgs, name: &str) -> Result<Conflic
                  stored conflict that `failures` lists, pass its table and key"
             ),
             Some(violation) if violation["item"].is_null() => format!(
-                "the counterexample needs an access key with read permission on the table {}",
+                "the counterexample needs an access key with read permission on the table {}, and \
+                 for a data type also define",
                 cell(&violation["table"])
             ),
             Some(violation) => format!(
@@ -107,10 +108,15 @@ async fn fetch_violation(global_args: &GlobalArgs, name: &str) -> Result<Conflic
 }
 
 fn parse_siblings(document: &Value) -> Result<Vec<Sibling>, CliError> {
-    let siblings: Option<Vec<Sibling>> =
-        array_field(document, "siblings").iter().map(parse_sibling).collect();
+    let siblings = array_field(document, "siblings");
+    if siblings.iter().any(|sibling| sibling["rendered"] == true) {
+        let message = "the input has what the siblings of a data type read as, and a merge needs their \
+                       stored states; save them with `kinfold get --states --json`";
+        return Err(CliError::Usage(message.into()));
+    }
+    let siblings: Option<Vec<Sibling>> = siblings.iter().map(parse_sibling).collect();
     siblings.filter(|siblings| !siblings.is_empty()).ok_or_else(|| {
-        let message = "the input has no siblings; expected the output of `kinfold get --siblings --json`. \
+        let message = "the input has no siblings; expected the output of `kinfold get --states --json`. \
                        Pass plain values with --values";
         CliError::Usage(message.into())
     })

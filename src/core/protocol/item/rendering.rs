@@ -93,10 +93,25 @@ fn unknown_reconciler_reason(table: &Table) -> Option<String> {
 
 /// Returns whether the item has a conflict, or a value that could be a data type's internal state.
 fn may_need_module(set: &SiblingSet) -> bool {
-    let may_be_state = |version: &Version| {
+    !set.is_absent() && (set.len() > 1 || has_state_content_type(set))
+}
+
+fn has_state_content_type(set: &SiblingSet) -> bool {
+    set.siblings().any(|(_, version)| {
         [STATE_CONTENT_TYPE, decimals::STATE_CONTENT_TYPE].contains(&&*version.content_type)
-    };
-    !set.is_absent() && (set.len() > 1 || set.siblings().any(|(_, version)| may_be_state(version)))
+    })
+}
+
+/// Returns whether the table has a data type, or a reconciler whose kind this node does not know.
+pub fn may_hold_states(table: &Table) -> bool {
+    table.is_data_type() || (table.definition.reconciler.is_some() && table.module.is_none())
+}
+
+/// Returns whether these siblings must be treated as a data type's internal states. If the
+/// table's reconciler is unknown, their content type decides.
+pub fn holds_states(table: &Table, set: &SiblingSet) -> bool {
+    let has_values = set.siblings().any(|(_, version)| !version.is_tombstone());
+    has_values && (table.is_data_type() || (may_hold_states(table) && has_state_content_type(set)))
 }
 
 /// Like [`render_item`], but returns the stored values if the table's reconciler is unknown.
@@ -289,9 +304,15 @@ pub(crate) fn merged_response(
             "the reconciler's module has not arrived".to_owned()
         }
         ModuleResponse::Missing => {
-            let reason = "the reconciler's module has not arrived or is still compiling; retry, \
-                          or read the stored values with siblings=true";
-            return Response::Rejected(Rejection::NotReady(reason.to_owned()));
+            let stored = if table.is_data_type() {
+                "states with states=true"
+            } else {
+                "values with siblings=true"
+            };
+            return Response::Rejected(Rejection::NotReady(format!(
+                "the reconciler's module has not arrived or is still compiling; retry, or read the \
+                 stored {stored}"
+            )));
         }
         ModuleResponse::Failed(reason, _)
         | ModuleResponse::Rejected(reason)
