@@ -238,10 +238,8 @@ impl MessageReader {
                 };
             }
             self.received_bytes.fetch_add(bytes_read as u64, Ordering::Relaxed);
-            let is_other_cluster = |peer_cluster| match self.shared.cluster() {
-                Some(local_cluster) => local_cluster != peer_cluster,
-                None => self.shared.identity.abandoned_clusters.contains(&peer_cluster),
-            };
+            let is_other_cluster =
+                |peer_cluster| self.shared.cluster().is_some_and(|local| local != peer_cluster);
             if self.peer_cluster.is_some_and(is_other_cluster) {
                 return Err(ReadError::ClusterMismatch);
             }
