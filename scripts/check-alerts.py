@@ -82,6 +82,8 @@ class Scenario:
         for task in ("index_backfill", "replication"):
             add("kinfold_job_stalled_seconds", lambda minute: minute % 5 * 60, task=task, subject="carts")
         add("kinfold_certificate_days_left", 300)
+        for key_id, name in (("k1", "shop"), ("k2", "backup")):
+            add("kinfold_access_key_days_left", 60, id=key_id, name=name)
         add("process_open_fds", 900)
         add("process_max_fds", 65536)
 
@@ -367,6 +369,11 @@ def audit_finds_a_violation(scenario):
 @case(130, "CertificateEnds instance=b")
 def certificate_expiring(scenario):
     scenario.set("kinfold_certificate_days_left", 9, instance="b")
+
+
+@case(130, "AccessKeyExpires name=shop")
+def access_key_expiring(scenario):
+    scenario.set("kinfold_access_key_days_left", 9, id="k1")
 
 
 @case(80, "FilesRunOut instance=b")

@@ -294,6 +294,13 @@ groups:
           severity: ticket
         annotations:
           summary: "The TLS certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days"
+      - alert: KinfoldAccessKeyExpires
+        expr: "min by (job, id, name) (kinfold_access_key_days_left) < 14"
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Access key {{ $labels.name }} ({{ $labels.id }}) expires in {{ $value | humanize }} days"
       - alert: KinfoldFilesRunOut
         expr: "process_open_fds{job=~\"kinfold.*\"} / process_max_fds > 0.8"
         for: 10m

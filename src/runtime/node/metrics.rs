@@ -39,7 +39,9 @@ pub use self::jobs::job_metrics;
 pub use self::machine::{protocol_metrics, strict_metrics};
 pub use self::requests::EndpointKind;
 use self::requests::RequestMetrics;
-pub use self::state::{NodeState, config_metrics, max_open_files, node_metrics, process_metrics};
+pub use self::state::{
+    NodeState, config_metrics, key_expiry_metric, max_open_files, node_metrics, process_metrics,
+};
 use self::tables::TableMetrics;
 use crate::{ModuleStatus, Modules};
 

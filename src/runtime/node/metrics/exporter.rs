@@ -77,6 +77,8 @@ impl MetricsExporter {
             start_time_s: self.started_us as f64 / 1e6,
         });
         families.extend(metrics::process_metrics());
+        let now_us = self.cluster.clock.now().wall_us;
+        families.push(metrics::key_expiry_metric(&self.cluster.catalog(), now_us));
         families.extend(metrics::config_metrics(&self.diagnostics.local_config_report()));
         families.extend(metrics::job_metrics(&self.diagnostics.local_jobs()));
         families.extend(self.metrics.table_metrics(self.cluster.tables().values()));

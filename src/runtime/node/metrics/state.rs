@@ -2,10 +2,15 @@
 //!
 //! Process metrics use the standard names of the Prometheus client libraries.
 
+use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::config_file::ConfigReport;
 
 use super::{Labels, MetricFamily, MetricSamples, gauge};
 use crate::ClusterView;
+
+/// Maximum number of access keys whose expiry is exported, because each is a time series on every node.
+const MAX_EXPIRING_KEYS: usize = 100;
+const MICROSECONDS_PER_DAY: f64 = 86_400e6;
 
 /// The node status that is exported as gauges.
 pub struct NodeState {
@@ -46,6 +51,24 @@ pub fn config_metrics(report: &ConfigReport) -> [MetricFamily; 2] {
             differences.collect(),
         ),
     ]
+}
+
+/// Returns the remaining lifetime of the valid access keys that expire first.
+pub fn key_expiry_metric(catalog: &Catalog, now_us: u64) -> MetricFamily {
+    let valid_keys = catalog.keys().filter(|(_, key)| !key.has_expired(now_us));
+    let mut expiring_keys = Vec::from_iter(
+        valid_keys.filter_map(|(id, key)| Some((key.expires_at_us?, id, &key.name))),
+    );
+    expiring_keys.sort_unstable();
+    let samples = expiring_keys.into_iter().take(MAX_EXPIRING_KEYS).map(|(at_us, id, name)| {
+        let labels = vec![("id", id.to_string()), ("name", name.to_string())];
+        (labels, (at_us - now_us) as f64 / MICROSECONDS_PER_DAY)
+    });
+    labelled_gauge(
+        "kinfold_access_key_days_left",
+        "Days until an access key expires, for the 100 valid keys that expire first",
+        samples.collect(),
+    )
 }
 
 /// Converts the node's status and cluster view to metric families.
