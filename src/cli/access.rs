@@ -7,6 +7,7 @@
 mod certificates;
 mod dev_security;
 mod files;
+pub mod new_cluster;
 
 use std::path::{Path, PathBuf};
 
@@ -314,10 +315,10 @@ fn init(output: &Output, args: &InitArgs) -> Result<(), CliError> {
     output.line(&format!(
         "{} holds {}: copy it to every node, and add it to their configs:\n\n\
          [access]\n\
-         secret_file = {:?}\n\
-         mode = \"warn\"\n\n\
-         `kinfold access create` with --secret-file creates the first access key. When no node \
-         logs warnings any more, set mode = \"enforce\" to require authentication",
+         secret_file = {:?}\n\n\
+         The nodes then require access keys; `kinfold access create` with --secret-file creates \
+         the first one. In a cluster that already has clients, also set mode = \"warn\" until \
+         they all have keys",
         args.file.display(),
         secrets.fingerprints().join(", "),
         std::path::absolute(&args.file).unwrap_or_else(|_| args.file.clone()),

@@ -14,7 +14,7 @@ use super::GlobalArgs;
 use super::error::CliError;
 use super::output::{Output, cell};
 use super::serve::{NodeArgs, NodeConfigArgs};
-use crate::config::{Config, Setting, SettingSource};
+use crate::config::{Config, Setting, SettingSource, flag_and_variable};
 
 const CHECK_HELP: &str = "\
 Flags and KINFOLD_… variables apply as for `kinfold serve`. The exit code is 0 if the config
@@ -60,6 +60,7 @@ pub async fn run(global_args: &GlobalArgs, command: ConfigCommand) -> Result<(),
 }
 
 fn check(output: &Output, config: &Config) -> Result<(), CliError> {
+    config.check_relative_paths()?;
     crate::server::check_config_files(config)
         .and_then(|()| crate::server::check_module_files(config))
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
@@ -132,9 +133,6 @@ fn describe_source(setting: &Setting, file: &str) -> String {
     match setting.origin {
         SettingSource::Default => "default".to_owned(),
         SettingSource::File(line) => format!("{file} line {line}"),
-        SettingSource::Override => {
-            let key = setting.key.trim_start_matches("node.");
-            format!("--{} or KINFOLD_{}", key.replace('_', "-"), key.to_uppercase())
-        }
+        SettingSource::Override => flag_and_variable(&setting.key),
     }
 }

@@ -154,7 +154,8 @@ fn node_config(
         durability: temp_dir.map(|_| Durability::Os),
         ..NodeSettings::default()
     };
-    let mut config = Config::parse("", "dynamodb", settings)?;
+    // Like DynamoDB Local, this node accepts any credentials on any address.
+    let mut config = Config::parse("access.mode = 'off'", "dynamodb", settings)?;
     config.cluster.partitions = PARTITIONS;
     config.node.has_built_ins = false;
     config.node.is_emulator = true;

@@ -59,7 +59,7 @@ fn dial_address(mut address: SocketAddr) -> SocketAddr {
 /// Connects with TLS, or else in plaintext. TLS comes first, because operators wait for a node's
 /// count of plaintext connections to stop growing before they require TLS.
 async fn connect(address: SocketAddr) -> io::Result<Stream> {
-    match DialTarget::unverified_tls(address).dial(HEALTH_CHECK_TIMEOUT).await {
+    match DialTarget::unverified_tls(address.to_string()).dial(HEALTH_CHECK_TIMEOUT).await {
         Err(error) if error.kind() != io::ErrorKind::TimedOut => {
             DialTarget::plain(address.to_string()).dial(HEALTH_CHECK_TIMEOUT).await
         }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use kinfold_base::logging;
 use kinfold_client::{Access, Client, DEFAULT_TIMEOUT};
+use rustix::fs::Mode;
 
 use crate::server::scheduling;
 use error::CliError;
@@ -59,6 +60,8 @@ mod vacuum;
 
 /// The default endpoint of all commands: the first node of `kinfold dev`.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:8101";
+/// Gives new directories the mode 700, and new files 600.
+const PRIVATE_UMASK: Mode = Mode::RWXG.union(Mode::RWXO);
 /// Time that background tasks get to finish after a command returns.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,6 +69,7 @@ const AFTER_HELP: &str = "\
 Examples:
   kinfold dev                                       start a local three-node cluster
   kinfold dynamodb                                  serve the DynamoDB API, for tests
+  kinfold init shop a=10.0.0.1:8101 b=…             prepare a cluster with keys and TLS
   kinfold serve --config node.toml                  run one node of a cluster
   kinfold put profiles alice '{\"name\":\"Alice\"}'     write a value
   kinfold get profiles alice                        read it from any node
@@ -207,6 +211,8 @@ impl GlobalArgs {
 enum Command {
     /// Run a node
     Serve(serve::ServeArgs),
+    /// Write the config files, secret and certificates of a new cluster
+    Init(access::new_cluster::NewClusterArgs),
     /// Run a three-node development cluster in one process
     Dev(dev::DevArgs),
     /// Run a single node for applications that use the Amazon DynamoDB API
@@ -271,6 +277,19 @@ enum Command {
     Man(manual::ManArgs),
 }
 
+impl Command {
+    /// Returns whether the command copies items to files. A backup sets its file's mode itself, because
+    /// another user reads its metrics.
+    fn writes_items_to_files(&self) -> bool {
+        matches!(
+            self,
+            Command::Export(_)
+                | Command::Vacuum(_)
+                | Command::Reconciler(reconciler::ReconcilerCommand::Replay(_))
+        )
+    }
+}
+
 /// Parses `arguments`, runs the command and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments = dynamodb::local_flags::translate(arguments.into_iter().collect());
@@ -324,6 +343,9 @@ fn usage_line(error: &clap::Error) -> String {
 fn dispatch(cli: Cli) -> Result<(), CliError> {
     let runs_node =
         matches!(cli.command, Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_));
+    if runs_node || cli.command.writes_items_to_files() {
+        rustix::process::umask(PRIVATE_UMASK);
+    }
     if !runs_node {
         huge_pages::disable();
         // Print warnings about unknown environment variables to stderr. Commands that run a node
@@ -357,6 +379,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
     let global_args = &cli.common;
     match cli.command {
         Command::Serve(args) => serve::run(global_args, args).await,
+        Command::Init(args) => access::new_cluster::run(&global_args.output(), &args),
         Command::Dev(args) => dev::run(global_args, args).await,
         Command::Dynamodb(args) => dynamodb::run(global_args, args).await,
         Command::Get(args) => get::run(global_args, args).await,

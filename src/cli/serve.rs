@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use kinfold_base::logging::{self, LogFormat};
+use kinfold_cluster::access::AuthMode;
 use kinfold_net::Listener;
 use serde_json::json;
 use tokio::sync::watch;
@@ -16,7 +17,9 @@ use tokio::sync::watch;
 use super::error::CliError;
 use super::output::Output;
 use super::{GlobalArgs, env_vars};
-use crate::config::{self, Config, ConfigError, Durability, NodeSettings};
+use crate::config::{
+    self, AccessOverrides, Config, ConfigError, Durability, NodeSettings, Overrides, TlsOverrides,
+};
 use crate::server::supervisor;
 
 /// The default log filter of a node.
@@ -31,7 +34,7 @@ closed, and the node stops.
 Examples:
   kinfold serve --config node.toml
   kinfold serve --name a --listen 127.0.0.1:8101 --seeds 127.0.0.1:8101,127.0.0.1:8102
-  KINFOLD_NAME=b KINFOLD_LISTEN=0.0.0.0:8101 KINFOLD_ADVERTISE=10.0.0.8:8101 kinfold serve";
+  KINFOLD_CONFIG=b/kinfold.toml KINFOLD_LISTEN=0.0.0.0:8101 kinfold serve";
 
 /// Run a node
 #[derive(Args, Debug)]
@@ -59,14 +62,14 @@ pub struct NodeConfigArgs {
 }
 
 impl NodeConfigArgs {
-    /// Combines a config file path with overrides for its `[node]` section.
+    /// Combines a config file path with overrides for its settings.
     pub fn new(file: PathBuf, node: NodeArgs) -> Self {
         NodeConfigArgs { config: Some(file), node }
     }
 
     /// Loads the config file and applies the overrides.
     pub fn load(&self) -> Result<Config, ConfigError> {
-        Config::load(self.config.as_deref(), self.node.clone().into())
+        Config::load(self.config.as_deref(), self.node.clone())
     }
 }
 
@@ -95,7 +98,7 @@ fn init_logging(filter: Option<&str>, format: LogFormat) -> Result<(), CliError>
     Ok(())
 }
 
-/// Flags and environment variables that override the `[node]` config section.
+/// Flags and environment variables that override the config file.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
     /// Node name, unique in the cluster
@@ -107,13 +110,13 @@ pub struct NodeArgs {
     /// Address that other nodes connect to [default: the listen address]
     #[arg(long, env = "KINFOLD_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Data directory [default: data/NAME]
+    /// Data directory [default: data/NAME, beside the config file if there is one]
     #[arg(long, env = "KINFOLD_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Seed nodes to contact; the first one bootstraps the cluster [default: this node]
     #[arg(long, env = "KINFOLD_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',')]
     seeds: Option<Vec<String>>,
-    /// Bootstrap a cluster only after all seeds have responded [default: false]
+    /// Bootstrap a cluster only after all seeds have responded [default: true]
     #[arg(long, env = "KINFOLD_REQUIRE_ALL_SEEDS", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     require_all_seeds: Option<bool>,
@@ -130,6 +133,32 @@ pub struct NodeArgs {
     /// Log level or filter, such as warn,kinfold=debug [default: info]
     #[arg(long, env = "KINFOLD_LOG", value_name = "FILTER")]
     log: Option<String>,
+    /// File with the secret that all nodes of the cluster share
+    #[arg(long, env = "KINFOLD_SECRET_FILE", value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// What happens to a request without a valid access key [default: enforce with a secret, off on
+    /// loopback without one]
+    #[arg(long, env = "KINFOLD_ACCESS_MODE", value_name = "MODE", value_enum)]
+    access_mode: Option<AccessModeArg>,
+    /// PEM file with the node's certificate
+    #[arg(long, env = "KINFOLD_TLS_CERTIFICATE", value_name = "FILE")]
+    tls_certificate: Option<PathBuf>,
+    /// PEM file with the certificate's private key
+    #[arg(long, env = "KINFOLD_TLS_KEY", value_name = "FILE")]
+    tls_key: Option<PathBuf>,
+    /// PEM file with the CA certificates that sign the other nodes' certificates
+    #[arg(long, env = "KINFOLD_TLS_AUTHORITIES", value_name = "FILE")]
+    tls_authorities: Option<PathBuf>,
+    /// Reject connections without TLS [default: true with enforce on a network address]
+    #[arg(long, env = "KINFOLD_TLS_REQUIRED", value_name = "BOOL")]
+    tls_required: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum AccessModeArg {
+    Off,
+    Warn,
+    Enforce,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -138,9 +167,9 @@ enum DurabilityArg {
     Os,
 }
 
-impl From<NodeArgs> for NodeSettings {
+impl From<NodeArgs> for Overrides {
     fn from(args: NodeArgs) -> Self {
-        NodeSettings {
+        let node = NodeSettings {
             name: args.name,
             listen: args.listen,
             advertise: args.advertise,
@@ -157,7 +186,22 @@ impl From<NodeArgs> for NodeSettings {
                 DurabilityArg::Os => Durability::Os,
             }),
             log: args.log,
-        }
+        };
+        let access = AccessOverrides {
+            secret_file: args.secret_file,
+            mode: args.access_mode.map(|mode| match mode {
+                AccessModeArg::Off => AuthMode::Off,
+                AccessModeArg::Warn => AuthMode::Warn,
+                AccessModeArg::Enforce => AuthMode::Enforce,
+            }),
+        };
+        let tls = TlsOverrides {
+            certificate: args.tls_certificate,
+            key: args.tls_key,
+            authorities: args.tls_authorities,
+            required: args.tls_required,
+        };
+        Overrides { node, access, tls }
     }
 }
 
@@ -167,6 +211,7 @@ pub async fn run(global_args: &GlobalArgs, args: ServeArgs) -> Result<(), CliErr
     config.node.warn_on_bootstrap = true;
     init_logging(config.node.log.as_deref(), args.log_format)?;
     // Report unusable files as config errors, because restarting would not fix them.
+    config.check_relative_paths()?;
     crate::server::check_config_files(&config)
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     raise_file_limit();

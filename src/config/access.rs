@@ -1,8 +1,8 @@
 //! The `[access]` and `[tls]` config sections: authentication, CORS and TLS.
 //!
-//! Guarantees: `secret_file` and `mode` must be set together, so that authentication is never off
-//! by accident. The config only holds file paths. The server reads the files, because they can
-//! change at runtime.
+//! Guarantees: a node on a network address is open only with `mode = "off"` or `"warn"`, and accepts
+//! access keys in plaintext only with one of those or `required = false`. The config only holds file
+//! paths. The server reads the files, because they can change at runtime.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use kinfold_api::access::cors::WebOrigin;
 use kinfold_cluster::access::AuthMode;
 use serde::{Deserialize, Serialize};
 
-use super::{InvalidSetting, invalid_setting, units};
+use super::{InvalidSetting, NodeConfig, invalid_setting, units};
 
 /// Maximum number of entries in `origins` and in `hosts`. Every browser request is matched against
 /// them.
@@ -26,8 +26,7 @@ const MIN_STALE_AFTER: Duration = Duration::from_secs(10);
 pub struct AccessConfig {
     /// Path of the file that contains the cluster secret.
     pub secret_file: Option<PathBuf>,
-    /// How unauthenticated clients and peers are treated. Required with `secret_file`, and not used
-    /// without it.
+    /// How unauthenticated clients and peers are treated. Always set in a valid config.
     pub mode: Option<AuthMode>,
     /// How long a node may be out of contact with its peers before it stops accepting access keys.
     /// `None` means no limit.
@@ -38,7 +37,7 @@ pub struct AccessConfig {
     pub audit: Option<PathBuf>,
     /// Origins that may send cross-origin (CORS) requests.
     pub origins: Vec<String>,
-    /// Additional `Host` names accepted by a node that listens on loopback without authentication.
+    /// Additional `Host` names accepted by a node that does not enforce access keys.
     pub hosts: Vec<String>,
 }
 
@@ -59,12 +58,13 @@ pub struct TlsConfig {
     /// PEM file with the CA certificates used to verify peers. `None` uses the system's trust
     /// store.
     pub authorities: Option<PathBuf>,
-    /// Whether to require TLS on all incoming and outgoing connections.
-    pub required: bool,
+    /// Whether to require TLS on all connections, and to verify the certificates of peers. Always set in
+    /// a valid config.
+    pub required: Option<bool>,
 }
 
 impl AccessConfig {
-    /// Returns the authentication mode, which is off by default.
+    /// Returns the authentication mode.
     pub fn mode(&self) -> AuthMode {
         self.mode.unwrap_or_default()
     }
@@ -80,14 +80,19 @@ impl AccessConfig {
         allowed_origins.filter_map(|origin| origin.parse().ok()).collect()
     }
 
-    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+    /// Validates the section, and sets the default of `mode`.
+    pub(super) fn resolve(&mut self, node: &NodeConfig) -> Result<(), InvalidSetting> {
         let invalid = |key: &str, reason: String| Err(invalid_setting(&["access", key], reason));
         match (&self.secret_file, self.mode) {
-            (Some(_), None) => invalid(
-                "mode",
-                "is required with secret_file: \"warn\" serves and counts unauthenticated \
-                 requests, \"enforce\" rejects them"
-                    .to_owned(),
+            (None, None) if node.is_on_network() => invalid(
+                "secret_file",
+                format!(
+                    "is required, because any host that reaches {} could otherwise read and delete \
+                     all data; set it or KINFOLD_SECRET_FILE to a secret from `kinfold init` or \
+                     `kinfold access init`, or run without authentication by setting mode = \"off\" \
+                     under [access] or KINFOLD_ACCESS_MODE=off",
+                    node.listen
+                ),
             ),
             (Some(_), Some(AuthMode::Off)) => invalid(
                 "mode",
@@ -103,6 +108,11 @@ impl AccessConfig {
             ),
             _ => Ok(()),
         }?;
+        self.mode.get_or_insert(if self.secret_file.is_some() {
+            AuthMode::Enforce
+        } else {
+            AuthMode::Off
+        });
         if self.stale_after.is_some_and(|after| after < MIN_STALE_AFTER) {
             let minimum = humantime::format_duration(MIN_STALE_AFTER);
             return invalid("stale_after", format!("must be at least {minimum}"));
@@ -137,7 +147,20 @@ impl AccessConfig {
 }
 
 impl TlsConfig {
-    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+    /// Returns whether every connection must use TLS.
+    pub fn is_required(&self) -> bool {
+        self.required == Some(true)
+    }
+
+    /// Validates the section, and sets the default of `required`.
+    pub(super) fn resolve(
+        &mut self,
+        node: &NodeConfig,
+        mode: AuthMode,
+    ) -> Result<(), InvalidSetting> {
+        let is_required_by_default =
+            self.required.is_none() && mode == AuthMode::Enforce && node.is_on_network();
+        self.required.get_or_insert(is_required_by_default);
         let missing = |key: &str, required_by: &str| {
             let reason = format!(
                 "is required with {required_by}; `kinfold access certificates` creates the files"
@@ -147,7 +170,17 @@ impl TlsConfig {
         match (&self.certificate, &self.key) {
             (Some(_), None) => missing("key", "certificate"),
             (None, Some(_)) => missing("certificate", "key"),
-            (None, None) if self.required => missing("certificate", "required"),
+            (None, None) if is_required_by_default => Err(invalid_setting(
+                &["tls", "certificate"],
+                format!(
+                    "is required, because access keys would otherwise reach {} in plaintext; set \
+                     certificate, key and authorities under [tls] to files from `kinfold init` or \
+                     `kinfold access certificates`, or, behind a TLS proxy, set required = false \
+                     under [tls] or KINFOLD_TLS_REQUIRED=false",
+                    node.listen
+                ),
+            )),
+            (None, None) if self.is_required() => missing("certificate", "required"),
             (None, None) if self.authorities.is_some() => missing("certificate", "authorities"),
             _ => Ok(()),
         }

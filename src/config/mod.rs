@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 
 mod access;
 mod locate;
+mod overrides;
+mod paths;
 mod read;
 mod reconcilers;
 mod sandbox;
@@ -34,6 +36,8 @@ mod units;
 
 pub use access::{AccessConfig, TlsConfig};
 use locate::KeyLocations;
+pub use overrides::{AccessOverrides, Overrides, TlsOverrides, flag_and_variable};
+pub use read::read_config_text;
 pub use sandbox::SandboxConfig;
 pub use serving::{MAX_SERVING_THREADS, MAX_STOP_DELAY, Scheduling, ServingConfig};
 pub use show::{Setting, SettingSource};
@@ -83,6 +87,7 @@ pub struct Config {
     /// The source (config file line, or flag or environment variable) of each explicitly set value,
     /// by config key.
     origins: BTreeMap<String, SettingSource>,
+    relative_paths: Vec<paths::RelativePath>,
 }
 
 /// The validated `[node]` section of the config.
@@ -124,6 +129,11 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Returns whether other hosts can connect to the listen address.
+    pub fn is_on_network(&self) -> bool {
+        !self.listen.ip().to_canonical().is_loopback()
+    }
+
     /// Returns the address that peers connect to: `advertise` if set, otherwise the bound address,
     /// which includes a port chosen by the OS.
     pub fn advertised_address(&self, bound_address: SocketAddr) -> Address {
@@ -237,22 +247,6 @@ impl NodeSettings {
             log: self.log.or(other.log),
         }
     }
-
-    fn is_set(&self, key: &str) -> bool {
-        match key {
-            "name" => self.name.is_some(),
-            "listen" => self.listen.is_some(),
-            "advertise" => self.advertise.is_some(),
-            "data_dir" => self.data_dir.is_some(),
-            "seeds" => self.seeds.is_some(),
-            "require_all_seeds" => self.require_all_seeds.is_some(),
-            "weight" => self.weight.is_some(),
-            "zone" => self.zone.is_some(),
-            "durability" => self.durability.is_some(),
-            "log" => self.log.is_some(),
-            _ => false,
-        }
-    }
 }
 
 /// An error from loading or validating the config. Each message is one line.
@@ -292,8 +286,11 @@ fn invalid_setting(key: &[&str], reason: impl Into<String>) -> InvalidSetting {
 
 impl Config {
     /// Loads the config from `path`, or uses defaults if it is `None`. `overrides` take precedence
-    /// over the `[node]` section.
-    pub fn load(path: Option<&Path>, overrides: NodeSettings) -> Result<Config, ConfigError> {
+    /// over the file.
+    pub fn load(
+        path: Option<&Path>,
+        overrides: impl Into<Overrides>,
+    ) -> Result<Config, ConfigError> {
         match path {
             None => Config::parse("", "", overrides),
             Some(path) => {
@@ -304,8 +301,12 @@ impl Config {
         }
     }
 
-    /// Parses and validates config text. `file` is its path, for error messages and module paths.
-    pub fn parse(text: &str, file: &str, overrides: NodeSettings) -> Result<Config, ConfigError> {
+    /// Parses and validates config text. `file` is its path, for error messages and relative paths.
+    pub fn parse(
+        text: &str,
+        file: &str,
+        overrides: impl Into<Overrides>,
+    ) -> Result<Config, ConfigError> {
         let raw_config: RawConfig = toml::from_str(text).map_err(|error| {
             let key_locations = KeyLocations::parse(text);
             let line = error.span().map(|span| key_locations.line(span.start));
@@ -325,26 +326,21 @@ impl Config {
                 reason: one_line(error.message()) + locate::curly_quote_hint(text, error.span()),
             }
         })?;
-        let given_overrides = overrides.clone();
+        let overrides = overrides.into();
+        let overridden_keys = overrides.keys();
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
         let config = read::check_json_values(&document)
-            .and_then(|()| validate_config(raw_config, Path::new(file), overrides));
+            .and_then(|()| validate_config(overrides.apply_to(raw_config), Path::new(file)));
         let config = config.map_err(|InvalidSetting { key, reason }| {
-            let overridden_key = match key.as_slice() {
-                [section, key, ..] if section == "node" && given_overrides.is_set(key) => {
-                    Some(key.clone())
-                }
-                _ => None,
-            };
-            let location = match overridden_key {
-                Some(key) => {
-                    format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
-                }
-                None => KeyLocations::parse(text)
+            let dotted_key = key.join(".");
+            let location = if overridden_keys.contains(&dotted_key) {
+                format!("{}: ", flag_and_variable(&dotted_key))
+            } else {
+                KeyLocations::parse(text)
                     .line_of(&key)
-                    .map_or_else(String::new, |line| location_prefix(file, Some(line))),
+                    .map_or_else(String::new, |line| location_prefix(file, Some(line)))
             };
-            ConfigError::Invalid { location, key: key.join("."), reason }
+            ConfigError::Invalid { location, key: dotted_key, reason }
         })?;
         let mut warnings = units::month_unit_warnings(&document);
         if config.node.data_dir.starts_with("~") {
@@ -352,13 +348,15 @@ impl Config {
             warnings.push(warning.to_owned());
         }
         warnings.extend(config.node.log.as_deref().and_then(logging::filter_warning));
-        Ok(Config {
+        let mut config = Config {
             explicit_table_settings: read::explicit_table_settings(&document),
             file: file.to_owned(),
             warnings,
-            origins: show::origins(text, &given_overrides),
+            origins: show::origins(text, &overridden_keys),
             ..config
-        })
+        };
+        config.resolve_paths(&overridden_keys);
+        Ok(config)
     }
 }
 
@@ -374,16 +372,12 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn validate_config(
-    file: RawConfig,
-    path: &Path,
-    overrides: NodeSettings,
-) -> Result<Config, InvalidSetting> {
-    let node = check_node(overrides.or(file.node))?;
+fn validate_config(mut file: RawConfig, path: &Path) -> Result<Config, InvalidSetting> {
+    let node = check_node(file.node)?;
     check_cluster(&file.cluster)?;
     file.sandbox.check()?;
-    file.access.check()?;
-    file.tls.check()?;
+    file.access.resolve(&node)?;
+    file.tls.resolve(&node, file.access.mode())?;
     file.serving.check()?;
     if file.tables.len() > MAX_TABLES {
         return Err(invalid_setting(
@@ -420,7 +414,16 @@ fn validate_config(
         file: String::new(),
         warnings: Vec::new(),
         origins: BTreeMap::new(),
+        relative_paths: Vec::new(),
     })
+}
+
+/// Validates a node's name, which is also the name of its directory.
+pub fn check_node_name(name: &str) -> Result<(), String> {
+    if matches!(name, "." | "..") {
+        return Err(format!("{name:?} is the name of an existing directory"));
+    }
+    check_name(name)
 }
 
 fn check_name(name: &str) -> Result<(), String> {
@@ -438,7 +441,7 @@ fn check_name(name: &str) -> Result<(), String> {
 
 /// Validates a `host:port` address that peers can connect to. The host must be a name, an IPv4
 /// address or a bracketed IPv6 address, and not a wildcard.
-fn check_reachable(address: &str) -> Result<Address, String> {
+pub fn check_reachable(address: &str) -> Result<Address, String> {
     let format_error = || format!("{address:?} is not host:port, like \"10.0.0.7:8101\"");
     let (host, port) = address.rsplit_once(':').ok_or_else(format_error)?;
     let port: u16 = port.parse().map_err(|_| format_error())?;
@@ -493,11 +496,7 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
              [node]",
         ));
     };
-    check_name(&name).map_err(|reason| invalid_setting(&["node", "name"], reason))?;
-    if matches!(&*name, "." | "..") {
-        let reason = format!("{name:?} is the name of an existing directory");
-        return Err(invalid_setting(&["node", "name"], reason));
-    }
+    check_node_name(&name).map_err(|reason| invalid_setting(&["node", "name"], reason))?;
 
     let listen = settings.listen.as_deref().unwrap_or(DEFAULT_LISTEN);
     let listen: SocketAddr = listen.parse().map_err(|_| {
@@ -548,7 +547,7 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
         advertise,
         data_dir,
         seeds,
-        require_all_seeds: settings.require_all_seeds.unwrap_or(false),
+        require_all_seeds: settings.require_all_seeds.unwrap_or(true),
         weight,
         zone: zone.into(),
         durability: settings.durability.unwrap_or_default(),

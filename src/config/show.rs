@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use super::Config;
 use super::locate::KeyLocations;
-use super::{Config, NodeSettings};
 
 /// The source of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -33,18 +33,11 @@ pub struct Setting {
     pub origin: SettingSource,
 }
 
-/// Returns the source of each config key that is set in the file contents `text` or in `overrides`.
-pub(super) fn origins(text: &str, overrides: &NodeSettings) -> BTreeMap<String, SettingSource> {
+/// Returns the source of each config key that is set in the file contents `text`, or overridden.
+pub(super) fn origins(text: &str, overridden_keys: &[String]) -> BTreeMap<String, SettingSource> {
     let lines = KeyLocations::parse(text);
-    let mut origins: BTreeMap<String, SettingSource> = lines.keys().collect();
-    if let Value::Object(overridden_settings) = as_json(overrides) {
-        let overridden_settings =
-            overridden_settings.into_iter().filter(|(_, value)| !value.is_null());
-        origins.extend(
-            overridden_settings.map(|(key, _)| (format!("node.{key}"), SettingSource::Override)),
-        );
-    }
-    origins
+    let overrides = overridden_keys.iter().map(|key| (key.clone(), SettingSource::Override));
+    lines.keys().chain(overrides).collect()
 }
 
 /// Serializes a config section as a JSON object.
@@ -149,6 +142,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::NodeSettings;
 
     fn parse(text: &str) -> Config {
         let overrides = NodeSettings { zone: Some("z".to_owned()), ..NodeSettings::default() };

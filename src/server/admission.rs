@@ -44,7 +44,7 @@ use crate::config::Config;
 /// Store metadata key for the path and inode at which the data directory was created.
 pub const DIR_LOCATION_RECORD: &str = "place";
 /// Store metadata key for the format version of the release that created the data directory.
-/// Release 0.1 did not write it.
+/// Release 0.8 does not check the `Host` header if it is missing.
 pub const INITIAL_FORMAT_RECORD: &str = "born";
 /// Store metadata key for the id and name of a cluster created from a copied data directory with
 /// `--as-new-cluster`.
@@ -86,8 +86,6 @@ pub struct StartupState {
     /// The metadata records to store before the node contacts a peer.
     pub records: Vec<(&'static str, Vec<u8>)>,
     pub original_dir_location: String,
-    /// Whether kinfold 0.1 created the data directory.
-    pub created_by_v0_1: bool,
 }
 
 /// Metadata read from the data directory before the store is opened.
@@ -97,7 +95,6 @@ struct DataDir {
     /// The path and inode at which the data directory was created, if recorded.
     original_dir_location: Option<String>,
     current_dir_location: String,
-    created_by_v0_1: bool,
 }
 
 /// Checks with peers whether this node may join the cluster, at startup and periodically
@@ -148,7 +145,6 @@ fn read_data_dir(dir: &Path) -> anyhow::Result<DataDir> {
             .and_then(|record_text| serde_json::from_str(record_text).ok()),
         original_dir_location: record_text(DIR_LOCATION_RECORD).map(str::to_owned),
         current_dir_location: dir_location(dir),
-        created_by_v0_1: !records.is_empty() && !records.contains_key(INITIAL_FORMAT_RECORD),
     })
 }
 
@@ -269,6 +265,9 @@ impl AdmissionController {
     ) -> anyhow::Result<StartupState> {
         let dir = self.config.node.data_dir.clone();
         let mut dir_state = host::spawn_blocking(move || read_data_dir(&dir)).await??;
+        if let Some(membership) = &dir_state.state.membership {
+            self.secrets.observe_min_format_version(membership.catalog.min_format_version());
+        }
         let was_dir_moved = dir_state
             .original_dir_location
             .as_ref()
@@ -291,7 +290,7 @@ impl AdmissionController {
         let expected_cluster =
             stored_identity.as_ref().and_then(|stored_identity| stored_identity.cluster);
         if let Some(membership) = removed_membership {
-            placeholder.report_removal(&self.identity, membership, dir_state.created_by_v0_1).await;
+            placeholder.report_removal(&self.identity, membership).await;
         }
         let origin = dir_state.state.origin();
         let status = AdmissionStatus {
@@ -304,7 +303,7 @@ impl AdmissionController {
         // such a node already reports its removal.
         let report_rejection = |fault: MembershipFault| {
             if !was_removed {
-                placeholder.report_rejection(fault, dir_state.created_by_v0_1);
+                placeholder.report_rejection(fault);
             }
         };
         let is_forked = dir_state.is_forked();
@@ -344,7 +343,6 @@ impl AdmissionController {
                 .original_dir_location
                 .take()
                 .unwrap_or(dir_state.current_dir_location),
-            created_by_v0_1: dir_state.created_by_v0_1,
         };
         if let Some(stored_identity) =
             startup_state.stored_identity.as_mut().filter(|_| startup_state.is_data_dir_stale)

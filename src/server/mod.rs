@@ -9,6 +9,7 @@
 mod admission;
 pub mod connections;
 mod directory;
+mod file_modes;
 mod health_warnings;
 mod host;
 mod module_files;
@@ -114,6 +115,9 @@ pub async fn run(
     shutdown: impl Future<Output = ()> + Send + 'static,
     reloads: watch::Receiver<Config>,
 ) -> anyhow::Result<()> {
+    let data_dir = &config.node.data_dir;
+    file_modes::restrict_data_dir(data_dir)
+        .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
     let runtime =
         ServerRuntime::new(&config.serving).context("failed to start the server threads")?;
     let host = Arc::new(SystemHost::default());
@@ -135,7 +139,6 @@ pub async fn serve(
 ) -> anyhow::Result<()> {
     let clock = host.clock();
     let secrets = Arc::new(NodeSecrets::open(&config, listener.address())?);
-    secrets.warn_if_insecure();
     let acceptor = listener.acceptor(secrets.certificate());
     let acceptor = acceptor.context("failed to set up the listener")?;
     let startup_grace = if config.node.has_built_ins { Duration::ZERO } else { FAST_STARTUP_GRACE };
@@ -165,8 +168,7 @@ pub async fn serve(
         peer_gate.serve_queries(node, admission.admission_status());
         peer_gate.accept_connections(components.transport.clone());
         let secrets = admission.secrets();
-        let (api, yjs, _jobs) =
-            build_api(&config, &components, &peer_gate, secrets, &startup_state, &clock);
+        let (api, yjs, _jobs) = build_api(&config, &components, &peer_gate, secrets, &clock);
         let stop_tx = router.route_to(api);
         let is_stopping =
             run_admitted_node(&components, &mut admission, &startup_state, &mut shutdown, &reloads)
@@ -191,11 +193,10 @@ fn build_api(
     components: &NodeComponents,
     peer_gate: &PeerGate,
     secrets: &Arc<NodeSecrets>,
-    startup_state: &StartupState,
     clock: &Arc<dyn Clock>,
 ) -> (Arc<Api>, Arc<YjsApi>, Runner) {
     let NodeComponents { node, metrics, transport, .. } = components;
-    let access_control = secrets.access_control(startup_state.created_by_v0_1);
+    let access_control = secrets.access_control();
     let mut jobs = maintenance::start(node, access_control.secrets.clone());
     kinfold_dynamodb::start_jobs(node, &mut jobs);
     let connector = Box::new(replication_source::connect);

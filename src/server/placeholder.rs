@@ -112,11 +112,11 @@ impl<'a> StartupPlaceholder<'a> {
         placeholder
     }
 
-    fn api(&self, created_by_v0_1: bool) -> Api {
+    fn api(&self) -> Api {
         let peer_handler = self.peer_gate.handler();
         Api::new(self.node.clone(), self.metrics.clone(), self.clock.clone(), peer_handler)
             .with_dynamodb(kinfold_dynamodb::handler(&self.node))
-            .with_access_control(self.secrets.access_control(created_by_v0_1))
+            .with_access_control(self.secrets.access_control())
     }
 
     /// Rejects client requests with 503, and holds the requests of peers for the real node. Only
@@ -128,9 +128,7 @@ impl<'a> StartupPlaceholder<'a> {
             // Keep the route, because replacing it would close the held peer connections.
             return;
         }
-        // The data directory may not have been read yet, so use the lenient `Host` check of release
-        // 0.1. No data is served in this state.
-        self.router.route_to(Arc::new(self.api(true).for_starting_node()));
+        self.router.route_to(Arc::new(self.api().for_starting_node()));
     }
 
     /// Gives `phase` as the reason for the wait, in the log and to clients.
@@ -150,19 +148,14 @@ impl<'a> StartupPlaceholder<'a> {
     }
 
     /// Reports `reason` on `/readyz` and starts rejecting peer connections.
-    pub fn report_rejection(&self, reason: MembershipFault, created_by_v0_1: bool) {
+    pub fn report_rejection(&self, reason: MembershipFault) {
         self.peer_gate.reject_connections();
         self.node.members.deny_admission(reason);
-        self.router.route_to(Arc::new(self.api(created_by_v0_1)));
+        self.router.route_to(Arc::new(self.api()));
     }
 
     /// Reports to clients and peers that the node has left the cluster or was removed.
-    pub async fn report_removal(
-        &mut self,
-        identity: &NodeIdentity,
-        membership: MembershipRecord,
-        created_by_v0_1: bool,
-    ) {
+    pub async fn report_removal(&mut self, identity: &NodeIdentity, membership: MembershipRecord) {
         self.transport.close().await;
         self.metrics = Arc::new(Metrics::new());
         (self.node, self.transport) = start_in_memory_node(
@@ -173,7 +166,7 @@ impl<'a> StartupPlaceholder<'a> {
             &self.secrets,
         );
         self.peer_gate.accept_connections(self.transport.clone());
-        self.router.route_to(Arc::new(self.api(created_by_v0_1)));
+        self.router.route_to(Arc::new(self.api()));
     }
 
     /// Closes the placeholder's transport, before the real node contacts any peer.

@@ -19,7 +19,7 @@ use kinfold_cluster::access::{AuthMode, SecurityStatus};
 use kinfold_net::{Certificate, TrustStore};
 use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, MetricSamples};
-use kinfold_transport::http::{self, PeerAuthenticator, PeerTls};
+use kinfold_transport::http::{self, PeerAuthenticator, PeerTls, PeerTlsPolicy};
 
 use super::host;
 use crate::config::Config;
@@ -41,12 +41,22 @@ pub struct NodeSecrets {
     listen_addr: SocketAddr,
     secrets: Option<SharedSecrets>,
     peer_auth: PeerAuthenticator,
+    /// The configured certificate.
     certificate: Option<Certificate>,
+    /// The certificate that the node presents: the configured one, or a throwaway one for peers that
+    /// share its secret.
+    server_certificate: Option<Certificate>,
     authorities: Option<TrustStore>,
     peer_tls: Option<PeerTls>,
-    /// Number of incoming connections that did not use TLS even though this node has TLS
-    /// configured.
+    /// Number of incoming connections that did not use TLS although this node offers it.
     plaintext_connections: AtomicU64,
+}
+
+/// Generates a self-signed certificate that lasts as long as the process.
+fn throwaway_certificate() -> anyhow::Result<Certificate> {
+    let generated = rcgen::generate_simple_self_signed(["kinfold-peer.invalid".to_owned()])
+        .context("failed to generate a certificate for peer connections")?;
+    Ok(Certificate::from_pem(&generated.cert.pem(), &generated.signing_key.serialize_pem())?)
 }
 
 impl NodeSecrets {
@@ -64,37 +74,27 @@ impl NodeSecrets {
         };
         let authorities = tls.authorities.as_deref().map(TrustStore::from_file);
         let authorities = authorities.transpose().context("tls.authorities")?;
-        let peer_tls =
-            certificate.is_some().then(|| PeerTls::new(authorities.clone(), tls.required));
+        let server_certificate = match (&certificate, &secrets) {
+            (None, Some(_)) => Some(throwaway_certificate()?),
+            _ => certificate.clone(),
+        };
+        let policy = match access.mode() {
+            _ if tls.is_required() => PeerTlsPolicy::Verified(authorities.clone()),
+            AuthMode::Enforce => PeerTlsPolicy::Encrypted,
+            AuthMode::Warn | AuthMode::Off => PeerTlsPolicy::Optional,
+        };
+        let peer_tls = server_certificate.is_some().then(|| PeerTls::new(policy));
         Ok(NodeSecrets {
             peer_auth: PeerAuthenticator::new(access.mode(), secrets.clone()),
             config: config.clone(),
             listen_addr,
             secrets,
             certificate,
+            server_certificate,
             authorities,
             peer_tls,
             plaintext_connections: AtomicU64::new(0),
         })
-    }
-
-    /// Logs a warning if the node listens on a non-loopback address without authentication or TLS.
-    pub fn warn_if_insecure(&self) {
-        if self.listen_addr.ip().is_loopback() {
-            return;
-        }
-        let (node, address) = (&self.config.node.name, self.listen_addr);
-        match (self.config.access.mode(), &self.certificate) {
-            (AuthMode::Off, _) => tracing::warn!(
-                %node, %address,
-                "authentication is off: any client that reaches this address can read, change and delete everything; see docs/security.md to enable it"
-            ),
-            (_, None) => tracing::warn!(
-                %node, %address,
-                "without TLS, access keys and values cross the network in plaintext; `kinfold access certificates` creates the files for the [tls] section"
-            ),
-            _ => {}
-        }
     }
 
     /// Returns the reason why peers with the same CAs would reject this node's certificate, or
@@ -122,20 +122,24 @@ impl NodeSecrets {
             .with_security(self.peer_auth.clone(), self.peer_tls.clone())
     }
 
-    /// Builds the access control settings for client requests. For compatibility, if kinfold 0.1
-    /// created the data directory, a request with an unknown `Host` header is logged instead of
-    /// rejected.
-    pub fn access_control(&self, created_by_v0_1: bool) -> AccessControl {
+    /// Records the format version that the cluster requires, which decides whether peers may use plaintext.
+    pub fn observe_min_format_version(&self, version: u32) {
+        if let Some(peer_tls) = &self.peer_tls {
+            peer_tls.observe_min_format_version(version);
+        }
+    }
+
+    /// Builds the access control settings for client requests.
+    pub fn access_control(&self) -> AccessControl {
         let access = &self.config.access;
         let configured_hosts = access.hosts.iter().map(|host| host.to_ascii_lowercase());
         let own_name = [self.config.node.name.to_ascii_lowercase()].into_iter();
         let advertised_host = self.config.node.advertise.as_deref();
         let advertised_host = advertised_host.and_then(|address| address.rsplit_once(':'));
         let advertised_host = advertised_host.map(|(host, _)| host.to_ascii_lowercase());
-        let is_local_only = access.mode() == AuthMode::Off && self.listen_addr.ip().is_loopback();
-        let hosts = is_local_only.then(|| AllowedHosts {
+        let is_open = access.mode() != AuthMode::Enforce;
+        let hosts = is_open.then(|| AllowedHosts {
             names: configured_hosts.chain(own_name).chain(advertised_host).collect(),
-            warn_only: created_by_v0_1,
         });
         let mut browser_policy = BrowserPolicy::new(access.allowed_origins(), hosts);
         if self.config.node.is_emulator {
@@ -160,18 +164,18 @@ impl NodeSecrets {
         }
     }
 
-    /// Returns the TLS server certificate, or `None` if TLS is not configured.
+    /// Returns the TLS server certificate, or `None` if the node has neither a certificate nor a secret.
     pub fn certificate(&self) -> Option<Certificate> {
-        self.certificate.clone()
+        self.server_certificate.clone()
     }
 
     /// Counts an incoming plaintext connection. Returns true if the connection must be rejected
     /// because TLS is required.
     pub fn record_plaintext_connection(&self) -> bool {
-        if self.certificate.is_some() {
+        if self.server_certificate.is_some() {
             self.plaintext_connections.fetch_add(1, Ordering::Relaxed);
         }
-        self.config.tls.required
+        self.config.tls.is_required()
     }
 
     /// Returns the metrics for peer authentication, plaintext connections and certificate expiry.
@@ -185,10 +189,9 @@ impl NodeSecrets {
             let unauthenticated_count = self.peer_auth.unauthenticated_count();
             add_family("kinfold_unproven_peers", help, unlabelled_counter(unauthenticated_count));
         }
-        if let Some(certificate) = &self.certificate {
+        if let Some(peer_tls) = &self.peer_tls {
             let labelled_sample = |from: &str, value| (vec![("from", from.to_owned())], value);
-            let outgoing_count =
-                self.peer_tls.as_ref().map_or(0, PeerTls::plaintext_fallback_count);
+            let outgoing_count = peer_tls.plaintext_fallback_count();
             let incoming_count = self.plaintext_connections.load(Ordering::Relaxed);
             let connection_counts = vec![
                 labelled_sample("others", incoming_count),
@@ -200,6 +203,8 @@ impl NodeSecrets {
                 help,
                 MetricSamples::Counter(connection_counts),
             );
+        }
+        if let Some(certificate) = &self.certificate {
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
             let days_until_expiry = (certificate.expires_at_s() - now_s) as f64 / 86_400.0;
             let help = "Days until this node's certificate expires";

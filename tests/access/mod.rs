@@ -1,11 +1,17 @@
 //! Integration tests for authentication, TLS, CORS and rate limits, following docs/security.md.
 
 mod browser;
+mod defaults;
+mod file_modes;
+mod key_expiry;
 mod minority;
+mod new_cluster;
+pub mod peer_tls;
 mod rate_limits;
 mod rejections;
 mod rollout;
 mod secure_dev;
+mod stored_states;
 
 use std::path::Path;
 

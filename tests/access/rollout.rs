@@ -290,7 +290,7 @@ fn invalid_access_config_prevents_startup() {
     fs::write(dir.join("open.secret"), "x").expect("written");
     let secret = |name: &str| format!("secret_file = {:?}\n", dir.join(name));
     for (access, expected_error) in [
-        (secret("kinfold.secret"), "access.mode"),
+        (secret("kinfold.secret") + "mode = \"off\"\n", "access.mode"),
         ("mode = \"enforce\"\n".to_owned(), "access.secret_file"),
         (secret("nowhere") + "mode = \"warn\"\n", "cannot be read"),
         (secret("open.secret") + "mode = \"warn\"\n", "chmod 600"),

@@ -20,6 +20,7 @@ mod shared;
 pub mod signals;
 pub mod trees;
 mod wait;
+pub mod wiretap;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -106,6 +106,7 @@ impl TestNetwork {
         for (index, node) in cluster.nodes.iter().enumerate() {
             node.set_launch(LaunchOptions {
                 wrapper: self.nsenter_command(index),
+                env: vec![("KINFOLD_ACCESS_MODE".to_owned(), "off".to_owned())],
                 ..LaunchOptions::default()
             });
         }

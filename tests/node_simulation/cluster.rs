@@ -29,9 +29,10 @@ use hyper::client::conn::http1;
 use hyper::header::HOST;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use kinfold::config::{Config, NodeSettings};
+use kinfold::config::{AccessOverrides, Config, Overrides};
 use kinfold_base::clock::SeededRng;
 use kinfold_base::simulated::Environment;
+use kinfold_cluster::access::AuthMode;
 use kinfold_net::{DialTarget, Stream};
 use kinfold_simulated_host::{Crash, Disk};
 use tokio::task::LocalSet;
@@ -228,7 +229,9 @@ impl Cluster {
 
     fn load_config(&self, index: usize) -> Config {
         let path = self.dir(index).join("kinfold.toml");
-        let load = || Config::load(Some(&path), NodeSettings::default());
+        // The hosts have network addresses, and the clients have no access keys.
+        let access = AccessOverrides { mode: Some(AuthMode::Off), secret_file: None };
+        let load = || Config::load(Some(&path), Overrides { access, ..Overrides::default() });
         self.disk(index).without_faults(load).expect("the config file is valid")
     }
 

@@ -16,6 +16,8 @@ mod history;
 mod items;
 mod linked_sites;
 mod next_release;
+mod peer_tls;
+mod provisional_clusters;
 mod release;
 mod rolling;
 mod scans_and_batches;

@@ -515,9 +515,7 @@ impl Api {
         route: Option<&(&Endpoint, PathSegments<'_>)>,
     ) -> Option<Box<Response<Body>>> {
         let reject = |problem: Problem| Some(Box::new(self.problem_response(parts, problem)));
-        let now_ms = || self.clock.now().monotonic_ms;
-        if let Err(problem) = self.access_control.browser_policy.check(header_flags, parts, now_ms)
-        {
+        if let Err(problem) = self.access_control.browser_policy.check(header_flags, parts) {
             return reject(problem);
         }
         if let Some(response) = self.startup_rejection(parts, route.map(|(endpoint, _)| *endpoint))

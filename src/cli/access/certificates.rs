@@ -25,8 +25,10 @@ const NODE_CERT_VALIDITY_DAYS: i64 = 397;
 /// machine's.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::days(1);
 
-/// File name of the CA certificate and key, without the extension.
-const CA_FILE_STEM: &str = "authority";
+/// File name of the CA certificate.
+pub const CA_CERTIFICATE_FILE: &str = "authority.pem";
+/// File name of the CA's private key.
+pub const CA_KEY_FILE: &str = "authority.key";
 
 #[derive(Args, Debug)]
 pub struct CertificatesArgs {
@@ -70,8 +72,8 @@ impl CertificateAuthority {
     pub fn open(dir: &Path) -> Result<Self, CliError> {
         let file_error = |source| CliError::File { path: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(file_error)?;
-        let certificate_path = dir.join(format!("{CA_FILE_STEM}.pem"));
-        let key_path = dir.join(format!("{CA_FILE_STEM}.key"));
+        let certificate_path = dir.join(CA_CERTIFICATE_FILE);
+        let key_path = dir.join(CA_KEY_FILE);
         if !certificate_path.exists() {
             let mut params = params(&[], "kinfold authority", CA_VALIDITY_DAYS)?;
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -90,13 +92,14 @@ impl CertificateAuthority {
 
     /// Returns the path of the CA certificate.
     pub fn certificate_path(&self) -> PathBuf {
-        self.dir.join(format!("{CA_FILE_STEM}.pem"))
+        self.dir.join(CA_CERTIFICATE_FILE)
     }
 
-    /// Issues a certificate for `hosts` and returns the paths of the certificate and its private
-    /// key. Existing files are an error unless `overwrite` is set.
+    /// Issues a certificate for `hosts` into `dir`, and returns the paths of the certificate and its
+    /// private key. Existing files are an error unless `overwrite` is set.
     pub fn issue(
         &self,
+        dir: &Path,
         name: &str,
         hosts: &[String],
         overwrite: bool,
@@ -109,12 +112,17 @@ impl CertificateAuthority {
         let node_certificate =
             params.signed_by(&key_pair, &self.issuer).map_err(certificate_error)?;
         let [certificate_path, key_path] =
-            ["pem", "key"].map(|extension| self.dir.join(format!("{name}.{extension}")));
+            ["pem", "key"].map(|extension| dir.join(format!("{name}.{extension}")));
         let write = if overwrite { files::replace } else { files::create };
         write(&certificate_path, &node_certificate.pem())?;
         write(&key_path, &key_pair.serialize_pem())?;
         Ok([certificate_path, key_path])
     }
+}
+
+/// Returns the name of a host's certificate and key files, without the extension.
+pub fn file_stem(host: &str) -> String {
+    host.replace([':', '*'], "_")
 }
 
 /// Rejects hosts that are not valid in a certificate, which would otherwise cause obscure TLS
@@ -134,9 +142,9 @@ fn check_host(host: &str) -> Result<(), CliError> {
 }
 
 pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
-    if args.renew && !args.dir.join(format!("{CA_FILE_STEM}.pem")).exists() {
+    if args.renew && !args.dir.join(CA_CERTIFICATE_FILE).exists() {
         return Err(CliError::Usage(format!(
-            "{} has no {CA_FILE_STEM}.pem; set --dir to the directory in which the first \
+            "{} has no {CA_CERTIFICATE_FILE}; set --dir to the directory in which the first \
              certificates were created",
             args.dir.display()
         )));
@@ -157,14 +165,13 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
             return Err(CliError::Usage("each node needs at least one host name".to_owned()));
         };
         hosts.iter().try_for_each(|host| check_host(host))?;
-        // Replace characters that are unsafe in file names.
-        let name = first_host.replace([':', '*'], "_");
+        let name = file_stem(first_host);
         if !args.renew && args.dir.join(format!("{name}.pem")).exists() {
             return Err(CliError::Usage(format!(
                 "a certificate for {first_host} already exists; use --renew to replace it"
             )));
         }
-        let files = authority.issue(&name, &hosts, args.renew)?;
+        let files = authority.issue(&args.dir, &name, &hosts, args.renew)?;
         issued_certificates.push((hosts, files.map(|file| file.to_string_lossy().into_owned())));
     }
     let ca_path = authority.certificate_path();
@@ -188,7 +195,7 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
          certificate = \"…\"\n\
          key = \"…\"\n\
          authorities = \"…\"\n\n\
-         Clients need the CA certificate: curl --cacert, kinfold --ca. Keep {CA_FILE_STEM}.key \
+         Clients need the CA certificate: curl --cacert, kinfold --ca. Keep {CA_KEY_FILE} \
          to issue more certificates. Node certificates are valid for {NODE_CERT_VALIDITY_DAYS} \
          days.",
         ca_path.display()

@@ -50,7 +50,7 @@ impl DevSecurityFiles {
             paths
         } else {
             let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
-            authority.issue("localhost", &hosts, false)?
+            authority.issue(dir, "localhost", &hosts, false)?
         };
         Ok(DevSecurityFiles {
             dir: dir.to_owned(),
@@ -68,7 +68,7 @@ impl DevSecurityFiles {
         config.tls.certificate = Some(certificate);
         config.tls.key = Some(key);
         config.tls.authorities = Some(self.ca_path.clone());
-        config.tls.required = true;
+        config.tls.required = Some(true);
     }
 
     /// Returns the client credentials. If there is no access key yet, waits for the cluster and

@@ -12,11 +12,11 @@ use x509_parser::prelude::FromDer;
 use crate::crypto_provider;
 use crate::pem::{self, PemError};
 
-/// A reloadable certificate and private key, read from two PEM files. A reload affects all clones.
+/// A reloadable certificate and private key. A reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct Certificate {
-    certificate_path: PathBuf,
-    key_path: PathBuf,
+    /// The PEM files of the certificate and the key, or `None` if there are no files to reload.
+    paths: Option<[PathBuf; 2]>,
     current: Arc<RwLock<LoadedCertificate>>,
 }
 
@@ -39,9 +39,16 @@ impl Certificate {
                 key_path,
                 read_files(certificate_path, key_path)?,
             )?)),
-            certificate_path: certificate_path.to_owned(),
-            key_path: key_path.to_owned(),
+            paths: Some([certificate_path.to_owned(), key_path.to_owned()]),
         })
+    }
+
+    /// Parses the certificate chain and private key from PEM text.
+    pub fn from_pem(certificate: &str, key: &str) -> Result<Self, PemError> {
+        let pem_files = [certificate, key].map(Vec::from);
+        let loaded =
+            parse_certificate(Path::new("the certificate"), Path::new("the key"), pem_files)?;
+        Ok(Certificate { paths: None, current: Arc::new(RwLock::new(loaded)) })
     }
 
     /// Reloads the certificate and private key for new connections. Does nothing if the files are
@@ -51,14 +58,14 @@ impl Certificate {
     /// certificate has expired at Unix time `now_s` and has an earlier expiry time than the current
     /// certificate.
     pub fn reload(&self, now_s: i64) -> Result<(), PemError> {
-        let pem_files = read_files(&self.certificate_path, &self.key_path)?;
+        let Some([certificate_path, key_path]) = &self.paths else { return Ok(()) };
+        let pem_files = read_files(certificate_path, key_path)?;
         if self.current().content_hash != content_hash(&pem_files) {
-            let new_certificate =
-                parse_certificate(&self.certificate_path, &self.key_path, pem_files)?;
+            let new_certificate = parse_certificate(certificate_path, key_path, pem_files)?;
             if new_certificate.expires_at_s <= now_s
                 && new_certificate.expires_at_s < self.expires_at_s()
             {
-                return Err(PemError::invalid(&self.certificate_path, "it has expired"));
+                return Err(PemError::invalid(certificate_path, "it has expired"));
             }
             *self.current.write().unwrap_or_else(PoisonError::into_inner) = new_certificate;
         }

@@ -38,10 +38,10 @@ impl DialTarget {
         })
     }
 
-    /// Creates a TLS target that accepts any certificate. Use it only for health checks: the server
-    /// is not authenticated, so the connection must not carry credentials or data.
-    pub fn unverified_tls(address: SocketAddr) -> Self {
-        DialTarget::tls(address.to_string(), "localhost", Some(TrustStore::unverified()))
+    /// Creates a TLS target that accepts any certificate. The connection must not carry credentials
+    /// or data until the server has authenticated its [channel binding](Stream::channel_binding).
+    pub fn unverified_tls(address: impl Into<String>) -> Self {
+        DialTarget::tls(address, "localhost", Some(TrustStore::unverified()))
             .expect("localhost is a valid host name")
     }
 
@@ -55,7 +55,6 @@ impl DialTarget {
     pub async fn dial(&self, connect_timeout: Duration) -> io::Result<Stream> {
         let connect = async {
             if let Some(network) = simulated::network() {
-                assert!(self.tls_client.is_none(), "TLS is not simulated");
                 return network.connect(&self.address).await.map(Stream::simulated);
             }
             let addresses: Vec<SocketAddr> = lookup_host(&self.address)

@@ -39,10 +39,12 @@ impl Stream {
         Stream(StreamKind::Tls(Box::new((stream.into(), channel_binding))))
     }
 
-    /// Returns the TLS channel binding, or `None` for a plaintext connection.
+    /// Returns the TLS channel binding, or `None` for a plaintext connection. TLS is not simulated: an
+    /// in-memory pipe is private, so it counts as encrypted.
     pub fn channel_binding(&self) -> Option<ChannelBinding> {
         match &self.0 {
-            StreamKind::Plain(_) | StreamKind::Simulated(_) => None,
+            StreamKind::Plain(_) => None,
+            StreamKind::Simulated(_) => Some(ChannelBinding::default()),
             StreamKind::Tls(session) => Some(session.1),
         }
     }

@@ -1,4 +1,5 @@
-//! TLS without server authentication, for the health check of a node on the same host.
+//! TLS without certificate verification, for health checks, and for peers, which authenticate each
+//! other with the cluster secret and the channel binding.
 
 use std::sync::Arc;
 
@@ -7,17 +8,20 @@ use tokio_rustls::rustls::client::danger::{
 };
 use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use crate::crypto_provider;
 
-/// Returns a client config that accepts any certificate.
+/// Returns a client config that accepts any certificate. It uses only TLS 1.3, because an attacker can
+/// give two sessions of TLS 1.2 the same channel binding unless both use
+/// the extended master secret.
 pub fn config() -> Arc<ClientConfig> {
     let provider = crypto_provider();
     let verifier = AnyCertificate(provider.signature_verification_algorithms);
     let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default TLS versions")
+        .with_protocol_versions(&[&TLS13])
+        .expect("the provider supports TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     Arc::new(config.with_no_client_auth())

@@ -49,7 +49,7 @@ use crate::{DeliverFn, Transport};
 use link::{EnqueueResult, Link, QueuedMessage};
 use log_throttle::LogThrottle;
 
-pub use connector::PeerTls;
+pub use connector::{PeerTls, PeerTlsPolicy};
 pub use handshake::{HandshakeError, PEER_PATH, PEER_PROTOCOL};
 pub use peer_auth::{ConnectionAuth, PeerAuthenticator};
 
@@ -89,13 +89,11 @@ pub struct TransportIdentity {
     pub address: Address,
     /// The cluster id, set once when the node joins or bootstraps a cluster. Shared by all clones.
     pub cluster: Arc<OnceLock<ClusterId>>,
-    /// The clusters whose messages are rejected even before this node has joined another.
-    pub abandoned_clusters: Vec<ClusterId>,
     /// The minimum wire format version that the cluster's catalog requires. Shared by all clones.
     pub min_format_version: Arc<AtomicU32>,
     /// The authentication required from peers.
     pub peer_auth: PeerAuthenticator,
-    /// TLS settings for outgoing peer connections, or `None` for plaintext.
+    /// TLS settings for peer connections, or `None` for plaintext.
     pub tls: Option<PeerTls>,
 }
 
@@ -107,7 +105,6 @@ impl TransportIdentity {
             node: NodeId::from_name(name),
             address: Arc::from(address),
             cluster: Arc::default(),
-            abandoned_clusters: Vec::new(),
             min_format_version: Arc::new(AtomicU32::new(format::FIRST_VERSION)),
             peer_auth: PeerAuthenticator::default(),
             tls: None,
@@ -119,6 +116,11 @@ impl TransportIdentity {
         self.peer_auth = peer_auth;
         self.tls = tls;
         self
+    }
+
+    /// Returns whether a peer connection may be plaintext.
+    fn allows_plaintext(&self) -> bool {
+        self.tls.as_ref().is_none_or(PeerTls::allows_plaintext)
     }
 
     /// Returns the wire format versions that this node accepts, in ascending order.
@@ -288,7 +290,11 @@ impl Transport for HttpTransport {
     }
 
     fn set_min_format_version(&self, version: u32) {
-        self.shared.identity.min_format_version.store(version, Ordering::Relaxed);
+        let identity = &self.shared.identity;
+        identity.min_format_version.store(version, Ordering::Relaxed);
+        if let Some(tls) = &identity.tls {
+            tls.observe_min_format_version(version);
+        }
     }
 
     fn address_of(&self, node: NodeId) -> Option<Address> {

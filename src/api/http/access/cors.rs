@@ -4,9 +4,9 @@
 //! network.
 //!
 //! Guarantees: requests that the browser marks as cross-origin are rejected unless the origin is
-//! configured, in which case it may also read responses. A node that listens only on loopback with
-//! authentication off also validates the `Host` header, because DNS rebinding would otherwise make
-//! a hostile page same-origin.
+//! configured, in which case it may also read responses. A node that does not enforce access keys
+//! also validates the `Host` header, because DNS rebinding would otherwise make a hostile page
+//! same-origin.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -19,8 +19,8 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Response};
 
+use crate::endpoint::Endpoint;
 use crate::headers::HeaderFlags;
-use crate::log_throttle::LogThrottle;
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::no_content;
 use crate::{Body, path};
@@ -87,15 +87,12 @@ fn split_host_port(authority: &str) -> Option<(String, Option<u16>)> {
     is_valid.then(|| (uri.host().to_ascii_lowercase(), uri.port_u16()))
 }
 
-/// The `Host` header values that a node accepts when authentication is off.
+/// The `Host` header values that a node accepts unless it enforces access keys.
 #[derive(Debug, Default)]
 pub struct AllowedHosts {
     /// Allowed host names, in lowercase. IP addresses and single-label names such as `localhost`
     /// are always allowed.
     pub names: Vec<String>,
-    /// Whether to log unknown hosts instead of rejecting them. Clusters created by release 0.1 may
-    /// be behind a proxy that forwards the client's `Host`.
-    pub warn_only: bool,
 }
 
 impl AllowedHosts {
@@ -132,7 +129,6 @@ pub struct BrowserPolicy {
     /// Whether the node is `kinfold dynamodb`, which has no config file.
     is_emulator: bool,
     allows_any_origin: bool,
-    log_throttle: LogThrottle,
 }
 
 impl BrowserPolicy {
@@ -176,18 +172,8 @@ impl BrowserPolicy {
     }
 
     /// Rejects requests with a disallowed origin or host.
-    pub fn check(
-        &self,
-        header_flags: HeaderFlags,
-        parts: &Parts,
-        now_ms: impl Fn() -> u64,
-    ) -> Result<(), Problem> {
-        // Browsers send `Origin` with every POST, so a POST without it is not DNS rebinding.
-        let allows_any_host =
-            self.is_emulator && parts.method == Method::POST && !parts.headers.contains_key(ORIGIN);
-        if let Some(hosts) = self.hosts.as_ref().filter(|_| !allows_any_host) {
-            self.check_host(hosts, &parts.headers, now_ms)?;
-        }
+    pub fn check(&self, header_flags: HeaderFlags, parts: &Parts) -> Result<(), Problem> {
+        self.check_host(header_flags, parts)?;
         let headers = &parts.headers;
         if !header_flags.has(HeaderFlags::BROWSER)
             || self.allows_any_origin
@@ -225,36 +211,33 @@ impl BrowserPolicy {
         ))
     }
 
-    fn check_host(
-        &self,
-        hosts: &AllowedHosts,
-        headers: &HeaderMap,
-        now_ms: impl Fn() -> u64,
-    ) -> Result<(), Problem> {
-        let Some(host) = headers.get(HOST).filter(|host| !hosts.allows(host)) else {
+    fn check_host(&self, header_flags: HeaderFlags, parts: &Parts) -> Result<(), Problem> {
+        let Some(hosts) = &self.hosts else { return Ok(()) };
+        let Some(host) = parts.headers.get(HOST).filter(|host| !hosts.allows(host)) else {
             return Ok(());
         };
-        let host = String::from_utf8_lossy(host.as_bytes());
-        let host = path::truncate(&host);
-        if hosts.warn_only {
-            if self.log_throttle.should_log(now_ms()).is_some() {
-                tracing::warn!(
-                    host,
-                    "request has an unknown Host header, which newly created clusters reject; add the host to hosts in [access]"
-                );
-            }
+        // Browsers send `Origin` with every POST, so a rebound page cannot pass as an SDK.
+        let is_from_sdk = self.is_emulator
+            && parts.method == Method::POST
+            && (!parts.headers.contains_key(ORIGIN)
+                || self.allowed_origin(header_flags, &parts.headers).is_some());
+        // A seed can have any name. A page cannot send the `Upgrade` header of a peer's handshake.
+        let is_for_peers =
+            Endpoint::find(parts.uri.path()).is_some_and(|(endpoint, _)| endpoint.is_peer());
+        if is_from_sdk || is_for_peers {
             return Ok(());
         }
         let remedy = if self.is_emulator {
-            "run `kinfold dynamodb --host 0.0.0.0`"
+            "use localhost or an IP address"
         } else {
-            "add the host to hosts in the [access] section of its config"
+            "use its IP address, or add the host to hosts in the [access] section of its config"
         };
+        let host = String::from_utf8_lossy(host.as_bytes());
         Err(Problem::new(
             ErrorCode::WrongHost,
             format_args!(
-                "this node listens on this machine only, and does not accept the host {host:?}: \
-                 use localhost, or {remedy}"
+                "this node does not enforce access keys, so it rejects the unknown host {:?}: {remedy}",
+                path::truncate(&host)
             ),
         ))
     }
@@ -330,19 +313,18 @@ mod tests {
         ] {
             let mut parts = put_request(&[&[host][..], &headers].concat());
             let header_flags = HeaderFlags::from_headers(&parts.headers);
-            let result = policy().check(header_flags, &parts, || 0);
+            let result = policy().check(header_flags, &parts);
             assert_eq!(result.is_ok(), is_allowed, "{headers:?}");
             parts.method = Method::GET;
             if headers.len() == 2 && headers[1].1 == "navigate" {
-                assert!(policy().check(header_flags, &parts, || 0).is_ok());
+                assert!(policy().check(header_flags, &parts).is_ok());
             }
         }
     }
 
     #[test]
     fn host_must_be_ip_local_name_or_allowlisted() {
-        let hosts =
-            AllowedHosts { names: vec!["a".into(), "kinfold.internal".into()], warn_only: false };
+        let hosts = AllowedHosts { names: vec!["a".into(), "kinfold.internal".into()] };
         for (host, allows) in [
             ("127.0.0.1:8101", true),
             ("10.0.0.7", true),

@@ -91,6 +91,7 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
         // Return a placeholder that matches no single action: restoring items requires both
         // `define` and `write` on one access key.
         "/v1/tables/{table}/copies" if method == "put" => &["define and write"],
+        "/v1/tables/{table}/copies" => &["read and observe"],
         _ if path.starts_with("/v1/tables/{table}/") => &["read"],
         "/v1/reconcilers/{name}/logs" => &["read"],
         "/v1/cluster/leave"
@@ -422,7 +423,7 @@ async fn allowed_page_can_read_the_rejections_of_an_overloaded_or_paused_node() 
 #[tokio::test]
 async fn cross_origin_requests_require_allowed_origin() {
     let origins = vec!["https://shop.example".parse().expect("a site")];
-    let hosts = AllowedHosts { names: vec!["test".into()], warn_only: false };
+    let hosts = AllowedHosts { names: vec!["test".into()] };
     let server = serve_with_access_control(AccessControl {
         browser_policy: BrowserPolicy::new(origins, Some(hosts)),
         ..AccessControl::default()
@@ -548,13 +549,13 @@ async fn clients_cannot_bypass_rate_limit_with_background_scans() {
             assert_eq!(page.status, 200, "{path}: {page:?}");
         }
     }
-    for path in scan_paths.repeat(5) {
-        let page = server.send_with_key(Method::GET, path, &client, "").await;
-        assert_eq!(page.status, 200, "{path}: {page:?}");
+    let [scan, copies] = scan_paths;
+    for _ in 0..10 {
+        server.send_with_key(Method::GET, scan, &client, "").await.assert_status(200);
     }
+    server.send_with_key(Method::GET, scan, &client, "").await.assert_problem(429, "throttled");
+    server.send_with_key(Method::GET, copies, &client, "").await.assert_problem(403, "forbidden");
     for path in scan_paths {
-        let throttled_response = server.send_with_key(Method::GET, path, &client, "").await;
-        throttled_response.assert_problem(429, "throttled");
         let page = server.send_with_key(Method::GET, path, &backup_key, "").await;
         assert_eq!(page.status, 200, "{path}: {page:?}");
     }

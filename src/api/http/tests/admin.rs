@@ -414,7 +414,7 @@ async fn cluster_status_and_ring_are_reported() {
     let server = serve_nodes(&["a", "b"]).await;
     let cluster = server.get("/v1/cluster").await.json();
     let member = json!({
-        "node": "b", "address": "b:8101", "release": "0.8", "status": "up", "up": true,
+        "node": "b", "address": "b:8101", "release": "0.9", "status": "up", "up": true,
         "zone": "zone of b", "weight": 1.0, "partitions": 256, "hints": 0, "clock_offset_us": 0,
         "access": "off", "secrets": [], "disk": "fine",
     });

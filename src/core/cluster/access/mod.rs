@@ -15,5 +15,5 @@ pub use key::{
     AccessKey, KeyCreator, KeyError, KeyId, MAX_GRANTS, MAX_KEY_NAME_BYTES, Secret, Token,
 };
 pub use limits::RateLimits;
-pub use security_status::{AuthMode, SecurityStatus};
+pub use security_status::{AuthMode, PEER_TLS_FORMAT_VERSION, SecurityStatus};
 pub use signing::{EncryptedSecret, OneTimePad};

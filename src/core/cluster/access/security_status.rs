@@ -4,6 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+/// The first format version whose nodes accept TLS from their peers whenever they have a secret. A node
+/// that enforces access raises the catalog to it once all members support it, and then rejects plaintext.
+pub const PEER_TLS_FORMAT_VERSION: u32 = 11;
+
 /// How a node treats unauthenticated clients and peers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

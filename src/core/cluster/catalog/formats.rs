@@ -8,6 +8,7 @@ use super::{
     Catalog, CatalogChange, CatalogChangeError, ModuleInfo, TableDefinition, TableEntry,
     set_register,
 };
+use crate::access::PEER_TLS_FORMAT_VERSION;
 use crate::format;
 
 /// The hidden setting with the oldest format of the sites from which a table replicates.
@@ -102,6 +103,7 @@ impl Catalog {
             EXPIRY_CHANGE_FORMAT_VERSION => {
                 Some("an operation or edit with `expires`, or a feature that is no longer in use")
             }
+            PEER_TLS_FORMAT_VERSION => Some("TLS between nodes that enforce access keys"),
             RELEASE_0_2_FORMAT => Some(
                 "a config file's table, an access key, a TTL, an idempotency key or a change of n",
             ),

@@ -1,6 +1,7 @@
 //! Keeps the catalog true to the formats and modules that this node has.
 
 use kinfold_causality::expiry::EXPIRY_CHANGE_FORMAT_VERSION;
+use kinfold_cluster::access::{AuthMode, PEER_TLS_FORMAT_VERSION};
 use kinfold_cluster::catalog::{ModuleInfo, ModuleInterfaces};
 use kinfold_reconcile::registry::{describe_built_ins, is_built_in};
 
@@ -11,6 +12,8 @@ use crate::{AdminError, CatalogAdmin};
 pub enum CatalogCorrection {
     /// This node has rows in this format, so an earlier release cannot replace it.
     RowFormat(u32),
+    /// This node enforces access, and every member supports TLS between peers, so plaintext can end.
+    PeerTls,
     /// A release that did not know all of this module's interfaces has registered it.
     Module(String, ModuleInfo),
 }
@@ -30,6 +33,13 @@ impl CatalogAdmin {
         }
         if self.storage.row_format() >= version && catalog.min_format_version() < version {
             return Some(CatalogCorrection::RowFormat(version));
+        }
+        let access_mode = self.cluster.machine().membership().local_member().security_status.mode;
+        if access_mode == AuthMode::Enforce
+            && catalog.min_format_version() < PEER_TLS_FORMAT_VERSION
+            && self.cluster.all_members_support(PEER_TLS_FORMAT_VERSION)
+        {
+            return Some(CatalogCorrection::PeerTls);
         }
         catalog.reconcilers().find_map(|(name, versions)| {
             let mut uploaded = versions.modules.iter().filter(|module| !module.built_in);
@@ -59,6 +69,9 @@ impl CatalogAdmin {
     pub async fn correct_catalog(&self, correction: &CatalogCorrection) -> Result<(), AdminError> {
         let update = self.driver.update_local_catalog(|catalog| match correction {
             CatalogCorrection::RowFormat(version) => drop(catalog.require_format_version(*version)),
+            CatalogCorrection::PeerTls => {
+                catalog.require_format_version(PEER_TLS_FORMAT_VERSION);
+            }
             CatalogCorrection::Module(name, module) => catalog.correct_module(name, module),
         });
         update.await

@@ -1,43 +1,96 @@
-//! Opens a connection to a peer, using TLS if both sides support it.
+//! Opens a connection to a peer, and decides whether peer connections may be plaintext.
 //!
-//! Guarantees: a node with a certificate tries TLS first. If the peer does not support TLS or its
-//! certificate is untrusted, the node falls back to plaintext unless TLS is required. Fallbacks are
-//! counted.
+//! Guarantees: a node with a secret or a certificate tries TLS first. It falls back to plaintext only
+//! if [`PeerTls::allows_plaintext`], and counts each fallback. It verifies the peer's certificate only
+//! if TLS is required for clients too. Otherwise the [secret](super::peer_auth) authenticates the
+//! session, so any certificate will do.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kinfold_cluster::access::PEER_TLS_FORMAT_VERSION;
 use kinfold_net::{DialTarget, Stream, TrustStore};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::log_throttle::LogThrottle;
 
-/// TLS settings for outbound peer connections. Clones share the plaintext fallback counter.
+/// What a node demands of its peer connections.
+#[derive(Clone, Debug)]
+pub enum PeerTlsPolicy {
+    /// TLS with a certificate from these CAs, or from the system's if `None`.
+    Verified(Option<TrustStore>),
+    /// TLS with any certificate. Plaintext is allowed until no member can run a release without
+    /// [`PEER_TLS_FORMAT_VERSION`].
+    Encrypted,
+    /// TLS with any certificate, or plaintext. For a node that also serves peers without the secret.
+    Optional,
+}
+
+/// TLS settings for peer connections. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
-    authorities: Option<TrustStore>,
-    is_tls_required: bool,
+    policy: PeerTlsPolicy,
+    all_members_have_tls: Arc<AtomicBool>,
     plaintext_fallback_count: Arc<AtomicU64>,
     log_throttle: Arc<LogThrottle>,
 }
 
 impl PeerTls {
-    /// Creates settings that verify peer certificates against `authorities`, or against the
-    /// system's CAs if `None`.
-    pub fn new(authorities: Option<TrustStore>, is_tls_required: bool) -> Self {
+    /// Creates the settings of a node that does not know its cluster's format version yet.
+    pub fn new(policy: PeerTlsPolicy) -> Self {
         PeerTls {
-            authorities,
-            is_tls_required,
+            policy,
+            all_members_have_tls: Arc::default(),
             plaintext_fallback_count: Arc::default(),
             log_throttle: Arc::default(),
+        }
+    }
+
+    /// Records that the cluster requires this format version of its members. A lower version than
+    /// before has no effect.
+    pub fn observe_min_format_version(&self, version: u32) {
+        self.all_members_have_tls.fetch_or(version >= PEER_TLS_FORMAT_VERSION, Ordering::Relaxed);
+    }
+
+    /// Returns whether a peer connection in either direction may be plaintext.
+    pub fn allows_plaintext(&self) -> bool {
+        match self.policy {
+            PeerTlsPolicy::Verified(_) => false,
+            PeerTlsPolicy::Encrypted => !self.all_members_have_tls.load(Ordering::Relaxed),
+            PeerTlsPolicy::Optional => true,
         }
     }
 
     /// Returns the number of peer connections that fell back to plaintext.
     pub fn plaintext_fallback_count(&self) -> u64 {
         self.plaintext_fallback_count.load(Ordering::Relaxed)
+    }
+
+    fn target(&self, address: &str) -> io::Result<DialTarget> {
+        match &self.policy {
+            PeerTlsPolicy::Verified(authorities) => {
+                DialTarget::tls(address, host(address), authorities.clone())
+                    .map_err(io::Error::other)
+            }
+            PeerTlsPolicy::Encrypted | PeerTlsPolicy::Optional => {
+                Ok(DialTarget::unverified_tls(address))
+            }
+        }
+    }
+
+    /// Returns what the operator can do about a failed TLS handshake.
+    fn remedy(&self) -> &'static str {
+        match self.policy {
+            PeerTlsPolicy::Verified(_) => {
+                "check its certificate and authorities under [tls], or set required = false there \
+                 until every node has a certificate"
+            }
+            PeerTlsPolicy::Encrypted | PeerTlsPolicy::Optional => {
+                "it needs the cluster's secret_file, and release 0.9 or later"
+            }
+        }
     }
 }
 
@@ -54,9 +107,7 @@ pub(super) async fn connect_to_peer(
     timeout: Duration,
 ) -> io::Result<Stream> {
     if let Some(tls) = tls {
-        let target = DialTarget::tls(address, host(address), tls.authorities.clone());
-        let target = target.map_err(io::Error::other)?;
-        let error = match target.dial(timeout).await {
+        let error = match tls.target(address)?.dial(timeout).await {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
@@ -68,21 +119,16 @@ pub(super) async fn connect_to_peer(
         if is_unreachable {
             return Err(error);
         }
-        if tls.is_tls_required {
+        if !tls.allows_plaintext() {
             if tls.log_throttle.should_log(&format!("{address} {error}")) {
-                warn!(
-                    address, %error,
-                    "TLS handshake with peer failed, not connecting; check its certificate and authorities under [tls]"
-                );
+                warn!(address, %error, "TLS handshake with peer failed, not connecting; {}", tls.remedy());
             }
             return Err(error);
         }
         if tls.plaintext_fallback_count.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
-            warn!(
-                address, %error,
-                "TLS handshake with peer failed, falling back to plaintext; set required = true under [tls] to prevent this"
-            );
+            warn!(address, "peer does not accept TLS, falling back to plaintext; {}", tls.remedy());
         }
+        debug!(address, %error, "TLS handshake failed");
     }
     DialTarget::plain(address).dial(timeout).await
 }

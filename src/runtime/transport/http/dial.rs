@@ -83,6 +83,7 @@ struct Connection {
     peer: NodeId,
     /// The negotiated wire format version.
     wire_version: u32,
+    is_plaintext: bool,
     /// The cluster id that this node sent in the handshake.
     cluster_at_handshake: Option<ClusterId>,
     /// The cluster secrets that this node held at the time of the handshake.
@@ -102,7 +103,7 @@ struct Connection {
 enum CloseReason {
     Broken,
     /// A new handshake is needed: this node joined a cluster or changed its secrets, or the cluster
-    /// now requires a newer wire version than was negotiated.
+    /// now requires TLS, or a newer wire version than was negotiated.
     StaleHandshake,
     Shutdown,
 }
@@ -211,6 +212,7 @@ async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, 
         io: TokioIo::new(upgraded_connection),
         peer,
         wire_version: peer_info.wire_version,
+        is_plaintext: channel_binding.is_none(),
         cluster_at_handshake,
         auth_state,
         since_handshake,
@@ -280,6 +282,7 @@ async fn write_loop(
         let min_version = shared.identity.min_format_version.load(Ordering::Relaxed);
         if connection.cluster_at_handshake != shared.cluster()
             || connection.wire_version < min_version
+            || connection.is_plaintext && !shared.identity.allows_plaintext()
             || connection.auth_state.is_outdated(&shared.identity.peer_auth)
         {
             return Ok(CloseReason::StaleHandshake);

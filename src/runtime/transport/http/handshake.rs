@@ -78,6 +78,11 @@ pub enum HandshakeError {
          own seeds, and give every node a unique name"
     )]
     DuplicateNodeName(Arc<str>),
+    #[error(
+        "node {0} connected without TLS, but the nodes of this cluster encrypt their traffic: \
+         upgrade it to release 0.9 or later"
+    )]
+    TlsRequired(Arc<str>),
     #[error("this node is at its limit of inbound peer connections; try again shortly")]
     TooManyPeers,
     #[error("this node is shutting down")]
@@ -109,6 +114,7 @@ impl HandshakeError {
             Self::NoCommonVersion { .. } => (StatusCode::BAD_REQUEST, "no_common_wire_version"),
             Self::ClusterMismatch { .. } => (StatusCode::CONFLICT, "other_cluster"),
             Self::DuplicateNodeName(_) => (StatusCode::CONFLICT, "same_name"),
+            Self::TlsRequired(_) => (StatusCode::BAD_REQUEST, "tls_required"),
             Self::TooManyPeers => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
             Self::ShuttingDown | Self::NotParticipating => {
                 (StatusCode::SERVICE_UNAVAILABLE, "not_ready")
@@ -344,11 +350,12 @@ impl TransportIdentity {
         let version = negotiate_version(self, &versions, &handshake_request).unwrap_or(0);
         let connection = request.extensions().get::<Arc<ConnectionAuth>>();
         let local_headers = identity_headers(self, version);
-        self.peer_auth.authenticate(
-            request.headers(),
-            local_headers,
-            connection.map(|connection| &**connection),
-        )
+        let connection = connection.map(|connection| &**connection);
+        self.peer_auth.authenticate(request.headers(), local_headers, connection)?;
+        if connection.is_some_and(ConnectionAuth::is_encrypted) || self.allows_plaintext() {
+            return Ok(());
+        }
+        Err(Box::new(HandshakeError::TlsRequired(handshake_request.name).to_response()))
     }
 }
 

@@ -79,6 +79,11 @@ impl ConnectionAuth {
             verified_secrets: Mutex::default(),
         }
     }
+
+    /// Returns whether the connection uses TLS.
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.channel_binding.is_some()
+    }
 }
 
 /// The reason that a peer failed authentication.

@@ -202,7 +202,7 @@ async fn send_http_request(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::connector::PeerTls;
+    use crate::http::connector::{PeerTls, PeerTlsPolicy};
 
     #[tokio::test]
     async fn dns_failure_is_neither_an_absent_peer_nor_a_tls_failure() {
@@ -211,7 +211,7 @@ mod tests {
         let outcome = request_peer_report(&identity, &"b..invalid:1".into(), true).await;
         assert_eq!(outcome, QueryOutcome::NoResponse);
 
-        let tls = PeerTls::new(None, false);
+        let tls = PeerTls::new(PeerTlsPolicy::Optional);
         identity.tls = Some(tls.clone());
         let outcome = request_peer_report(&identity, &"localhost:no-port".into(), true).await;
         assert_eq!((outcome, tls.plaintext_fallback_count()), (QueryOutcome::NoResponse, 0));
