@@ -1,9 +1,9 @@
-# Runs a three-node cluster on one host:
+# Runs a three-node cluster for development, on one host:
 #
 #   docker compose --file deploy/container/compose.yml up --build
 #
-# All three replicas share one disk. In production, run each service on its own host and advertise
-# addresses that the other nodes can reach.
+# The nodes have no authentication, so keep their ports on 127.0.0.1. All three replicas share one
+# disk. For production, see `kinfold init` in docs/install.md.
 name: kinfold
 
 x-node: &node
@@ -21,7 +21,9 @@ x-node: &node
   ulimits:
     nofile: 65536
 
-x-seeds: &seeds a:8101,b:8101,c:8101
+x-environment: &environment
+  KINFOLD_SEEDS: a:8101,b:8101,c:8101
+  KINFOLD_ACCESS_MODE: "off"
 
 services:
   a:
@@ -30,28 +32,25 @@ services:
       context: ../..
       dockerfile: deploy/container/Containerfile
     environment:
+      <<: *environment
       KINFOLD_NAME: a
       KINFOLD_ADVERTISE: a:8101
-      KINFOLD_SEEDS: *seeds
-      KINFOLD_REQUIRE_ALL_SEEDS: "true"
     volumes: ["a:/var/lib/kinfold"]
     ports: ["127.0.0.1:8101:8101"]
   b:
     <<: *node
     environment:
+      <<: *environment
       KINFOLD_NAME: b
       KINFOLD_ADVERTISE: b:8101
-      KINFOLD_SEEDS: *seeds
-      KINFOLD_REQUIRE_ALL_SEEDS: "true"
     volumes: ["b:/var/lib/kinfold"]
     ports: ["127.0.0.1:8102:8101"]
   c:
     <<: *node
     environment:
+      <<: *environment
       KINFOLD_NAME: c
       KINFOLD_ADVERTISE: c:8101
-      KINFOLD_SEEDS: *seeds
-      KINFOLD_REQUIRE_ALL_SEEDS: "true"
     volumes: ["c:/var/lib/kinfold"]
     ports: ["127.0.0.1:8103:8101"]
 

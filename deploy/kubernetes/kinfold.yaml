@@ -1,8 +1,10 @@
-# A three-node kinfold cluster with authentication enabled. See docs/install.md for deployment,
-# upgrades and scaling.
+# A three-node kinfold cluster that requires access keys and TLS. See docs/install.md for deployment,
+# upgrades and scaling. The certificate names the pods up to kinfold-19.
 #
 #   kinfold access init kinfold.secret
-#   kubectl create secret generic kinfold --from-file=kinfold.secret
+#   kinfold access certificates kinfold,localhost$(printf ',kinfold-%s.kinfold-peers' $(seq 0 19))
+#   kubectl create secret generic kinfold --from-file=kinfold.secret --from-file=certificates/kinfold.pem \
+#     --from-file=certificates/kinfold.key --from-file=certificates/authority.pem
 #   kubectl apply --filename kinfold.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -19,6 +21,12 @@ data:
     [access]
     secret_file = "/run/kinfold/kinfold.secret"
     mode = "enforce"
+
+    [tls]
+    certificate = "/run/kinfold/kinfold.pem"
+    key = "/run/kinfold/kinfold.key"
+    authorities = "/run/kinfold/authority.pem"
+    required = true
 ---
 # Headless service for peer discovery, which must work before any node is ready.
 apiVersion: v1
@@ -31,9 +39,9 @@ spec:
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: kinfold}
   ports:
-    - {name: http, port: 8101, targetPort: http}
+    - {name: https, port: 8101, targetPort: https}
 ---
-# Client service: http://kinfold:8101 routes to a ready node.
+# Client service: https://kinfold:8101 routes to a ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,7 +50,7 @@ metadata:
 spec:
   selector: {app.kubernetes.io/name: kinfold}
   ports:
-    - {name: http, port: 8101, targetPort: http}
+    - {name: https, port: 8101, targetPort: https}
 ---
 # Limits voluntary evictions, such as `kubectl drain`, to one pod at a time.
 apiVersion: policy/v1
@@ -96,7 +104,7 @@ spec:
       containers:
         - name: kinfold
           # Point this at your registry, or preload the image on every host.
-          image: kinfold:0.8.0
+          image: kinfold:0.9.0
           env:
             - name: KINFOLD_CONFIG
               value: /etc/kinfold/kinfold.toml
@@ -107,29 +115,30 @@ spec:
             # Three seeds are enough for any cluster size: new nodes discover the rest through them.
             - name: KINFOLD_SEEDS
               value: kinfold-0.kinfold-peers:8101,kinfold-1.kinfold-peers:8101,kinfold-2.kinfold-peers:8101
-            # Keeps a pod with an empty volume from creating a second cluster. At the first start, all
-            # three seeds must be running.
-            - name: KINFOLD_REQUIRE_ALL_SEEDS
-              value: "true"
+            # For commands that `kubectl exec` runs.
+            - name: KINFOLD_ENDPOINT
+              value: https://localhost:8101
+            - name: KINFOLD_CA
+              value: /run/kinfold/authority.pem
             # To spread replicas across zones (Kubernetes 1.35 or later), uncomment:
             # - name: KINFOLD_ZONE
             #   valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
-            - {name: http, containerPort: 8101}
+            - {name: https, containerPort: 8101}
           # Releases before 0.4 do not respond to /healthz while they migrate data, which takes a few
           # seconds per million items.
           startupProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 5
             failureThreshold: 720
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: /readyz, port: https, scheme: HTTPS}
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
           # Deliberately lenient, because restarting a slow node only makes it slower.
           livenessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6

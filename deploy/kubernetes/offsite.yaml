@@ -48,12 +48,14 @@ spec:
           initContainers:
             - name: backup
               # Use the same image as the nodes.
-              image: kinfold:0.8.0
+              image: kinfold:0.9.0
               args: [backup, all.backup, --keep, 30d]
               workingDir: /backup
               env:
                 - name: KINFOLD_ENDPOINT
-                  value: http://kinfold-0.kinfold-peers:8101,http://kinfold-1.kinfold-peers:8101,http://kinfold-2.kinfold-peers:8101
+                  value: https://kinfold-0.kinfold-peers:8101,https://kinfold-1.kinfold-peers:8101,https://kinfold-2.kinfold-peers:8101
+                - name: KINFOLD_CA
+                  value: /run/kinfold/authority.pem
                 - name: KINFOLD_KEY
                   valueFrom: {secretKeyRef: {name: kinfold-offsite, key: KINFOLD_KEY}}
               securityContext: &restricted
@@ -62,9 +64,10 @@ spec:
                 capabilities: {drop: [ALL]}
               volumeMounts: &mounts
                 - {name: backup, mountPath: /backup}
+                - {name: authority, mountPath: /run/kinfold, readOnly: true}
                 - {name: temporary, mountPath: /tmp}
             - name: verify
-              image: kinfold:0.8.0
+              image: kinfold:0.9.0
               args: [backup, verify, all.backup]
               workingDir: /backup
               securityContext: *restricted
@@ -72,7 +75,7 @@ spec:
           containers:
             - name: upload
               # Build it from deploy/offsite/Containerfile, and point this at your registry.
-              image: kinfold-offsite:0.8.0
+              image: kinfold-offsite:0.9.0
               args: [upload, all.backup]
               workingDir: /backup
               env:
@@ -84,5 +87,10 @@ spec:
           volumes:
             - name: backup
               persistentVolumeClaim: {claimName: kinfold-offsite}
+            # Only the CA certificate, and not the cluster secret.
+            - name: authority
+              secret:
+                secretName: kinfold
+                items: [{key: authority.pem, path: authority.pem}]
             - name: temporary
               emptyDir: {}

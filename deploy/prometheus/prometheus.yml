@@ -2,12 +2,11 @@
 # additional cluster its own job, such as kinfold-berlin.
 scrape_configs:
   - job_name: kinfold
-    # With TLS (docs/security.md), uncomment these two lines. Otherwise all nodes appear down once
-    # TLS is required.
-    # scheme: https
-    # tls_config: {ca_file: /etc/prometheus/kinfold-authority.pem}
-    # With authentication, use a key from `kinfold access create --allow 'observe:*'`.
-    # authorization: {credentials_file: /etc/prometheus/kinfold.key}
+    scheme: https
+    # A copy of the cluster's authority.pem.
+    tls_config: {ca_file: /etc/prometheus/kinfold-authority.pem}
+    # A key from `kinfold access create prometheus --allow 'observe:*'`.
+    authorization: {credentials_file: /etc/prometheus/kinfold.key}
     static_configs:
       - targets: ["10.0.0.1:8101", "10.0.0.2:8101", "10.0.0.3:8101"]
   # The node exporter on the backup host reports the time of the last backup (see

@@ -79,6 +79,9 @@ class Pods:
     def name(self, ordinal: int) -> str:
         return f"{self._stateful_set['metadata']['name']}-{ordinal}"
 
+    def _host(self, ordinal: int) -> str:
+        return f"{self.name(ordinal)}.{self._stateful_set['spec']['serviceName']}"
+
     def _command(self, ordinal: int, *command: str) -> list[str]:
         mounts: list[str] = []
         for volume in self._spec()["containers"][0]["volumeMounts"]:
@@ -96,7 +99,8 @@ class Pods:
     def run(self, ordinal: int, *command: str, key: str | None = None) -> str:
         """Runs a command in a pod, like `kubectl exec`, and returns its output."""
         environment = self._environment(ordinal)
-        environment["KINFOLD_ENDPOINT"] = f"http://{self._addresses.get(ordinal, 'nowhere')}:8101"
+        # The pods share one loopback interface, so `localhost` would not reach this one.
+        environment["KINFOLD_ENDPOINT"] = f"https://{self._host(ordinal)}:8101"
         if key:
             environment["KINFOLD_KEY"] = key
         result = subprocess.run(
@@ -111,8 +115,7 @@ class Pods:
         self._started += 1
         address = f"127.0.{self._started}.1"
         self._addresses[ordinal] = address
-        service = self._stateful_set["spec"]["serviceName"]
-        hosts = (f"{ip} {self.name(pod)}.{service}\n" for pod, ip in self._addresses.items())
+        hosts = (f"{ip} {self._host(pod)}\n" for pod, ip in self._addresses.items())
         (self._root / "etc/hosts").write_text("".join(hosts), encoding="utf-8")
         environment = {**self._environment(ordinal), "KINFOLD_LISTEN": f"{address}:8101"}
         with (self._work / f"{self.name(ordinal)}.log").open("ab") as log:
@@ -132,8 +135,8 @@ class Pods:
         """Waits until the readiness probe succeeds for each of the given pods."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
         for ordinal in ordinals:
-            probe = ["curl", "--silent", "--fail", "--output", "/dev/null"]
-            probe.append(f"http://{self._addresses[ordinal]}:8101/readyz")
+            probe = ["curl", "--silent", "--fail", "--insecure", "--output", "/dev/null"]
+            probe.append(f"https://{self._addresses[ordinal]}:8101/readyz")
             while subprocess.run(probe, check=False).returncode:
                 if time.monotonic() > deadline or self._running[ordinal].poll() is not None:
                     log = (self._work / f"{self.name(ordinal)}.log").read_text(encoding="utf-8")
@@ -148,6 +151,8 @@ class Pods:
 def run_scenario(pods: Pods) -> None:
     initial_pods = range(pods.replicas)
     pods.run(0, "kinfold", "access", "init", "/run/kinfold/kinfold.secret")
+    hosts = ["kinfold", "localhost", *(f"kinfold-{ordinal}.kinfold-peers" for ordinal in range(20))]
+    pods.run(0, "kinfold", "access", "certificates", "--dir", "/run/kinfold", ",".join(hosts))
     for ordinal in initial_pods:
         pods.start(ordinal)
     pods.wait_ready(*initial_pods)

@@ -2,7 +2,7 @@
 
 import zlib
 from contextlib import closing
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPSConnection
 from urllib.parse import urlsplit
 
 from botocore.auth import SigV4Auth
@@ -14,11 +14,18 @@ from helpers import kinfold
 
 
 class AuthenticatedNode(Cluster):
+    """Accepts plaintext too. Its certificate has the same names as one from `kinfold init`."""
+
     def __init__(self, directory):
         self.secret, self.log = directory / "secret", directory / "a.log"
         kinfold("access", "init", self.secret)
+        kinfold("access", "certificates", "--dir", directory, "127.0.0.1,kinfold.internal")
+        self.ca = directory / "authority.pem"
+        self.certificate, self.private_key = (directory / f"127.0.0.1.{it}" for it in ("pem", "key"))
         access = {"mode": "enforce", "secret_file": str(self.secret)}
-        super().__init__(directory, {}, names="a", cluster={"partitions": 4}, access=access)
+        tls = {"certificate": str(self.certificate), "key": str(self.private_key)}
+        cluster = {"partitions": 4}
+        super().__init__(directory, {}, names="a", cluster=cluster, access=access, tls=tls)
         [self.endpoint] = self.endpoints
 
     def access(self, *arguments):
@@ -43,7 +50,8 @@ def signed_request(url, credentials, operation, body, headers=None, signer=SigV4
     request = AWSRequest("POST", url, headers, body)
     signer(Credentials(*credentials), "dynamodb", "local").add_auth(request)
     target = urlsplit(request.url)
-    with closing(HTTPConnection(target.netloc, timeout=WAIT_TIMEOUT)) as connection:
+    connect = HTTPSConnection if target.scheme == "https" else HTTPConnection
+    with closing(connect(target.netloc, timeout=WAIT_TIMEOUT)) as connection:
         path = target._replace(scheme="", netloc="").geturl()
         connection.putrequest("POST", path, skip_accept_encoding=True)
         for header in [*request.headers.items(), ("Content-Length", len(body))]:

@@ -1,6 +1,6 @@
 """Runs the proxy configurations in `deploy/proxies/`, and sends requests through them.
 
-Only the addresses are replaced. Each launcher adds the process settings that a distribution's main
+Only the addresses and paths are replaced. Each launcher adds the process settings that a distribution's main
 configuration would have. `KINFOLD_PROXIES` is a directory with the unpacked Debian packages (see
 `.ci/run`); by default, the installed proxies are used.
 """
@@ -9,7 +9,9 @@ import gzip
 import json
 import os
 import re
+import shutil
 import subprocess
+import urllib.request
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,14 +29,14 @@ USR = Path(os.environ.get("KINFOLD_PROXIES", "/")) / "usr"
 def nginx(recipe, port):
     modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{module}_temp_path {module};" for module in modules)
-    recipe = recipe.replace("listen 80", f"listen 127.0.0.1:{port}")
+    recipe = recipe.replace("listen 443", f"listen 127.0.0.1:{port}")
     main = "daemon off; master_process off; pid pid; events {}"
     config = f"{main} http {{ access_log off; {paths} {recipe} }}"
     return config, "sbin/nginx -e stderr -p . -c config"
 
 
 def haproxy(recipe, port):
-    return recipe.replace("bind :80", f"bind 127.0.0.1:{port}"), "sbin/haproxy -n 100 -f config"
+    return recipe.replace("bind :443", f"bind 127.0.0.1:{port}"), "sbin/haproxy -n 100 -f config"
 
 
 def apache(recipe, port):
@@ -49,7 +51,8 @@ def apache(recipe, port):
 
 
 def caddy(recipe, port):
-    config = "{\nadmin off\n}\n" + recipe.replace(":80 {", f":{port} {{\nbind 127.0.0.1")
+    config = "{\nadmin off\nauto_https off\n}\n"
+    config += recipe.replace(":443 {", f":{port} {{\nbind 127.0.0.1")
     return config, "bin/caddy run --adapter caddyfile --config config"
 
 
@@ -69,20 +72,30 @@ LAUNCHERS = {
 
 
 @pytest.fixture(params=LAUNCHERS)
-def proxy(request, server, tmp_path):
+def proxy(request, server, tmp_path, monkeypatch):
     """The endpoint of a running proxy in front of `server`."""
     recipe = (RECIPES / request.param).read_text()
     recipe = re.sub(r"10\.0\.0\.\d:8101", server.endpoint.removeprefix("http://"), recipe)
+    scheme = "https" if "proxy.pem" in recipe else "http"
+    recipe = re.sub(r"/etc/\w+/kinfold/", f"{tmp_path}/", recipe)
+    certificate, key = server.certificate.read_text(), server.private_key.read_text()
+    (tmp_path / "proxy.pem").write_text(certificate + key)
+    (tmp_path / "proxy.key").write_text(key)
+    shutil.copy(server.ca, tmp_path)
+    for variable in ("SSL_CERT_FILE", "AWS_CA_BUNDLE"):
+        monkeypatch.setenv(variable, str(server.ca))
+    # The default opener has cached the system's CAs.
+    monkeypatch.setattr(urllib.request, "_opener", None)
     [port] = free_ports(1)
     config, command = LAUNCHERS[request.param](recipe, port)
-    assert not re.search(r"10\.0\.|[ :]80\b", config), "an example address was not replaced"
+    assert not re.search(r"10\.0\.|[ :](80|443)\b", config), "an example address was not replaced"
     program, *arguments = (word.format(directory=tmp_path) for word in command.split())
     if not (USR / program).exists():
         pytest.skip(f"{USR / program} is not installed")
     (tmp_path / "config").write_text(config)
     libraries = ":".join(map(str, USR.glob("lib/*-linux-gnu")))
     environment = {"PATH": os.environ["PATH"], "HOME": tmp_path, "LD_LIBRARY_PATH": libraries}
-    endpoint = f"http://127.0.0.1:{port}"
+    endpoint = f"{scheme}://127.0.0.1:{port}"
 
     def is_ready():
         assert process.poll() is None

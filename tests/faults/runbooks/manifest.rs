@@ -17,14 +17,14 @@ pub fn config() -> toml::Table {
 }
 
 /// Returns the container's environment, with the given identity and addresses. Omits the path of
-/// the config file, which the test harness sets.
+/// the config file and the settings of the CLI, which the test harness sets.
 pub fn environment(node_name: &str, address: &str, seeds: &[String]) -> Vec<(String, String)> {
     let mut variables = Vec::new();
     for entry in block("env:").chunks(2) {
         let name = entry[0].strip_prefix("- name: ").expect("a variable");
         let literal = || entry[1].strip_prefix("value: ").expect("a value").trim_matches('"');
         let value = match name {
-            "KINFOLD_CONFIG" => continue,
+            "KINFOLD_CONFIG" | "KINFOLD_ENDPOINT" | "KINFOLD_CA" => continue,
             "KINFOLD_NAME" => node_name.to_owned(),
             "KINFOLD_ADVERTISE" => address.to_owned(),
             "KINFOLD_SEEDS" => {

@@ -18,6 +18,7 @@ const LATENCY: Duration = Duration::from_millis(5);
 /// Number of pods that the manifest starts. All of them are seeds.
 pub const INITIAL_NODES: usize = 3;
 const SECRET_FILE: &str = "kinfold.secret";
+const CA_FILE: &str = "certificates/authority.pem";
 
 /// Prepares `count` machines, of which [`Operator::deploy`] starts the first three.
 pub fn machines(count: usize) -> Cluster {
@@ -39,6 +40,10 @@ impl<'c> Operator<'c> {
         let addresses = cluster.nodes.iter().map(|node| start_proxy(node.address(), LATENCY));
         let operator = Operator { cluster, addresses: addresses.collect(), seeds: [0, 1, 2] };
         operator.run_cli(&format!("access init {SECRET_FILE}"));
+        operator.run_cli("access certificates 127.0.0.1");
+        let access =
+            Access::default().with_authorities(&cluster.dir().join(CA_FILE)).expect("a CA");
+        operator.connect_with(&access);
         (0..INITIAL_NODES).for_each(|index| operator.start(index));
         cluster.nodes[..INITIAL_NODES].iter().for_each(Node::wait_ready);
 
@@ -46,17 +51,20 @@ impl<'c> Operator<'c> {
             "access create admin --allow read,write,define,operate,observe,grant:* \
              --secret-file {SECRET_FILE}"
         ));
-        let access = Access::default().with_key(&key).expect("an access key");
-        for node in &cluster.nodes {
-            node.set_client(HttpClient::with_access(&node.endpoint(), &access));
-        }
+        operator.connect_with(&access.with_key(&key).expect("an access key"));
         (0..INITIAL_NODES).for_each(|index| operator.wait_healthy(index));
         operator
     }
 
+    fn connect_with(&self, access: &Access) {
+        for node in &self.cluster.nodes {
+            node.set_client(HttpClient::with_access(&tls_endpoint(node), access));
+        }
+    }
+
     /// Runs a command against the first node, and returns its output.
     fn run_cli(&self, arguments: &str) -> String {
-        let mut command = cli_command(&self.cluster.nodes[0].endpoint(), &[]);
+        let mut command = cli_command(&tls_endpoint(&self.cluster.nodes[0]), &["--ca", CA_FILE]);
         command.args(arguments.split(' ')).current_dir(self.cluster.dir());
         output_of(&mut command).assert_exit_code(0).text()
     }
@@ -69,8 +77,14 @@ impl<'c> Operator<'c> {
             let section = config.entry(section).or_insert(toml::Table::new().into());
             section.as_table_mut().expect("a section").insert(key.to_owned(), value);
         };
-        let secret_file = self.cluster.dir().join(SECRET_FILE);
-        set("access", "secret_file", secret_file.display().to_string().into());
+        for (section, key, file) in [
+            ("access", "secret_file", SECRET_FILE),
+            ("tls", "certificate", "certificates/127.0.0.1.pem"),
+            ("tls", "key", "certificates/127.0.0.1.key"),
+            ("tls", "authorities", CA_FILE),
+        ] {
+            set(section, key, self.cluster.dir().join(file).display().to_string().into());
+        }
         set("node", "data_dir", node.data_dir().display().to_string().into());
         set("node", "listen", node.address().into());
         set("cluster", "partitions", TEST_PARTITIONS.into());
@@ -119,6 +133,10 @@ impl<'c> Operator<'c> {
         let path = format!("/v1/tables/{table}");
         self.cluster.client(0).patch(&path, json!({"n": n}).to_string()).assert_status(200);
     }
+}
+
+fn tls_endpoint(node: &Node) -> String {
+    format!("https://{}", node.address())
 }
 
 /// Returns the nodes that have been started and not stopped.
