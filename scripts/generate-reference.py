@@ -95,7 +95,8 @@ def settings() -> Iterator[str]:
     with tempfile.TemporaryDirectory() as directory:
         config = Path(directory, "node.toml")
         config.write_text('[node]\nname = "NAME"\n')
-        shown = json.loads(kinfold("config", "show", "--config", str(config), "--json"))["settings"]
+        output = kinfold("config", "show", "--config", str(config), "--json")
+        shown = json.loads(output.replace(f"{directory}/", ""))["settings"]
     overrides = notes("settings", (setting["key"] for setting in shown))
     sections: dict[str, list[Sequence[str]]] = {}
     for setting in shown:
