@@ -146,7 +146,7 @@ pub struct NodeArgs {
     /// PEM file with the certificate's private key
     #[arg(long, env = "KINFOLD_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// PEM file with the CA certificates that sign the other nodes' certificates
+    /// PEM file with the CA certificates that sign the nodes' certificates
     #[arg(long, env = "KINFOLD_TLS_AUTHORITIES", value_name = "FILE")]
     tls_authorities: Option<PathBuf>,
     /// Reject connections without TLS [default: true with enforce on a network address]

@@ -55,11 +55,11 @@ pub struct TlsConfig {
     pub certificate: Option<PathBuf>,
     /// PEM file with the certificate's private key.
     pub key: Option<PathBuf>,
-    /// PEM file with the CA certificates used to verify peers. `None` uses the system's trust
-    /// store.
+    /// PEM file with the CA certificates. The node checks its own certificate against them and, if
+    /// it requires TLS without enforcing access keys, those of its peers. `None` uses the system's trust
+    /// store for peers.
     pub authorities: Option<PathBuf>,
-    /// Whether to require TLS on all connections, and to verify the certificates of peers. Always set in
-    /// a valid config.
+    /// Whether to require TLS on all connections. Always set in a valid config.
     pub required: Option<bool>,
 }
 
@@ -174,7 +174,7 @@ impl TlsConfig {
                 &["tls", "certificate"],
                 format!(
                     "is required, because access keys would otherwise reach {} in plaintext; set \
-                     certificate, key and authorities under [tls] to files from `kinfold init` or \
+                     certificate and key under [tls] to files from `kinfold init` or \
                      `kinfold access certificates`, or, behind a TLS proxy, set required = false \
                      under [tls] or KINFOLD_TLS_REQUIRED=false",
                     node.listen

@@ -95,7 +95,7 @@ pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
     NodeSecrets::open(config, config.node.listen).map(drop)
 }
 
-/// Returns the reason why peers would reject this node's TLS certificate, or `None` if the
+/// Returns the reason why clients would reject this node's TLS certificate, or `None` if the
 /// certificate is acceptable or none is configured.
 pub fn certificate_problem(config: &Config) -> Option<String> {
     let secrets = NodeSecrets::open(config, config.node.listen).ok()?;

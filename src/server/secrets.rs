@@ -78,10 +78,11 @@ impl NodeSecrets {
             (None, Some(_)) => Some(throwaway_certificate()?),
             _ => certificate.clone(),
         };
-        let policy = match access.mode() {
-            _ if tls.is_required() => PeerTlsPolicy::Verified(authorities.clone()),
-            AuthMode::Enforce => PeerTlsPolicy::Encrypted,
-            AuthMode::Warn | AuthMode::Off => PeerTlsPolicy::Optional,
+        let policy = match (access.mode(), tls.is_required()) {
+            (AuthMode::Enforce, true) => PeerTlsPolicy::Encrypted,
+            (AuthMode::Enforce, false) => PeerTlsPolicy::EncryptedAfterUpgrade,
+            (_, true) => PeerTlsPolicy::Verified(authorities.clone()),
+            (_, false) => PeerTlsPolicy::Optional,
         };
         let peer_tls = server_certificate.is_some().then(|| PeerTls::new(policy));
         Ok(NodeSecrets {
@@ -97,7 +98,7 @@ impl NodeSecrets {
         })
     }
 
-    /// Returns the reason why peers with the same CAs would reject this node's certificate, or
+    /// Returns the reason why clients with the same CAs would reject this node's certificate, or
     /// `None` if the certificate is acceptable. `now_s` is Unix time in seconds.
     pub fn certificate_problem(&self, now_s: i64) -> Option<String> {
         let (certificate, authorities) = (self.certificate.as_ref()?, self.authorities.as_ref()?);
@@ -110,8 +111,8 @@ impl NodeSecrets {
         let reason =
             authorities.verification_error(certificate, &host, now_s.max(0).cast_unsigned())?;
         Some(format!(
-            "the other nodes will not trust this node's certificate at {host}: {reason}; check \
-             certificate and authorities under [tls]"
+            "clients with the same CAs will not trust this node's certificate at {host}: {reason}; \
+             check certificate and authorities under [tls]"
         ))
     }
 

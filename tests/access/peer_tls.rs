@@ -70,6 +70,26 @@ fn only_nodes_without_a_secret_send_plaintext() {
 }
 
 #[test]
+fn secret_authenticates_peers_that_do_not_trust_each_others_certificates() {
+    let (cluster, wiretap) = Wiretap::prepare_cluster(2, ClusterConfig::default());
+    let dir = cluster.dir();
+    run_cli_ok(dir, &["access", "init"], &[]);
+    for node in &cluster.nodes {
+        run_cli_ok(dir, &["access", "certificates", "--dir", &node.name, "127.0.0.1"], &[]);
+        let config = "[access]\nsecret_file = '../kinfold.secret'\n\
+                      [tls]\ncertificate = '127.0.0.1.pem'\nkey = '127.0.0.1.key'\nrequired = true\n";
+        node.configure(&[], config);
+        let access =
+            Access::default().with_authorities(&dir.join(&node.name).join("authority.pem"));
+        let endpoint = format!("https://{}", node.address());
+        node.set_client(HttpClient::with_access(&endpoint, &access.expect("a CA")));
+        node.start();
+    }
+    cluster.nodes.iter().for_each(Node::wait_ready);
+    assert!(!wiretap.has_seen("kinfold-peer/1"), "a handshake was plaintext");
+}
+
+#[test]
 fn blocking_tls_does_not_make_restarted_nodes_use_plaintext() {
     let (cluster, wiretap) = prepare_cluster("enforce");
     start_with_key(&cluster);

@@ -1,9 +1,8 @@
 //! Opens a connection to a peer, and decides whether peer connections may be plaintext.
 //!
 //! Guarantees: a node with a secret or a certificate tries TLS first. It falls back to plaintext only
-//! if [`PeerTls::allows_plaintext`], and counts each fallback. It verifies the peer's certificate only
-//! if TLS is required for clients too. Otherwise the [secret](super::peer_auth) authenticates the
-//! session, so any certificate will do.
+//! if [`PeerTls::allows_plaintext`], and counts each fallback. Where the [secret](super::peer_auth) is
+//! enforced, it authenticates the session, so any certificate will do.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -19,11 +18,13 @@ use super::log_throttle::LogThrottle;
 /// What a node demands of its peer connections.
 #[derive(Clone, Debug)]
 pub enum PeerTlsPolicy {
-    /// TLS with a certificate from these CAs, or from the system's if `None`.
+    /// TLS with a certificate from these CAs, or from the system's if `None`. For a node that requires
+    /// TLS, but not the secret.
     Verified(Option<TrustStore>),
-    /// TLS with any certificate. Plaintext is allowed until no member can run a release without
-    /// [`PEER_TLS_FORMAT_VERSION`].
+    /// TLS with any certificate.
     Encrypted,
+    /// The same, but plaintext is allowed until the cluster requires [`PEER_TLS_FORMAT_VERSION`].
+    EncryptedAfterUpgrade,
     /// TLS with any certificate, or plaintext. For a node that also serves peers without the secret.
     Optional,
 }
@@ -57,8 +58,10 @@ impl PeerTls {
     /// Returns whether a peer connection in either direction may be plaintext.
     pub fn allows_plaintext(&self) -> bool {
         match self.policy {
-            PeerTlsPolicy::Verified(_) => false,
-            PeerTlsPolicy::Encrypted => !self.all_members_have_tls.load(Ordering::Relaxed),
+            PeerTlsPolicy::Verified(_) | PeerTlsPolicy::Encrypted => false,
+            PeerTlsPolicy::EncryptedAfterUpgrade => {
+                !self.all_members_have_tls.load(Ordering::Relaxed)
+            }
             PeerTlsPolicy::Optional => true,
         }
     }
@@ -74,9 +77,7 @@ impl PeerTls {
                 DialTarget::tls(address, host(address), authorities.clone())
                     .map_err(io::Error::other)
             }
-            PeerTlsPolicy::Encrypted | PeerTlsPolicy::Optional => {
-                Ok(DialTarget::unverified_tls(address))
-            }
+            _ => Ok(DialTarget::unverified_tls(address)),
         }
     }
 
@@ -87,7 +88,11 @@ impl PeerTls {
                 "check its certificate and authorities under [tls], or set required = false there \
                  until every node has a certificate"
             }
-            PeerTlsPolicy::Encrypted | PeerTlsPolicy::Optional => {
+            PeerTlsPolicy::Encrypted => {
+                "it needs the cluster's secret_file; if it runs release 0.8 without a certificate, \
+                 set required = false under [tls] until it is upgraded"
+            }
+            PeerTlsPolicy::EncryptedAfterUpgrade | PeerTlsPolicy::Optional => {
                 "it needs the cluster's secret_file, and release 0.9 or later"
             }
         }
