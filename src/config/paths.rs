@@ -17,14 +17,22 @@ pub(super) struct RelativePath {
 }
 
 impl RelativePath {
-    /// Returns whether the setting's data or file is at `path`.
-    fn is_found_at(&self, path: &Path) -> bool {
-        if self.key != DATA_DIR_KEY {
-            return path.exists();
+    /// Returns whether the path may have been meant for the working directory: that has other data, or
+    /// the only file.
+    fn is_ambiguous(&self) -> bool {
+        if self.key == DATA_DIR_KEY {
+            has_data(&self.written)
+                && self.written.canonicalize().ok() != self.resolved.canonicalize().ok()
+        } else {
+            self.written.exists() && !self.resolved.exists()
         }
-        let mut entries = path.read_dir().into_iter().flatten().flatten();
-        entries.any(|entry| entry.path().extension().is_some_and(|extension| extension == "db"))
     }
+}
+
+/// Returns whether `dir` has a node's database files.
+fn has_data(dir: &Path) -> bool {
+    let mut entries = dir.read_dir().into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name().to_string_lossy().starts_with("items-"))
 }
 
 impl Config {
@@ -54,24 +62,23 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Fails if the data or a file exists relative to the working directory, but not relative to the
-    /// config file. The node would otherwise start empty.
+    /// Fails if the working directory has other data at `data_dir`, or has a file that is missing beside
+    /// the config file. The node would otherwise start without that data.
     pub fn check_relative_paths(&self) -> Result<(), ConfigError> {
-        let is_misplaced = |path: &&RelativePath| {
-            path.is_found_at(&path.written) && !path.is_found_at(&path.resolved)
+        let Some(path) = self.relative_paths.iter().find(|path| path.is_ambiguous()) else {
+            return Ok(());
         };
-        let Some(path) = self.relative_paths.iter().find(is_misplaced) else { return Ok(()) };
         let [found, expected] = [&path.written, &path.resolved]
             .map(|path| absolute(path).unwrap_or_else(|_| path.clone()));
-        let content = if path.key == DATA_DIR_KEY { "data" } else { "file" };
+        let content = if path.key == DATA_DIR_KEY { "a node's data" } else { "the file" };
         Err(ConfigError::Invalid {
             location: super::location_prefix(&self.file, None),
             key: path.key.to_owned(),
             reason: format!(
-                "a path is relative to the config file, so this is {expected}, but the {content} is \
-                 at {found}; set it to {found:?}, or move the {content}",
-                expected = expected.display(),
-                found = found.display().to_string(),
+                "a path is relative to the config file, so this is {}, but the working directory \
+                 has {content} at {}; set it to the absolute path that you mean",
+                expected.display(),
+                found.display(),
             ),
         })
     }

@@ -178,4 +178,11 @@ fn node_finds_its_data_from_any_working_directory() {
             .assert_stderr_contains(&config_dir.join("data/a").display().to_string());
     }
     assert!(!config_dir.join("data").exists());
+
+    // With data in both places, either may be the outdated one.
+    work_in(node, &config_dir);
+    node.start_and_wait();
+    assert!(node.stop().success());
+    run_cli(&elsewhere, &["config", "check", &config], &[]).assert_fails(2, "absolute path");
+    run_cli_ok(&config_dir, &["config", "check", &config], &[]);
 }

@@ -85,13 +85,27 @@ fn printed_steps_start_a_secure_cluster_that_a_fourth_node_joins() {
 #[test]
 fn folders_are_valid_for_every_kind_of_address() {
     let dir = tempfile::tempdir().expect("a directory");
-    let nodes = ["a=192.0.2.1:8101", "b=[2001:db8::1]:8101", "c=DB.example:443", "d=localhost:1"];
+    let nodes = ["a=192.0.2.1:8101", "b=[2001:db8::1]:8101", "c=DB.example:443"];
     run_cli_ok(dir.path(), &[&["init", DIR], &nodes[..]].concat(), &[]);
-    for name in ["a", "b", "c", "d"] {
+    for name in ["a", "b", "c"] {
         let config = format!("{DIR}/{name}/kinfold.toml");
         let check = run_cli(dir.path(), &["config", "check", &config], &[]).assert_exit_code(0);
         assert_eq!(check.stderr, "", "the certificate matches the address of {name}");
     }
+}
+
+#[test]
+fn folder_of_a_lost_machine_can_be_written_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (dir, folder) = (dir.path(), dir.path().join("shop/a"));
+    run_cli_ok(dir, &["init", "shop", "a=192.0.2.1:8101", "b=192.0.2.2:8101"], &[]);
+    let config = fs::read(folder.join("kinfold.toml")).expect("a config file");
+    run_cli_ok(dir, &["access", "init", "--append", "shop/kinfold.secret"], &[]);
+    fs::remove_dir_all(&folder).expect("removed");
+    run_cli_ok(dir, &["init", "shop", "--add", "a=192.0.2.1:8101"], &[]);
+    let files = files_in(dir);
+    assert_eq!(files[&folder.join("kinfold.toml")], config);
+    assert_eq!(files[&folder.join("kinfold.secret")], files[&dir.join("shop/kinfold.secret")]);
 }
 
 #[test]
@@ -103,6 +117,9 @@ fn rejected_command_writes_nothing() {
         ("old a=192.0.2.1:8101", "--add"),
         ("old b=192.0.2.2:8101", "--add"),
         ("old --add b=192.0.2.2:8101 a=192.0.2.3:8101", "already has a"),
+        ("old --add b=192.0.2.1:8101", "two nodes have the address"),
+        ("a=192.0.2.1:8101 b=192.0.2.2:8101", "output directory"),
+        ("new a=localhost:8101 b=192.0.2.2:8101", "cannot reach node a"),
         ("new --add b=192.0.2.2:8101", "has no kinfold.secret"),
         ("new a=192.0.2.1:8101 A=192.0.2.2:8101", "two nodes are named"),
         ("new a=192.0.2.1:8101 b=192.0.2.1:8101", "two nodes have the address"),

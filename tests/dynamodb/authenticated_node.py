@@ -14,14 +14,15 @@ from helpers import kinfold
 
 
 class AuthenticatedNode(Cluster):
-    """Accepts plaintext too. Its certificate has the same names as one from `kinfold init`."""
+    """Accepts both TLS and plaintext."""
 
     def __init__(self, directory):
         self.secret, self.log = directory / "secret", directory / "a.log"
         kinfold("access", "init", self.secret)
-        kinfold("access", "certificates", "--dir", directory, "127.0.0.1,kinfold.internal")
+        kinfold("access", "certificates", "--dir", directory, "127.0.0.1")
         self.ca = directory / "authority.pem"
-        self.certificate, self.private_key = (directory / f"127.0.0.1.{it}" for it in ("pem", "key"))
+        self.certificate = directory / "127.0.0.1.pem"
+        self.private_key = directory / "127.0.0.1.key"
         access = {"mode": "enforce", "secret_file": str(self.secret)}
         tls = {"certificate": str(self.certificate), "key": str(self.private_key)}
         cluster = {"partitions": 4}

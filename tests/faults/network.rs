@@ -98,15 +98,15 @@ impl TestNetwork {
         ["nsenter", "--net", "--target", &pid].map(str::to_owned).into()
     }
 
-    /// Prepares a cluster on this network without starting it.
-    pub fn prepare(&self, config: ClusterConfig) -> Cluster {
+    /// Prepares a cluster on this network without starting it. Its nodes have no authentication.
+    pub fn prepare(&self, mut config: ClusterConfig) -> Cluster {
+        config.toml += "\n[access]\nmode = \"off\"\n";
         let addresses =
             (0..self.namespace_holders.len()).map(|node| (address(node), NODE_PORT)).collect();
         let cluster = Cluster::prepare_at(addresses, config);
         for (index, node) in cluster.nodes.iter().enumerate() {
             node.set_launch(LaunchOptions {
                 wrapper: self.nsenter_command(index),
-                env: vec![("KINFOLD_ACCESS_MODE".to_owned(), "off".to_owned())],
                 ..LaunchOptions::default()
             });
         }

@@ -4,7 +4,7 @@ use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url};
 
 const TABLE_CONFIG: &str = "[tables.raw]\n";
 
-/// Waits until `/readyz` and the log of a first seed tell the operator to start `silent_seeds`.
+/// Waits until `/readyz` and the log of a first seed ask the operator to start `silent_seeds`.
 #[track_caller]
 fn wait_until_awaiting(first_seed: &Node, silent_seeds: &[&Node]) {
     let addresses = Vec::from_iter(silent_seeds.iter().map(|seed| seed.address()));

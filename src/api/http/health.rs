@@ -88,7 +88,7 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         } else {
             Problem::new(
                 ErrorCode::NotReady,
-                "this node is not ready; use an access key with the observe permission to see why",
+                "this node is not ready; its log says why, and so does this route with an access key that has the observe permission",
             )
         }
     })?;

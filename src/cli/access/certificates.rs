@@ -25,6 +25,9 @@ const NODE_CERT_VALIDITY_DAYS: i64 = 397;
 /// machine's.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::days(1);
 
+/// A name in every node certificate, because a proxy verifies all nodes against one name.
+const SHARED_HOST_NAME: &str = "kinfold.internal";
+
 /// File name of the CA certificate.
 pub const CA_CERTIFICATE_FILE: &str = "authority.pem";
 /// File name of the CA's private key.
@@ -33,7 +36,7 @@ pub const CA_KEY_FILE: &str = "authority.key";
 #[derive(Args, Debug)]
 pub struct CertificatesArgs {
     /// Hosts to issue certificates for, one argument per node; separate a node's names and
-    /// addresses with commas
+    /// addresses with commas. Each certificate also has the name kinfold.internal, for proxies
     #[arg(required = true, value_name = "HOST[,HOST]")]
     hosts: Vec<String>,
     /// Output directory. If it already contains a CA, that CA signs the new certificates
@@ -83,7 +86,10 @@ impl CertificateAuthority {
             files::create(&key_path, &key_pair.serialize_pem())?;
             files::create(&certificate_path, &ca_certificate.pem())?;
         }
-        let read = |path: &Path| std::fs::read_to_string(path).map_err(file_error);
+        let read = |path: &Path| {
+            std::fs::read_to_string(path)
+                .map_err(|source| CliError::File { path: path.to_owned(), source })
+        };
         let key_pair = KeyPair::from_pem(&read(&key_path)?).map_err(certificate_error)?;
         let issuer = Issuer::from_ca_cert_pem(&read(&certificate_path)?, key_pair)
             .map_err(certificate_error)?;
@@ -95,8 +101,8 @@ impl CertificateAuthority {
         self.dir.join(CA_CERTIFICATE_FILE)
     }
 
-    /// Issues a certificate for `hosts` into `dir`, and returns the paths of the certificate and its
-    /// private key. Existing files are an error unless `overwrite` is set.
+    /// Issues a certificate for `hosts` and [`SHARED_HOST_NAME`] into `dir`, and returns the paths of
+    /// the certificate and its private key. Existing files are an error unless `overwrite` is set.
     pub fn issue(
         &self,
         dir: &Path,
@@ -104,7 +110,11 @@ impl CertificateAuthority {
         hosts: &[String],
         overwrite: bool,
     ) -> Result<[PathBuf; 2], CliError> {
-        let mut params = params(hosts, name, NODE_CERT_VALIDITY_DAYS)?;
+        let mut hosts = hosts.to_vec();
+        if !hosts.iter().any(|host| host == SHARED_HOST_NAME) {
+            hosts.push(SHARED_HOST_NAME.to_owned());
+        }
+        let mut params = params(&hosts, name, NODE_CERT_VALIDITY_DAYS)?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

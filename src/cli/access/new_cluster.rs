@@ -8,6 +8,7 @@ use std::fs::{self, DirBuilder};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::slice;
 
 use clap::Args;
 use kinfold_base::secret::Secrets;
@@ -23,13 +24,11 @@ use crate::config::{self, MAX_SEEDS};
 const CONFIG_FILE: &str = "kinfold.toml";
 const SECRET_FILE: &str = "kinfold.secret";
 const CLIENT_FILE: &str = "client.env";
-/// Lists the cluster's seeds for nodes that are added later, one per line.
+/// Lists the cluster's seeds for nodes that are added later, one `NAME=HOST:PORT` per line.
 const SEEDS_FILE: &str = "seeds.txt";
 /// The files beside the nodes' folders.
 const CLUSTER_FILES: [&str; 5] =
     [SECRET_FILE, CA_CERTIFICATE_FILE, CA_KEY_FILE, SEEDS_FILE, CLIENT_FILE];
-/// A name in every node's certificate, because a proxy verifies all nodes against one name.
-const SHARED_HOST_NAME: &str = "kinfold.internal";
 
 const EXAMPLES: &str = "\
 Writes one folder per node, with its config file, the cluster secret and its certificate.
@@ -45,6 +44,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct NewClusterArgs {
     /// Output directory
+    #[arg(value_parser = parse_dir)]
     dir: PathBuf,
     /// Each node's name, and the address at which clients and the other nodes reach it
     #[arg(required = true, value_name = "NAME=HOST:PORT", value_parser = NewNode::parse)]
@@ -55,7 +55,7 @@ pub struct NewClusterArgs {
 }
 
 /// A node whose folder is to be written.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 struct NewNode {
     name: String,
     /// A host name or an IP address, without brackets.
@@ -133,9 +133,44 @@ required = true
             let source = dir.join(file);
             fs::copy(&source, folder.join(file)).map_err(file_error(&source))?;
         }
-        let hosts = [self.host.clone(), SHARED_HOST_NAME.to_owned()];
         let authority = CertificateAuthority::open(dir)?;
-        authority.issue(&folder, &file_stem(&self.host), &hosts, false).map(drop)
+        authority
+            .issue(&folder, &file_stem(&self.host), slice::from_ref(&self.host), false)
+            .map(drop)
+    }
+}
+
+/// Rejects a node in the place of DIR, which means that DIR was left out.
+fn parse_dir(text: &str) -> Result<PathBuf, String> {
+    if text.is_empty() || NewNode::parse(text).is_ok() {
+        return Err("name the output directory before the nodes".to_owned());
+    }
+    Ok(text.into())
+}
+
+/// Fails unless the nodes can be told apart, and can reach each other.
+fn check_nodes(nodes: &[&NewNode]) -> Result<(), String> {
+    let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+    for node in nodes {
+        // Some file systems ignore case.
+        if !names.insert(node.name.to_ascii_lowercase()) {
+            return Err(format!("two nodes are named {}; give each its own name", node.name));
+        }
+        if !addresses.insert(node.address()) {
+            return Err(format!(
+                "two nodes have the address {}; give each its own",
+                node.address()
+            ));
+        }
+    }
+    let is_local = |node: &&&NewNode| node.listen_address().ip().is_loopback();
+    match nodes.iter().find(is_local) {
+        Some(local) if nodes.iter().any(|node| !is_local(&node)) => Err(format!(
+            "other machines cannot reach node {} at {}; give it a network address",
+            local.name,
+            local.address()
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -155,21 +190,11 @@ fn quote(path: &Path) -> String {
 }
 
 impl NewClusterArgs {
-    /// Fails unless the nodes are distinct, and every file to be written is new.
-    fn check(&self) -> Result<(), CliError> {
+    /// Fails unless every file to be written is new.
+    fn check_files(&self) -> Result<(), CliError> {
         let usage = |text: String| Err(CliError::Usage(text));
         if self.nodes.len() > MAX_SEEDS {
             return usage(format!("name at most {MAX_SEEDS} nodes, and add the others with --add"));
-        }
-        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
-        for node in &self.nodes {
-            // Some file systems ignore case.
-            if !names.insert(node.name.to_ascii_lowercase()) {
-                return usage(format!("two nodes are named {}; give each its own name", node.name));
-            }
-            if !addresses.insert(node.address()) {
-                return usage(format!("two nodes have the address {}", node.address()));
-            }
         }
         let exists = |name: &&str| self.dir.join(name).symlink_metadata().is_ok();
         let dir = self.dir.display();
@@ -187,17 +212,19 @@ impl NewClusterArgs {
             ));
         }
         match self.nodes.iter().map(|node| &*node.name).find(exists) {
-            Some(name) => usage(format!("{dir} already has {name}; choose another node name")),
+            Some(name) => usage(format!(
+                "{dir} already has {name}; choose another node name, or remove that folder to write it again"
+            )),
             None => Ok(()),
         }
     }
 
-    /// Writes the files that all nodes share, and returns the seeds.
-    fn write_cluster_files(&self) -> Result<Vec<String>, CliError> {
-        let seeds = Vec::from_iter(self.nodes.iter().map(NewNode::address));
+    /// Writes the files that all nodes share.
+    fn write_cluster_files(&self, seeds: &[String]) -> Result<(), CliError> {
         create_private_dir(&self.dir)?;
         files::create(&self.dir.join(SECRET_FILE), &format!("{}\n", new_secret().to_base64()))?;
-        files::create(&self.dir.join(SEEDS_FILE), &(seeds.join("\n") + "\n"))?;
+        let lines = self.nodes.iter().map(|node| format!("{}={}\n", node.name, node.address()));
+        files::create(&self.dir.join(SEEDS_FILE), &String::from_iter(lines))?;
         let ca_path = CertificateAuthority::open(&self.dir)?.certificate_path();
         let ca_path = std::path::absolute(&ca_path).map_err(file_error(&ca_path))?;
         let client_settings = format!(
@@ -205,25 +232,20 @@ impl NewClusterArgs {
             seeds.join(",https://"),
             quote(&ca_path)
         );
-        files::create(&self.dir.join(CLIENT_FILE), &client_settings)?;
-        Ok(seeds)
+        files::create(&self.dir.join(CLIENT_FILE), &client_settings)
     }
 
     /// Checks the files of an existing cluster, and returns its seeds.
-    fn read_cluster_files(&self) -> Result<Vec<String>, CliError> {
+    fn read_cluster_files(&self) -> Result<Vec<NewNode>, CliError> {
         Secrets::read(&self.dir.join(SECRET_FILE))?;
         CertificateAuthority::open(&self.dir)?;
         let path = self.dir.join(SEEDS_FILE);
         let text = config::read_config_text(&path).map_err(file_error(&path))?;
-        let seeds = Vec::from_iter(text.split_whitespace().map(str::to_owned));
-        let problem = match seeds.len() {
-            1..=MAX_SEEDS => seeds.iter().find_map(|seed| config::check_reachable(seed).err()),
-            _ => Some(format!("list 1 to {MAX_SEEDS} addresses of running nodes, one per line")),
+        let seeds = match text.split_whitespace().count() {
+            1..=MAX_SEEDS => text.split_whitespace().map(NewNode::parse).collect(),
+            _ => Err(format!("list 1 to {MAX_SEEDS} running nodes, one NAME=HOST:PORT per line")),
         };
-        match problem {
-            Some(problem) => Err(CliError::Usage(format!("{}: {problem}", path.display()))),
-            None => Ok(seeds),
-        }
+        seeds.map_err(|problem| CliError::Usage(format!("{}: {problem}", path.display())))
     }
 
     /// Returns the steps that remain for the operator.
@@ -237,7 +259,6 @@ impl NewClusterArgs {
         for NewNode { name, .. } in &self.nodes {
             text += &format!("     kinfold serve --config ./{name}/{CONFIG_FILE}\n");
         }
-        // A shell searches PATH for a sourced file whose name has no slash, so this one always has one.
         let client_file = quote(&self.dir.join(CLIENT_FILE));
         if self.add {
             return format!(
@@ -262,8 +283,16 @@ impl NewClusterArgs {
 
 /// Writes the files, and prints the remaining steps.
 pub fn run(output: &Output, args: &NewClusterArgs) -> Result<(), CliError> {
-    args.check()?;
-    let seeds = if args.add { args.read_cluster_files()? } else { args.write_cluster_files()? };
+    args.check_files()?;
+    let known_nodes = if args.add { args.read_cluster_files()? } else { Vec::new() };
+    // Writing a seed's folder again replaces its lost machine.
+    let other_nodes = known_nodes.iter().filter(|known| !args.nodes.contains(known));
+    check_nodes(&Vec::from_iter(other_nodes.chain(&args.nodes))).map_err(CliError::Usage)?;
+    let seed_nodes = if args.add { &known_nodes } else { &args.nodes };
+    let seeds = Vec::from_iter(seed_nodes.iter().map(NewNode::address));
+    if !args.add {
+        args.write_cluster_files(&seeds)?;
+    }
     args.nodes.iter().try_for_each(|node| node.write_folder(&args.dir, &seeds))?;
     if !output.json {
         return output.line(&args.remaining_steps());
