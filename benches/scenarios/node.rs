@@ -152,7 +152,7 @@ impl Cluster {
     fn create_table(&self, clock: &ManualClock, name: &str, reconciler: Option<Arc<str>>) {
         let definition = TableDefinition { reconciler, ..TableDefinition::default() };
         self.runtime
-            .block_on(self.nodes[0].admin.import_table(name, &definition))
+            .block_on(self.nodes[0].admin.propose_table(name, definition))
             .expect("a table");
         self.advance_until(clock, |node| node.tables().contains_key(name));
     }
