@@ -215,7 +215,7 @@ fn patch_does_not_revive_a_document_that_has_lost_to_a_delete() {
         (JSON_PATCH, json!([{"op": "add", "path": "/seen", "value": 2}])),
     ];
     for (node, (media_type, body)) in patches.into_iter().enumerate() {
-        let path = item_url("sessions", &format!("lost-{node}"));
+        let path = item_url("sessions", format!("lost-{node}"));
         lose_to_a_delete(&cluster, &path);
         cluster.client(node).send(patch(&path, media_type, body)).assert_error(404, "not_found");
         cluster.client(2).get(&format!("{path}?r=all")).assert_status(404);
@@ -228,7 +228,7 @@ fn new_document_inherits_nothing_from_one_that_has_lost_to_a_delete() {
     for (node, (query, has_context)) in
         [("", false), ("", true), ("?expires=keep", true)].into_iter().enumerate()
     {
-        let path = item_url("sessions", &format!("replaced-{node}"));
+        let path = item_url("sessions", format!("replaced-{node}"));
         let absent = lose_to_a_delete(&cluster, &path);
         let request = put(&format!("{path}{query}"), json!({"new": 1}));
         let request = if has_context { after(&absent, request) } else { request };
