@@ -148,7 +148,7 @@ fn parse_dir(text: &str) -> Result<PathBuf, String> {
     Ok(text.into())
 }
 
-/// Fails unless the nodes can be told apart, and can reach each other.
+/// Fails unless the nodes are distinct, and can reach each other.
 fn check_nodes(nodes: &[&NewNode]) -> Result<(), String> {
     let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     for node in nodes {
