@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::operator::running_nodes;
 use crate::common::{
-    Cluster, Node, Request, ResponseExt, StopOnDrop, concurrently, eventually, item_url,
+    Cluster, Node, Reply, Request, ResponseExt, StopOnDrop, concurrently, eventually, item_url,
 };
 use crate::faults::stored_keys::{stored_keys, unique_key};
 
@@ -61,8 +61,19 @@ pub fn write_items(node: &Node, tables: &[&'static str]) -> Vec<Item> {
     let tables = tables.iter().flat_map(|table| [*table; BATCH_ITEMS]);
     let items: Vec<Item> = tables.map(Item::new).collect();
     // Write concurrently, so that the cluster gets little time to catch up between two steps.
-    concurrently(&items, |item| node.http().put(&item.url(), item.value()).assert_status(204));
+    concurrently(&items, |item| put_item(node, item).assert_status(204));
     items
+}
+
+/// Writes an item. Repeats the write only if the node has rejected it unread because its process had
+/// stalled, which depends on the load of the test machine.
+fn put_item(node: &Node, item: &Item) -> Reply {
+    eventually("the node has not stalled", || {
+        let reply = node.http().put(&item.url(), item.value());
+        let has_stalled =
+            reply.status == 503 && reply.text().contains("while this node was paused");
+        if has_stalled { Err(reply.problem().detail) } else { Ok(reply) }
+    })
 }
 
 /// Writes through all ready nodes while `procedure` runs, and returns the acknowledged items.
