@@ -45,11 +45,18 @@ pub(super) fn restrict_data_dir(dir: &Path) -> io::Result<()> {
 
 /// Restricts an entry and everything below it, without following symbolic links.
 fn restrict_tree(entry: &fs::DirEntry) -> io::Result<()> {
-    let (file_type, path) = (entry.file_type()?, entry.path());
-    if file_type.is_dir() {
-        fs::read_dir(&path)?.try_for_each(|child| restrict_tree(&child?))?;
+    let path = entry.path();
+    let result = entry.file_type().and_then(|file_type| {
+        if file_type.is_dir() {
+            fs::read_dir(&path)?.try_for_each(|child| restrict_tree(&child?))?;
+        }
+        if file_type.is_symlink() { Ok(()) } else { restrict(&path) }
+    });
+    match result {
+        // Another program that reads a database, such as `sqlite3`, deletes the WAL when it closes.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
     }
-    if file_type.is_symlink() { Ok(()) } else { restrict(&path) }
 }
 
 fn restrict(path: &Path) -> io::Result<()> {
@@ -62,5 +69,25 @@ fn restrict(path: &Path) -> io::Result<()> {
         // through its group.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_that_is_deleted_after_the_listing_is_skipped() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (file, subdir) = (dir.path().join("items-00.db-wal"), dir.path().join("strict"));
+        fs::write(&file, "").expect("written");
+        fs::create_dir(&subdir).expect("created");
+        let entries = fs::read_dir(dir.path()).expect("listed");
+        let entries = Vec::from_iter(entries.map(|entry| entry.expect("an entry")));
+        assert_eq!(entries.len(), 2);
+        fs::remove_file(&file).and_then(|()| fs::remove_dir(&subdir)).expect("removed");
+        for entry in &entries {
+            restrict_tree(entry).expect("a deleted entry needs no mode");
+        }
     }
 }
