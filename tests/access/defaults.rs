@@ -11,6 +11,8 @@ use crate::common::{
 };
 
 const TABLE_CONFIG: &str = "[tables.notes]\nn = 1\n";
+/// The commands that reject a config. The check is first, because a `serve` that starts never returns.
+const CHECK_AND_SERVE: [&[&str]; 2] = [&["config", "check", "empty.toml"], &["serve"]];
 /// A node as the container image configures it.
 const CONTAINER_ENV: [(&str, &str); 3] =
     [("KINFOLD_NAME", "a"), ("KINFOLD_LISTEN", "0.0.0.0:8101"), ("KINFOLD_ADVERTISE", "a:8101")];
@@ -36,7 +38,7 @@ fn container_setting(dir: &Path, variables: &[(&str, &str)], key: &str) -> serde
 fn node_on_a_network_address_needs_a_secret_or_mode_off() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("empty.toml"), "").expect("written");
-    for command in [&["serve"][..], &["config", "check", "empty.toml"]] {
+    for command in CHECK_AND_SERVE {
         for listen in ["0.0.0.0:8101", "[::]:8101", "192.0.2.1:8101"] {
             let env = [&CONTAINER_ENV[..], &[("KINFOLD_LISTEN", listen)]].concat();
             run_cli(dir.path(), command, &env)
@@ -63,9 +65,12 @@ fn existing_data_directory_is_not_exempt() {
 fn secret_enforces_keys_and_requires_tls_on_a_network_address() {
     let dir = tempfile::tempdir().expect("a directory");
     let (dir, secret) = (dir.path(), ("KINFOLD_SECRET_FILE", "kinfold.secret"));
-    run_cli(dir, &["serve"], &[&CONTAINER_ENV[..], &[secret]].concat())
-        .assert_fails(2, "tls.certificate")
-        .assert_stderr_contains("required = false");
+    fs::write(dir.join("empty.toml"), "").expect("written");
+    for command in CHECK_AND_SERVE {
+        run_cli(dir, command, &[&CONTAINER_ENV[..], &[secret]].concat())
+            .assert_fails(2, "tls.certificate")
+            .assert_stderr_contains("required = false");
+    }
 
     let tls = [secret, ("KINFOLD_TLS_CERTIFICATE", "a.pem"), ("KINFOLD_TLS_KEY", "a.key")];
     assert_eq!(container_setting(dir, &tls, "access.mode"), "enforce");
