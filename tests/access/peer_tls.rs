@@ -76,7 +76,7 @@ fn secret_authenticates_peers_that_do_not_trust_each_others_certificates() {
     run_cli_ok(dir, &["access", "init"], &[]);
     for node in &cluster.nodes {
         run_cli_ok(dir, &["access", "certificates", "--dir", &node.name, "127.0.0.1"], &[]);
-        let config = "[access]\nsecret_file = '../kinfold.secret'\n\
+        let config = "[access]\nsecret_file = '../kinfold.secret'\nmode = 'enforce'\n\
                       [tls]\ncertificate = '127.0.0.1.pem'\nkey = '127.0.0.1.key'\nrequired = true\n";
         node.configure(&[], config);
         let access =
