@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use kinfold_client::Access;
 
 use super::run_cli_ok;
-use crate::common::wiretap::Wiretap;
+use crate::common::wiretap::{TlsHandling, Wiretap};
 use crate::common::{
     Cluster, ClusterConfig, HttpClient, Node, ResponseExt, item_url, wait_for_more, wait_until,
 };
@@ -90,12 +90,25 @@ fn secret_authenticates_peers_that_do_not_trust_each_others_certificates() {
 }
 
 #[test]
+fn dropped_connections_do_not_make_nodes_use_plaintext() {
+    let (cluster, wiretap) = prepare_cluster("warn");
+    wiretap.handle_tls(TlsHandling::Close);
+    cluster.nodes.iter().for_each(Node::start);
+    wait_until("the nodes have tried to connect", || {
+        wiretap.has_seen("kinfold-peer/1") || wiretap.blocked_count.load(Ordering::Relaxed) >= 20
+    });
+    wiretap.handle_tls(TlsHandling::Relay);
+    assert!(cluster.wait_healthy(), "another process took a node's port");
+    assert!(!wiretap.has_seen("kinfold-peer/1"), "a handshake was plaintext");
+}
+
+#[test]
 fn blocking_tls_does_not_make_restarted_nodes_use_plaintext() {
     let (cluster, wiretap) = prepare_cluster("enforce");
     start_with_key(&cluster);
     wait_until_plaintext_ends(&cluster);
     cluster.nodes.iter().for_each(|node| assert!(node.stop().success()));
-    wiretap.blocks_tls.store(true, Ordering::Relaxed);
+    wiretap.handle_tls(TlsHandling::Reject);
     // A node with an empty disk does not know its cluster's rule, so the others must reject it.
     cluster.nodes[2].wipe_data();
     cluster.nodes.iter().for_each(Node::start);
@@ -109,7 +122,7 @@ fn blocking_tls_does_not_make_restarted_nodes_use_plaintext() {
     }
     assert!(cluster.nodes[2].readiness_error().is_some());
 
-    wiretap.blocks_tls.store(false, Ordering::Relaxed);
+    wiretap.handle_tls(TlsHandling::Relay);
     wait_until("the key has arrived", || cluster.client(2).get("/v1/cluster").status == 200);
     assert!(cluster.wait_healthy(), "another process took a node's port");
 }

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -11,14 +11,24 @@ use super::{Cluster, ClusterConfig, LaunchOptions};
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 
+/// What a wiretap does with a connection that begins with a TLS handshake.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub enum TlsHandling {
+    #[default]
+    Relay,
+    /// Closes it, as a node that is stopping does.
+    Close,
+    /// Responds in plaintext, as a node without TLS does.
+    Reject,
+}
+
 /// Sees all traffic between the nodes of a cluster.
 #[derive(Default)]
 pub struct Wiretap {
     /// What each connection has carried to its acceptor.
     recordings: Mutex<Vec<Arc<Mutex<Vec<u8>>>>>,
-    /// Whether to close connections that begin with a TLS handshake.
-    pub blocks_tls: AtomicBool,
-    /// The number of connections that were closed for that reason.
+    tls_handling: Mutex<TlsHandling>,
+    /// The number of TLS connections that were not relayed.
     pub blocked_count: AtomicUsize,
 }
 
@@ -34,6 +44,11 @@ impl Wiretap {
             node.set_launch(LaunchOptions { args, ..LaunchOptions::default() });
         }
         (cluster, wiretap)
+    }
+
+    /// Sets what happens to new TLS connections.
+    pub fn handle_tls(&self, handling: TlsHandling) {
+        *self.tls_handling.lock().expect("not poisoned") = handling;
     }
 
     /// Returns whether a node has sent `text` to a peer in plaintext.
@@ -57,11 +72,17 @@ impl Wiretap {
         address.to_string()
     }
 
-    fn relay(&self, dialer: TcpStream, target: &str) -> std::io::Result<()> {
+    fn relay(&self, mut dialer: TcpStream, target: &str) -> std::io::Result<()> {
         let mut first_byte = [0];
         dialer.peek(&mut first_byte)?;
-        if first_byte == [TLS_HANDSHAKE_RECORD] && self.blocks_tls.load(Ordering::Relaxed) {
+        let handling = *self.tls_handling.lock().expect("not poisoned");
+        if first_byte == [TLS_HANDSHAKE_RECORD] && handling != TlsHandling::Relay {
             self.blocked_count.fetch_add(1, Ordering::Relaxed);
+            if handling == TlsHandling::Reject {
+                dialer.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")?;
+                // Closing with unread input would reset the connection.
+                std::io::copy(&mut dialer, &mut std::io::sink())?;
+            }
             return Ok(());
         }
         let (acceptor, recording) = (TcpStream::connect(target)?, Arc::default());

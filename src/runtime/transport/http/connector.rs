@@ -1,8 +1,9 @@
 //! Opens a connection to a peer, and decides whether peer connections may be plaintext.
 //!
 //! Guarantees: a node with a secret or a certificate tries TLS first. It falls back to plaintext only
-//! if [`PeerTls::allows_plaintext`], and counts each fallback. Where the [secret](super::peer_auth) is
-//! enforced, it authenticates the session, so any certificate will do.
+//! if the peer responds without TLS and [`PeerTls::allows_plaintext`], and counts each fallback.
+//! Where the [secret](super::peer_auth) is enforced, it authenticates the session, so any
+//! certificate will do.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -116,12 +117,9 @@ pub(super) async fn connect_to_peer(
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        // Skip the plaintext fallback if the peer is unreachable.
-        let is_unreachable = matches!(
-            error.kind(),
-            ErrorKind::ConnectionRefused | ErrorKind::TimedOut | ErrorKind::HostUnreachable
-        );
-        if is_unreachable {
+        // A connection that fails or drops, as during a restart, does not show that the peer lacks TLS.
+        let has_peer_responded = error.kind() == ErrorKind::InvalidData;
+        if !has_peer_responded {
             return Err(error);
         }
         if !tls.allows_plaintext() {
