@@ -263,6 +263,11 @@ impl Node {
         self.dir.join("stderr.log")
     }
 
+    /// Empties the node's log, so that later checks see only what follows.
+    pub fn clear_log(&self) {
+        fs::write(self.log_path(), "").expect("a log file");
+    }
+
     /// Writes the node's config file.
     pub fn configure(&self, seeds: &[String], toml: &str) {
         self.write_config(&format!(
