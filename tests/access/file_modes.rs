@@ -35,9 +35,14 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("it exists").permissions().mode() & 0o777
 }
 
-fn share(path: &Path) {
-    let mode = if path.is_dir() { 0o755 } else { 0o644 };
-    fs::set_permissions(path, Permissions::from_mode(mode)).expect("changed");
+/// Makes a tree readable by everyone. Skips compiled modules: they are hard links that the nodes
+/// of concurrent tests share.
+fn share(root: &Path) {
+    let is_compiled_module = |path: &Path| path.extension().is_some_and(|kind| kind == "code");
+    for path in tree(root).into_iter().filter(|path| !is_compiled_module(path)) {
+        let mode = if path.is_dir() { 0o755 } else { 0o644 };
+        fs::set_permissions(path, Permissions::from_mode(mode)).expect("changed");
+    }
 }
 
 #[track_caller]
@@ -68,7 +73,7 @@ fn data_directory_is_private_even_if_it_was_not() {
     assert_private(&data_dir);
 
     node.kill9();
-    tree(&data_dir).iter().for_each(|path| share(path));
+    share(&data_dir);
     node.start_and_wait();
     assert_private(&data_dir);
 }
@@ -79,7 +84,7 @@ fn other_files_in_the_data_directory_keep_their_modes() {
     let (node, data_dir) = (&cluster.nodes[0], cluster.nodes[0].data_dir());
     node.kill9();
     fs::write(data_dir.join("index.html"), "").expect("written");
-    tree(&data_dir).iter().for_each(|path| share(path));
+    share(&data_dir);
     node.start_and_wait();
     assert_eq!((mode(&data_dir), mode(&data_dir.join("index.html"))), (0o755, 0o644));
     for name in ["items-00.db", "items-00.db-wal", "strict"] {
