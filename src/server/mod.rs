@@ -135,7 +135,7 @@ pub async fn serve(
     config: Config,
     listener: Listener,
     shutdown: impl Future<Output = ()> + Send,
-    reloads: watch::Receiver<Config>,
+    mut reloads: watch::Receiver<Config>,
 ) -> anyhow::Result<()> {
     let clock = host.clock();
     let secrets = Arc::new(NodeSecrets::open(&config, listener.address())?);
@@ -157,7 +157,8 @@ pub async fn serve(
             () = supervisor::notify_waiting() => unreachable!("the notification loop never returns"),
         };
         placeholder.close_transport().await;
-        let config = reloads.borrow().clone();
+        // A reload after this point stays unseen, so the node applies it once it has started.
+        let config = reloads.borrow_and_update().clone();
         let components =
             start::start(&config, &admission, &startup_state, &host, &placeholder).await?;
         let peer_gate = placeholder.into_peer_gate();

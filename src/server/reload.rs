@@ -61,13 +61,12 @@ pub async fn start_applier(node: &Arc<Node>, config: &Config) -> anyhow::Result<
     applier.context("the config file's tables")
 }
 
-/// Applies each reloaded config until the node or the sender is dropped.
+/// Applies each config that `reloads` has not yet seen, until the node or the sender is dropped.
 pub async fn apply_reloads(
     mut reloads: watch::Receiver<Config>,
     node: Weak<Node>,
     applier: Arc<ConfigApplier>,
 ) {
-    reloads.mark_unchanged();
     while reloads.changed().await.is_ok() {
         let config = reloads.borrow_and_update().clone();
         let Some(node) = node.upgrade() else { return };

@@ -13,7 +13,9 @@ use std::time::Duration;
 use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_cluster::membership::GossipTiming;
 
-use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, eventually, item_url, wait_until};
+use crate::common::{
+    Cluster, ClusterConfig, LaunchOptions, Node, ResponseExt, eventually, item_url, wait_until,
+};
 
 const TABLE_CONFIG: &str = "[tables.raw]\nn = 1\nreconciler = \"lww\"\n";
 
@@ -89,6 +91,31 @@ fn restart_and_block_module_loading(node: &Node) -> File {
     eventually("the node loads a module", || {
         fifos.iter().find_map(open).ok_or_else(|| "no FIFO has a reader".to_owned())
     })
+}
+
+/// Lets a node continue after [`restart_and_block_module_loading`]. It finds no cached code.
+fn resume_module_loading(node: &Node, blocked: File) {
+    for entry in fs::read_dir(node.data_dir().join("compiled")).expect("a code cache") {
+        let fifo = entry.expect("an entry").path();
+        // Wakes a reader that waits for a writer, and keeps it from finishing until the FIFO is gone.
+        let _writer = File::options().read(true).write(true).open(&fifo).expect("open the FIFO");
+        fs::remove_file(&fifo).expect("remove the FIFO");
+    }
+    drop(blocked);
+}
+
+#[test]
+fn config_reloaded_during_startup_takes_effect() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = &cluster.nodes[0];
+    node.set_launch(LaunchOptions::detached());
+    let blocked = restart_and_block_module_loading(node);
+    node.configure(&[node.address()], &format!("{TABLE_CONFIG}[tables.more]\nn = 1\n"));
+    node.reload();
+    node.wait_for_log("config reloaded");
+    resume_module_loading(node, blocked);
+    node.wait_ready();
+    wait_until("the new table exists", || node.http().get("/v1/tables/more").status == 200);
 }
 
 #[test]
