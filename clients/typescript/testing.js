@@ -15,14 +15,11 @@ const SHUTDOWN_TIMEOUT_MS = 10_000;
 
 export async function startNode({ tables, program } = {}) {
   const name = program ?? process.env.KINFOLD_BIN ?? (await packagedBinary()) ?? "kinfold";
-  let started = await start(name, "--nodes", "1");
-  // Older releases lack --nodes and always start three nodes, which is slower.
-  if (!started.line && started.log.includes("--nodes")) started = await start(name);
-  const { line, log, stop } = started;
+  const { line, log, stop } = await start(name);
   if (!line) throw new Error(`${name} failed to start:\n${log}`);
   const endpoints = JSON.parse(line).nodes.map(({ endpoint }) => endpoint);
   const client = new Client(endpoints);
-  const definitions = tables ? adaptSettings(tables, endpoints.length) : await client.tables();
+  const definitions = tables ? adaptSettings(tables) : await client.tables();
   const reset = async () => {
     const names = Object.keys({ ...(await client.tables()), ...definitions });
     await Promise.all(names.map((table) => client.dropTable(table)));
@@ -44,9 +41,8 @@ async function packagedBinary() {
   }
 }
 
-/** Returns the table settings, reduced to one replica if there is only one node. */
-function adaptSettings(tables, nodes) {
-  if (nodes > 1) return tables;
+/** Returns the table settings, reduced to one replica. */
+function adaptSettings(tables) {
   const all = Object.entries(tables).map(([table, { n, r, w, ...settings }]) => {
     return [table, { ...settings, n: 1 }];
   });
@@ -54,8 +50,8 @@ function adaptSettings(tables, nodes) {
 }
 
 /** Starts the binary and waits until it prints its endpoints or exits. */
-async function start(name, ...args) {
-  const node = spawn(name, ["dev", ...args, "--port-base", "0", "--json"], {
+async function start(name) {
+  const node = spawn(name, ["dev", "--nodes", "1", "--port-base", "0", "--json"], {
     env: { ...process.env, ...(isWritable(TMPFS) ? { TMPDIR: TMPFS } : {}) },
     stdio: ["ignore", "pipe", "pipe"],
   });

@@ -109,17 +109,6 @@ def test_invalid_date_header_is_ignored() -> None:
     assert set(sent_times(simulation)) == {""}
 
 
-def test_attempt_headers_are_suppressed_for_legacy_node() -> None:
-    simulation = Simulation("a")
-    old = response(204, kinfold_warning="a Kinfold- header of the request is not known")
-    for _ in range(10):
-        simulation.send(FRESH_PUT, [old])
-    assert [bool(head) for head in simulation.attempt_headers] == [True] + [False] * 9
-    simulation.now += 60
-    simulation.send(FRESH_PUT, [OK])
-    assert simulation.attempt_headers[-1].startswith("kinfold-attempt: 1\r\n")
-
-
 @pytest.mark.parametrize("status", [404, 409, 412])
 def test_rejection_of_superseded_attempt_is_ignored(status: int) -> None:
     late = DelayedReply(response(status), 0.15)

@@ -62,9 +62,6 @@ def test_rejected_batch_raises() -> None:
     [
         (b'"detail": "reworded", "request_detail": "no table"', "no table"),
         (b'"detail": "reworded", "missing_sort_key": true', "the table has sort keys: pass"),
-        # Released servers send only the text.
-        (b'"detail": "request 1: no table"', "no table"),
-        (b'"detail": "request 1: the table has sort keys: x"', "the table has sort keys: pass"),
     ],
 )
 def test_batch_error_uses_callers_request_index(fields: bytes, expected: str) -> None:

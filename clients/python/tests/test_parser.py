@@ -1,12 +1,11 @@
-"""Tests that both HTTP parsers agree, however the input is fragmented."""
+"""Tests the HTTP parser, however the input is fragmented."""
 
 from __future__ import annotations
 
 import pytest
 
-from kinfold.parser import H11Parser, HttptoolsParser, InvalidResponse, Parser
+from kinfold.parser import InvalidResponse, Parser
 
-PARSERS = pytest.mark.parametrize("parser_type", [HttptoolsParser, H11Parser])
 FIXED_LENGTH = b"HTTP/1.1 200 OK\r\nETag: x\r\nContent-Length: 3\r\n\r\nabc"
 CHUNKED = (
     b"HTTP/1.1 100 Continue\r\nA: b\r\n\r\n"
@@ -16,7 +15,6 @@ CHUNKED = (
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\nETag: x\r\nConnection: close\r\n\r\n"
 
 
-@PARSERS
 @pytest.mark.parametrize(
     ("data", "status", "body", "keep_alive"),
     [
@@ -27,9 +25,9 @@ NO_CONTENT = b"HTTP/1.1 204 No Content\r\nETag: x\r\nConnection: close\r\n\r\n"
 )
 @pytest.mark.parametrize("size", [1, 7, 1000])
 def test_response_completes_at_last_byte(
-    parser_type: type[Parser], data: bytes, status: int, body: bytes, keep_alive: bool, size: int
+    data: bytes, status: int, body: bytes, keep_alive: bool, size: int
 ) -> None:
-    response = parser_type()
+    response = Parser()
     pieces = [data[offset : offset + size] for offset in range(0, len(data), size)]
     assert [response.feed(piece) for piece in pieces] == [False] * (len(pieces) - 1) + [True]
     assert (response.status, response.body(), response.keep_alive) == (status, body, keep_alive)
@@ -37,21 +35,19 @@ def test_response_completes_at_last_byte(
     assert "a" not in response.headers
 
 
-@PARSERS
-def test_body_can_be_delimited_by_eof(parser_type: type[Parser]) -> None:
-    response = parser_type()
+def test_body_can_be_delimited_by_eof() -> None:
+    response = Parser()
     assert not response.feed(b"HTTP/1.0 200 OK\r\n\r\nabc")
     assert response.feed(b"")
     assert (response.body(), response.keep_alive) == (b"abc", False)
 
 
-@PARSERS
 @pytest.mark.parametrize(
     "data", [b"", b"HTTP/1.1 200", FIXED_LENGTH[:-1], CHUNKED[:-1], b"SSH-2.0\r\n\r\n"]
 )
-def test_malformed_or_truncated_response_raises(parser_type: type[Parser], data: bytes) -> None:
+def test_malformed_or_truncated_response_raises(data: bytes) -> None:
     def read() -> None:
-        response = parser_type()
+        response = Parser()
         assert not (data and response.feed(data))
         response.feed(b"")
 

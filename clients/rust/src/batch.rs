@@ -407,16 +407,13 @@ fn renumber_problem(rejection: &Reply, chunk: &[&PendingRequest<'_>]) -> Problem
     #[derive(Deserialize)]
     struct InvalidRequest {
         request: usize,
-        request_detail: Option<String>,
+        request_detail: String,
     }
     let mut problem = rejection.problem();
     if let Ok(InvalidRequest { request, request_detail }) = rejection.json()
         && let Some((caller_index, ..)) = chunk.get(request)
     {
-        // Nodes before 0.5 do not send `request_detail`.
-        let reason = request_detail
-            .unwrap_or_else(|| problem.detail.replacen(&format!("request {request}: "), "", 1));
-        problem.detail = format!("request {caller_index}: {reason}");
+        problem.detail = format!("request {caller_index}: {request_detail}");
     }
     problem
 }
@@ -490,8 +487,10 @@ mod tests {
         let chunk: Vec<&PendingRequest<'_>> = chunk.iter().collect();
         for (body, expected) in [
             (r#"{"request":1,"detail":"reworded","request_detail":"bad"}"#, "request 1001: bad"),
-            (r#"{"request":1,"detail":"request 1: too: large"}"#, "request 1001: too: large"),
-            (r#"{"request":2,"detail":"request 2: what"}"#, "request 2: what"),
+            (
+                r#"{"request":2,"detail":"request 2: what","request_detail":"what"}"#,
+                "request 2: what",
+            ),
             (r#"{"detail":"no request"}"#, "no request"),
         ] {
             let status = hyper::StatusCode::BAD_REQUEST;

@@ -12,14 +12,11 @@ use hyper::HeaderMap;
 use hyper::header::{DATE, HeaderValue};
 use tokio::time::Instant;
 
-use crate::headers::{ATTEMPT, SENT, WARNING, is_write_warning};
+use crate::headers::{ATTEMPT, SENT};
 
 /// If the wall clock and the monotonic clock diverge by this much, the wall clock was changed or
 /// the machine was suspended.
 const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long to omit the `Kinfold-Attempt` and `Kinfold-Sent` headers after an endpoint warns about
-/// unknown headers. Nodes on release 0.2 do not know these headers and log them.
-const LEGACY_NODE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A simultaneous reading of the local monotonic clock and wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +45,6 @@ struct EndpointClock {
     /// The latest raw `Date` header, cached so that it is parsed only once per second.
     date_header: Option<HeaderValue>,
     date: Option<(SystemTime, ClockReading)>,
-    legacy_until: Option<Instant>,
 }
 
 /// Clock observations for all endpoints, by endpoint index.
@@ -63,7 +59,7 @@ impl ClusterTime {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the `Date` and warning headers of a response that has just arrived.
+    /// Records the `Date` header of a response that has just arrived.
     pub fn observe(
         &self,
         endpoint_index: usize,
@@ -72,9 +68,6 @@ impl ClusterTime {
     ) {
         let mut endpoints = self.endpoints();
         let clock = &mut endpoints[endpoint_index];
-        if headers.get_all(WARNING).iter().any(|warning| !is_write_warning(warning.as_bytes())) {
-            clock.legacy_until = Some(Instant::now() + LEGACY_NODE_BACKOFF);
-        }
         let date = headers.get(DATE);
         if date.is_none() || date == clock.date_header.as_ref() {
             return;
@@ -84,12 +77,6 @@ impl ClusterTime {
         if let Some(node_time) = node_time {
             clock.date = Some((node_time, now()));
         }
-    }
-
-    /// Returns true if the endpoint recently warned that it does not support the retry headers.
-    fn is_legacy_node(&self, endpoint_index: usize) -> bool {
-        let until = self.endpoints()[endpoint_index].legacy_until;
-        until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Estimates the cluster's time at a local clock reading. Returns `None` if there is no
@@ -122,18 +109,9 @@ impl AttemptCounter {
         AttemptCounter { count: AtomicU32::new(0), started_at, first_sent: OnceLock::new() }
     }
 
-    /// Counts an attempt and adds its retry headers, unless the endpoint does not support them.
-    pub fn add_headers(
-        &self,
-        time: &ClusterTime,
-        endpoint_index: usize,
-        now: ClockReading,
-        headers: &mut HeaderMap,
-    ) {
+    /// Counts an attempt and adds its retry headers.
+    pub fn add_headers(&self, time: &ClusterTime, now: ClockReading, headers: &mut HeaderMap) {
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
-        if time.is_legacy_node(endpoint_index) {
-            return;
-        }
         headers.insert(ATTEMPT, HeaderValue::from(number));
         if self.first_sent.get().is_none()
             && let Some(first_sent) = time.estimate_at(self.started_at, now).and_then(to_http_date)
@@ -190,7 +168,7 @@ mod tests {
         now: ClockReading,
     ) -> (String, Option<String>) {
         let mut headers = HeaderMap::new();
-        attempts.add_headers(time, 0, now, &mut headers);
+        attempts.add_headers(time, now, &mut headers);
         let text = |name| headers.get(name).map(|value| value.to_str().expect("text").to_owned());
         (text(ATTEMPT).unwrap_or_default(), text(SENT))
     }

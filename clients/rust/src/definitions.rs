@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hyper::Method;
 use hyper::header::{HeaderName, IF_NONE_MATCH};
-use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -84,7 +84,7 @@ impl Client {
         })?;
         let update = change_request(Method::PATCH, name, body)?
             .header(HeaderName::from_static("prefer"), "keep-indexes")?;
-        let create = put_request(name, settings.clone())?.header(IF_NONE_MATCH, "*")?;
+        let create = put_request(name, settings)?.header(IF_NONE_MATCH, "*")?;
         let is_retryable = |error: &ClientError| {
             error.is_unavailable() || error.kind() == ErrorKind::PreconditionFailed
         };
@@ -92,13 +92,10 @@ impl Client {
         let mut attempt = 1;
         let created = loop {
             let reply = self.send_with_retries(&update).await?;
-            if reply.status == StatusCode::METHOD_NOT_ALLOWED {
-                return self.ensure_table_without_patch(name, settings).await;
-            }
             if !is_missing(&reply) {
                 return finish_change(name, reply);
             }
-            // Nodes before 0.5 ignore the condition, so send the PUT only once, to the same node.
+            // The loop retries the PUT itself, because it first looks for the table again.
             let (endpoint, result) = self.send_once(&create).await;
             match result.and_then(require_success) {
                 Err(error) if is_retryable(&error) && attempt < MAX_CREATE_ATTEMPTS => {}
@@ -112,20 +109,6 @@ impl Client {
         // The defaults of a concurrent creation on another node may have overridden these settings.
         let reply = self.send_with_retries(&update).await?;
         finish_change(name, if is_missing(&reply) { created } else { reply })
-    }
-
-    /// Changes a table by read-modify-write, because release 0.1 has no PATCH.
-    async fn ensure_table_without_patch(
-        &self,
-        name: &str,
-        settings: Map<String, Value>,
-    ) -> Result<(), ClientError> {
-        let mut definition = match self.tables().await?.remove(name) {
-            Some(Value::Object(current)) => current,
-            _ => Map::new(),
-        };
-        definition.extend(settings);
-        finish_change(name, self.send_with_retries(&put_request(name, definition)?).await?)
     }
 
     /// Creates a table, or replaces its whole definition and keeps its items. Unless the table has

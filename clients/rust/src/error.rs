@@ -74,21 +74,14 @@ pub enum ErrorKind {
     PreconditionFailed,
     /// The data type rejected the operation in the item's current state, and nothing was changed.
     OperationRefused,
-    /// The same value as [`ErrorKind::DeduplicationExpired`].
-    OutcomeForgotten,
+    /// The write was first sent too long ago to be deduplicated, so this attempt was not applied.
+    /// Read the item to learn whether an earlier attempt was.
+    DeduplicationExpired,
     /// The write may or may not have been applied. To find out, retry with the same idempotency
     /// key: the retry is deduplicated. For a read, this only means that there was no response.
     OutcomeUnknown,
     /// Any other error.
     Other,
-}
-
-impl ErrorKind {
-    /// The write was first sent too long ago to be deduplicated, so this attempt was not applied.
-    /// Read the item to learn whether an earlier attempt was.
-    // The variant keeps its released name, because `use` can import a variant but not a constant.
-    #[expect(non_upper_case_globals, reason = "used like a variant, also in patterns")]
-    pub const DeduplicationExpired: ErrorKind = ErrorKind::OutcomeForgotten;
 }
 
 impl ClientError {

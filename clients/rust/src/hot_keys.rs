@@ -14,7 +14,7 @@ pub struct HotKeys {
     pub keys: Vec<HotKey>,
     /// Nodes that did not respond, so their requests are not counted.
     pub unreachable_nodes: Vec<String>,
-    /// Nodes that run a release before 0.4, which does not track hot keys.
+    /// Always empty, because every member of a cluster tracks hot keys.
     pub outdated_nodes: Vec<String>,
 }
 

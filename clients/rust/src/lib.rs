@@ -45,12 +45,6 @@ mod wall_clock;
 mod yjs;
 
 pub use access::Access;
-/// An alias of [`BatchRequest`], which had this name up to release 0.4.
-pub use batch::BatchRequest as Ask;
-/// An alias of [`BatchResult`], which had this name up to release 0.4.
-pub use batch::BatchResult as Answer;
-/// An alias of [`batch_len()`], which had this name up to release 0.4.
-pub use batch::batch_len as fitting;
 pub use batch::{BatchRequest, BatchResult, batch_len};
 pub use call::Call;
 pub use changes::{Change, Changes, HistoryRecord};
@@ -71,8 +65,6 @@ pub use index::IndexQuery;
 pub use item::{Context, Found, Item, Sibling, Value};
 /// A node address, for applications that open their own connections. See [`servers`].
 pub use kinfold_net::DialTarget;
-/// An alias of [`DialTarget`], which had this name up to release 0.3.
-pub use kinfold_net::DialTarget as Target;
 pub use list::{Entries, Entry, Page};
 pub use replication::{ReplicatedTable, Replication, ReplicationSource};
 pub use reply::{Problem, Reply};

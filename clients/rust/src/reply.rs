@@ -75,11 +75,6 @@ impl Problem {
         matches!(self.status, 429 | 502..=504)
     }
 
-    /// An alias of [`Self::is_retryable`], which had this name up to release 0.4.
-    pub fn may_pass(&self) -> bool {
-        self.is_retryable()
-    }
-
     /// For `precondition_failed`, returns the item's current causal context, with its ETag and
     /// version if it exists. A write with this context replaces the item. Returns `None` for other
     /// errors.

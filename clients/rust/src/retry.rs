@@ -163,12 +163,7 @@ impl Client {
             endpoint.prepare_request(&mut message, &request.path).map_err(failure)?;
             let time = &self.inner.cluster_time;
             if let Some(attempts) = attempts {
-                attempts.add_headers(
-                    time,
-                    endpoint_index,
-                    wall_clock::read_clocks(),
-                    message.headers_mut(),
-                );
+                attempts.add_headers(time, wall_clock::read_clocks(), message.headers_mut());
             }
             return match round_trip(endpoint, message).await {
                 Ok(reply) if !is_from_node(&reply) => {

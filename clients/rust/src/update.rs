@@ -98,20 +98,7 @@ impl Table {
             Found::Value(value) if is_json(&value.content_type) => &value.content_type,
             _ => "application/json",
         };
-        let put = || {
-            self.put(key.clone(), json.clone()).context(item.context()).content_type(content_type)
-        };
-        match put().expires("keep").await {
-            // Nodes before 0.8 reject `keep`.
-            Err(ClientError::Refused(problem))
-                if problem.code == "bad_request" && !problem.may_be_stored() =>
-            {
-                let exists = !matches!(item.found, Found::Absent);
-                put()
-                    .expires_if_set(exists.then(|| item.expires.as_deref().unwrap_or("never")))
-                    .await
-            }
-            result => result,
-        }
+        let put = self.put(key.clone(), json).context(item.context());
+        put.content_type(content_type).expires("keep").await
     }
 }

@@ -3,7 +3,7 @@
 // Results are returned in request order. Transient failures are retried, and each write has its own
 // idempotency key so that retries are deduplicated.
 
-import { toBase64, toBytes, toText } from "./bytes.js";
+import { toBytes, toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { PreconditionFailed, Rejected } from "./errors.js";
 import { Item, JsonItem } from "./items.js";
@@ -275,8 +275,8 @@ export function keyFields({ table, key }: ItemAddress) {
   const sort = sortKey(key);
   return {
     table,
-    partition_key_base64: toBase64(toBytes(partitionKey(key))),
-    sort_key_base64: sort === undefined ? undefined : toBase64(toBytes(sort)),
+    partition_key_base64: toBytes(partitionKey(key)).toBase64(),
+    sort_key_base64: sort === undefined ? undefined : toBytes(sort).toBase64(),
   };
 }
 
@@ -296,6 +296,6 @@ export function valueFields(value: unknown, type: string | undefined) {
   const { body, contentType } = encode(value, type);
   const isBytes = value instanceof Uint8Array || (typeof value === "string" && isJson(contentType));
   return isBytes
-    ? { value_base64: toBase64(toBytes(body)), content_type: contentType }
+    ? { value_base64: toBytes(body).toBase64(), content_type: contentType }
     : { value, content_type: contentType };
 }

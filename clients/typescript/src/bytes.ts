@@ -1,4 +1,4 @@
-// UTF-8 and base64 conversion.
+// UTF-8 conversion.
 
 const encoder = new TextEncoder();
 // Preserve a leading byte order mark.
@@ -23,19 +23,4 @@ export function toExactText(data: string | Uint8Array): string | undefined {
   } catch {
     return undefined;
   }
-}
-
-/** Bytes per `String.fromCharCode` call, to stay below the engine's argument limit. */
-const CHUNK = 0x8000;
-
-export function toBase64(bytes: Uint8Array): string {
-  let characters = "";
-  for (let index = 0; index < bytes.length; index += CHUNK) {
-    characters += String.fromCharCode(...bytes.subarray(index, index + CHUNK));
-  }
-  return btoa(characters);
-}
-
-export function fromBase64(text: string): Uint8Array {
-  return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 }

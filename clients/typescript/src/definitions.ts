@@ -41,19 +41,12 @@ export async function ensureTable(
 ): Promise<void> {
   const update = change("PATCH", table, settings, confirm, { prefer: "keep-indexes" });
   const create = change("PUT", table, withoutNulls(settings), confirm, { "if-none-match": "*" });
-  // Nodes before 0.5 ignore the condition, so a retry could replace the table.
+  // The loop retries the PUT itself, because it first looks for the table again.
   create.sendOnce = true;
 
   let created: Reply;
   for (let attempt = 1; ; attempt++) {
     const reply = await sendUpdate(delivery, update);
-    if (reply.status === 405) {
-      // Release 0.1 has no PATCH.
-      const current = (await readTables(delivery))[table];
-      const given = Object.entries(settings).filter(([, value]) => value !== undefined);
-      const definition = withoutNulls({ ...current, ...Object.fromEntries(given) });
-      return makeTable(delivery, table, definition, confirm);
-    }
     if (!isMissing(reply)) return finishChange(table, reply);
     try {
       created = await delivery.send(create);

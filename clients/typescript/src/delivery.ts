@@ -72,8 +72,7 @@ export class Delivery {
     const { timeoutMs } = this.#settings;
     const isWrite = method !== "GET";
     const bodyLength = body?.length ?? 0;
-    // Omit attempt headers in browsers: a browser may resend a request by itself, and the CORS
-    // policy of version 0.2 nodes does not allow these headers.
+    // Omit attempt headers in browsers: a browser may resend a request by itself.
     const hasGeneratedKey = request.hasGeneratedKey === true && pageOrigin() === undefined;
     const info = { kind, routingKey, isWrite, hasGeneratedKey, bodyLength, waitMs, timeoutMs };
     const idempotencyKey = request.headers?.["idempotency-key"];

@@ -38,7 +38,7 @@ export class Unavailable extends KinfoldError {
 /** The server rejected the request. */
 export class Rejected extends KinfoldError {
   // Applications compare `name`, so it keeps its released value.
-  override name = "Refused";
+  override name = "Rejected";
 
   constructor(
     /** The HTTP status. */
@@ -79,7 +79,7 @@ export class OperationRefused extends Rejected {
  * whether the original write succeeded. */
 export class DeduplicationExpired extends Rejected {
   // Applications compare `name`, so it keeps its released value.
-  override name = "OutcomeForgotten";
+  override name = "DeduplicationExpired";
 }
 
 /** The write may or may not have been applied: no node responded, or none reached a quorum. To

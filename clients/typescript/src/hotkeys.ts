@@ -1,6 +1,5 @@
 // A table's busiest partition keys.
 
-import { fromBase64 } from "./bytes.js";
 import type { Delivery } from "./delivery.js";
 import { type KeyPart, query, tablePath } from "./keys.js";
 import { type CallOptions, checkOptionNames, type OptionNames } from "./options.js";
@@ -29,7 +28,7 @@ export interface HotKeys {
   keys: HotKey[];
   /** Nodes that did not respond, so their requests are not counted. */
   unreachableNodes: string[];
-  /** Nodes that run a release before 0.4, which does not track hot keys. */
+  /** Always empty, because every member of a cluster tracks hot keys. */
   outdatedNodes: string[];
 }
 
@@ -71,7 +70,7 @@ export async function readHotKeys(
 
 function parseHotKey(json: HotKeyJson): HotKey {
   return {
-    partitionKey: json.partition_key ?? fromBase64(json.partition_key_base64 ?? ""),
+    partitionKey: json.partition_key ?? Uint8Array.fromBase64(json.partition_key_base64 ?? ""),
     dynamodbKey: json.dynamodb_key,
     readsPerSecond: json.reads_per_second,
     writesPerSecond: json.writes_per_second,

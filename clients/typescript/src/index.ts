@@ -53,12 +53,3 @@ export type {
 } from "./transactions.js";
 export type { Written } from "./written.js";
 export type { YjsAccess, YjsTokenOptions } from "./yjs.js";
-
-// Aliases for the names up to release 0.4.
-
-export type {
-  BatchRequest as Ask,
-  BatchResult as Answer,
-  BatchResults as Answers,
-} from "./batch.js";
-export { DeduplicationExpired as OutcomeForgotten, Rejected as Refused } from "./errors.js";

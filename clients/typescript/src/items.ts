@@ -1,6 +1,6 @@
 // Result types of reads, scans and the change feed, and their parsers.
 
-import { fromBase64, toText } from "./bytes.js";
+import { toText } from "./bytes.js";
 import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
@@ -189,7 +189,7 @@ export class JsonItem {
 
   bytes(name: string): KeyPart | undefined {
     const base64 = this.text(`${name}_base64`);
-    return base64 === undefined ? this.text(name) : fromBase64(base64);
+    return base64 === undefined ? this.text(name) : Uint8Array.fromBase64(base64);
   }
 
   /** Parses a member that is itself an item. Returns undefined if it is missing. */
@@ -274,7 +274,7 @@ function parseSiblings(json: string): RawSibling[] {
     siblings: { value: string | null; content_type: string }[];
   };
   return parsed.siblings.flatMap(({ value, content_type }) =>
-    value === null ? [] : [{ body: fromBase64(value), contentType: content_type }],
+    value === null ? [] : [{ body: Uint8Array.fromBase64(value), contentType: content_type }],
   );
 }
 

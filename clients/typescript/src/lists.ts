@@ -7,7 +7,7 @@ import { Entry, JsonItem } from "./items.js";
 import { elements, members } from "./json.js";
 import { itemPath, type KeyPart, query, tablePath } from "./keys.js";
 import type { ReadOptions } from "./options.js";
-import { errorFromReply, jsonBody, type Reply, unknownParameter } from "./replies.js";
+import { errorFromReply, jsonBody, type Reply } from "./replies.js";
 
 /** Default size of the first page. It is small because many callers stop early. */
 export const FIRST_PAGE_SIZE = 100;
@@ -82,7 +82,7 @@ export async function listPage<T>(
 /** Returns whether the server treated a range query as a single-item read, as it does in a table
  * without sort keys. */
 function isItemRead(reply: Reply): boolean {
-  return reply.status === 400 && RANGE_PARAMETERS.includes(unknownParameter(jsonBody(reply)) ?? "");
+  return reply.status === 400 && RANGE_PARAMETERS.includes(jsonBody(reply).unknown_parameter ?? "");
 }
 
 export interface Page {

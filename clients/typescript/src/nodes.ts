@@ -31,10 +31,6 @@ export const REFRESH_GRACE_MS = 100;
  * detects that its peers are unreachable, and a needless demotion costs only one forwarding hop. */
 export const MIN_DEMOTION_MS = 10_000;
 
-/** How long attempt headers are omitted after an endpoint reports them as unknown. Version 0.2
- * nodes log every request that has them. */
-const LEGACY_NODE_TTL_MS = 60_000;
-
 /** Fetches the ring or the readiness from an endpoint. Rejects if aborted. */
 export type StatusFetcher = (
   url: string,
@@ -56,8 +52,6 @@ export interface Endpoint {
   demotedAt: number | undefined;
   /** Monotonic time of the last response. */
   lastResponseAt: number;
-  /** Attempt headers are omitted until this time. */
-  legacyUntil: number;
   /** Latency estimates by request kind. */
   readonly latency: Readonly<Record<RequestKind, LatencyEstimator>>;
 }
@@ -94,7 +88,6 @@ export class Nodes {
       silentSince: undefined,
       demotedAt: undefined,
       lastResponseAt: Number.NEGATIVE_INFINITY,
-      legacyUntil: Number.NEGATIVE_INFINITY,
       latency: {
         read: new LatencyEstimator(),
         write: new LatencyEstimator(),
@@ -155,15 +148,11 @@ export class Nodes {
     this.#refreshSoon();
   }
 
-  /** Updates the clock estimate and legacy status from response headers. */
+  /** Updates the clock estimate from response headers, and logs their warning. */
   observe(endpoint: Endpoint, headers: Headers): void {
     this.#time.observe(endpoint.url, headers.get("date"));
     const warning = writeWarning(headers);
-    if (warning) {
-      console.warn(`kinfold: ${warning}`);
-    } else if (headers.has("kinfold-warning")) {
-      endpoint.legacyUntil = this.#clock() + LEGACY_NODE_TTL_MS;
-    }
+    if (warning) console.warn(`kinfold: ${warning}`);
   }
 
   /** Converts a monotonic instant to cluster time. Returns undefined if the offset is unknown. */

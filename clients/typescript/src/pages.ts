@@ -1,6 +1,6 @@
 // Bidirectional pagination for user interfaces.
 
-import { fromBase64, toBase64, toBytes } from "./bytes.js";
+import { toBytes } from "./bytes.js";
 import type { Delivery } from "./delivery.js";
 import type { Entry } from "./items.js";
 import type { KeyPart } from "./keys.js";
@@ -65,8 +65,7 @@ export async function page<T>(
 
 /** Encodes a cursor, using URL-safe base64 for the key. */
 function encodeCursor(mode: CursorMode, key: Uint8Array, serverCursor = ""): string {
-  const text = toBase64(key).replaceAll("+", "-").replaceAll("/", "_");
-  return `${mode}.${text}.${serverCursor}`;
+  return `${mode}.${key.toBase64({ alphabet: "base64url" })}.${serverCursor}`;
 }
 
 function decodeCursor(cursor: string | undefined): [CursorMode, Uint8Array, string | undefined] {
@@ -76,6 +75,6 @@ function decodeCursor(cursor: string | undefined): [CursorMode, Uint8Array, stri
     throw new TypeError(`invalid cursor "${cursor}": pass the \`next\` or \`previous\` of a page`);
   }
   const [, mode, key = "", serverCursor] = match;
-  const bytes = fromBase64(key.replaceAll("-", "+").replaceAll("_", "/"));
+  const bytes = Uint8Array.fromBase64(key, { alphabet: "base64url" });
   return [mode as CursorMode, bytes, serverCursor || undefined];
 }

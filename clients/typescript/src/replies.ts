@@ -86,21 +86,12 @@ export function errorFromReply(
 /** Returns a server's error message, with the caller's key syntax and request index. */
 function errorDetail(body: Problem, requestIndexes: readonly number[]): string {
   const { request } = body;
-  // Nodes before 0.5 send neither `request_detail` nor `missing_sort_key`. Other servers may send a
-  // `detail` that is not a string.
-  let detail = body.request_detail ?? String(body.detail).replace(`request ${request}: `, "");
-  if (body.missing_sort_key || detail.startsWith("the table has sort keys:")) {
-    detail = SORT_KEY_HINT;
-  }
+  // Other servers may send a `detail` that is not a string.
+  const detail = body.missing_sort_key
+    ? SORT_KEY_HINT
+    : (body.request_detail ?? String(body.detail));
   if (typeof request !== "number") return detail;
   return `request ${requestIndexes[request] ?? request}: ${detail}`;
-}
-
-/** Returns the query parameter that the server rejected as unknown, if any. */
-export function unknownParameter(body: Problem): string | undefined {
-  // Nodes before 0.5 name it only in the message.
-  const pattern = /^the parameter "(\w+)" is (?:unknown|not known)/;
-  return body.unknown_parameter ?? pattern.exec(String(body.detail))?.[1];
 }
 
 function fallbackDetail({ status, headers }: Reply): string {

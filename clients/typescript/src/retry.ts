@@ -148,8 +148,7 @@ export class RetryPlan {
     const [endpoint, ...untried] = this.#untried as [Endpoint, ...Endpoint[]];
     this.#untried = untried;
     step.endpoint = endpoint;
-    if (this.#request.hasGeneratedKey && now >= endpoint.legacyUntil)
-      step.headers = this.#headers();
+    if (this.#request.hasGeneratedKey) step.headers = this.#headers();
     this.#current = { endpoint, startedAt: now, isProbe: false, wasSent: true };
     this.#attempts.push(this.#current);
     this.#inFlight++;

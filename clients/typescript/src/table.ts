@@ -41,7 +41,7 @@ import {
 } from "./options.js";
 import { type Page, type PageOptions, page } from "./pages.js";
 import { errorFromReply, jsonBody, type Reply, SORT_KEY_HINT } from "./replies.js";
-import { type Encoded, encode, encodeUpdate, JSON_TYPE, toJson } from "./values.js";
+import { encode, encodeUpdate, JSON_TYPE, toJson } from "./values.js";
 import { parseWriteResult, type Written } from "./written.js";
 import { createToken, type YjsAccess, type YjsTokenOptions } from "./yjs.js";
 
@@ -231,7 +231,7 @@ export class Table<T = unknown> {
       throw new TypeError("`change` must be a function; use put() to write a value");
     }
     const { fold, ...putOptions } = options;
-    const { quorum, timeoutMs, signal } = putOptions;
+    const { quorum, timeoutMs, signal, expires = "keep" } = putOptions;
     for (let tries = 1; ; tries++) {
       const item = await this.get(key, { quorum, timeoutMs, signal });
       const skipMerge = item.versions.length < 2 || fold === undefined;
@@ -239,7 +239,8 @@ export class Table<T = unknown> {
       if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
       const { body, contentType } = encodeUpdate(value, item, putOptions.contentType);
       try {
-        await this.#replace(key, item, body, { ...putOptions, contentType });
+        const write = { ...putOptions, contentType, expires, context: item.context };
+        parseWriteResult(await this.#put(key, body, write), this.name);
         return value;
       } catch (error) {
         const code = error instanceof Rejected ? error.code : "";
@@ -253,28 +254,6 @@ export class Table<T = unknown> {
           throw error;
       }
       await pause(Math.random() * MAX_UPDATE_BACKOFF_MS, signal);
-    }
-  }
-
-  /** Writes the new body of an item that was read. By default, it keeps its expiry time. */
-  async #replace(
-    key: Key,
-    item: Item<T>,
-    body: Encoded["body"],
-    options: PutOptions,
-  ): Promise<void> {
-    const put = async (expires: PutOptions["expires"]) => {
-      const reply = await this.#put(key, body, { ...options, expires, context: item.context });
-      parseWriteResult(reply, this.name);
-    };
-    if (options.expires !== undefined) return put(options.expires);
-    try {
-      await put("keep");
-    } catch (error) {
-      // Nodes before 0.8 reject `keep`.
-      if (!(error instanceof Rejected) || error.code !== "bad_request" || error.mayBeStored)
-        throw error;
-      await put(item.exists ? (item.rawExpiry ?? "never") : undefined);
     }
   }
 

@@ -14,7 +14,7 @@ import {
   requestFields,
   type TransactionRequest,
 } from "./batch.js";
-import { toBase64, toBytes, toText } from "./bytes.js";
+import { toBytes, toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { PreconditionFailed, Rejected } from "./errors.js";
 import type { Item } from "./items.js";
@@ -144,7 +144,7 @@ export class Transaction {
       const json = toJson(value);
       const exact = restoreNumbers(json, access.read.rawTexts);
       if (exact !== json) {
-        Object.assign(entry.fields, { value: undefined, value_base64: toBase64(toBytes(exact)) });
+        Object.assign(entry.fields, { value: undefined, value_base64: toBytes(exact).toBase64() });
       }
     }
     const field = entry.verb === "operation" ? "body" : "value";
@@ -207,7 +207,7 @@ function toEntry(request: TransactionRequest): CommitEntry {
 function restoreSnapshot({ fields, snapshot }: CommitEntry): void {
   if (!snapshot || toJson(fields[snapshot.field]) === snapshot.json) return;
   const { field, json } = snapshot;
-  Object.assign(fields, { [field]: undefined, [`${field}_base64`]: toBase64(toBytes(json)) });
+  Object.assign(fields, { [field]: undefined, [`${field}_base64`]: toBytes(json).toBase64() });
 }
 
 /** Returns the error for a write whose condition is false for the item read, if any. */

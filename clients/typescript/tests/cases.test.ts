@@ -184,7 +184,7 @@ test("a missing sort key error shows the key syntax", async () => {
     () => orders.operate("ada", { add: 1 }),
     () => client.batch([{ put: { table: "orders", key: "ada", value: 1 } }]),
   ]) {
-    await assert.rejects(call, /^Refused: [^{]*like \["ada", "0001"\][^{]*$/);
+    await assert.rejects(call, /^Rejected: [^{]*like \["ada", "0001"\][^{]*$/);
   }
 });
 

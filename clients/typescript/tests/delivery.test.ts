@@ -137,7 +137,7 @@ test("a final response is not retried", async () => {
   for (const status of [400, 401, 403, 409, 422, 500, 507]) {
     const { table, sent } = mockClient(() => problem(status, "no", { stored: "no" }));
     await assert.rejects(table.put("k", 1), {
-      name: "Refused",
+      name: "Rejected",
       status,
       code: "no",
       mayBeStored: false,
@@ -390,18 +390,13 @@ test("a batch error uses the caller's request index", async () => {
   });
 });
 
-test("errors are recognized by their fields, or by the texts of released servers", async () => {
+test("errors are recognized by their fields", async () => {
   const failing = (fields: object) => mockClient(() => problem(400, "bad_request", fields)).table;
-  for (const fields of [
-    { unknown_parameter: "limit" },
-    { detail: 'the parameter "limit" is unknown; allowed parameters: r' },
-    { detail: 'the parameter "limit" is not known here; r is' },
-  ]) {
-    await assert.rejects(failing(fields).list("a").next(), /has no sort keys/);
-  }
-  for (const fields of [{ missing_sort_key: true }, { detail: "the table has sort keys: …" }]) {
-    await assert.rejects(failing(fields).put("a", 1), /pass \[partition key/);
-  }
+  await assert.rejects(
+    failing({ unknown_parameter: "limit" }).list("a").next(),
+    /has no sort keys/,
+  );
+  await assert.rejects(failing({ missing_sort_key: true }).put("a", 1), /pass \[partition key/);
   await assert.rejects(failing({ request: 0, request_detail: "bad" }).get("a"), /request 0: bad/);
 });
 
@@ -456,15 +451,6 @@ test("attempts are numbered and carry the first send time", async () => {
   // With a caller-supplied key, the client cannot know the attempt number.
   await table.put("k", 1, { idempotencyKey: "mine" });
   assert.deepEqual(takeAttemptHeaders(), [[null, null]]);
-});
-
-test("attempt headers are suppressed for legacy nodes", async () => {
-  const warning = { "kinfold-warning": "a Kinfold- header of the request is not known" };
-  const { table, sent } = mockClient(
-    () => new Response(null, { status: 204, headers: { ...warning, "kinfold-context": "c" } }),
-  );
-  for (let count = 0; count < 9; count++) await table.put("k", 1);
-  assert.equal(sent.filter(({ headers }) => headers.has("kinfold-attempt")).length, 3, "one each");
 });
 
 test("write errors report whether the outcome is unknown", async () => {

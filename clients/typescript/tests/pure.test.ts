@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { batchSize } from "../src/batch.js";
-import { fromBase64, toBase64 } from "../src/bytes.js";
 import { durationMs } from "../src/changes.js";
 import { authorization, toEndpoints } from "../src/endpoints.js";
 import { Client } from "../src/index.js";
@@ -187,12 +186,6 @@ test("the batch size respects the server's limits", () => {
     [batchSize([limit + 1, 1]), batchSize([1, limit]), batchSize([1, limit - 3, 1]), batchSize([])],
     [1, 1, 2, 0],
   );
-});
-
-test("base64 handles large inputs", () => {
-  const bytes = Uint8Array.from({ length: 300_000 }, (_, index) => index % 251);
-  assert.equal(toBase64(bytes), Buffer.from(bytes).toString("base64"));
-  assert.deepEqual(fromBase64(toBase64(bytes)), bytes);
 });
 
 test("idempotency keys are unique without the crypto API", () => {

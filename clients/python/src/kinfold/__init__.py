@@ -3,7 +3,7 @@
 from .async_client import AsyncClient
 from .async_datatypes import AsyncCart, AsyncCounter, AsyncMap, AsyncSet
 from .async_table import AsyncTable
-from .batch import Answer, Ask, BatchRequest, BatchResult, Check, Delete, Get, Operate, Put
+from .batch import BatchRequest, BatchResult, Check, Delete, Get, Operate, Put
 from .client import Client
 from .datatypes import Cart, Counter, Map, Set
 from .errors import (
@@ -11,10 +11,8 @@ from .errors import (
     DeduplicationExpired,
     KinfoldError,
     OperationRefused,
-    OutcomeForgotten,
     OutcomeUnknown,
     PreconditionFailed,
-    Refused,
     Rejected,
     Unavailable,
 )
@@ -27,8 +25,6 @@ from .table import Table
 from .transactions import AsyncTransaction, PendingResult, Transaction
 
 __all__ = [
-    "Answer",
-    "Ask",
     "AsyncCart",
     "AsyncClient",
     "AsyncCounter",
@@ -58,13 +54,11 @@ __all__ = [
     "Map",
     "Operate",
     "OperationRefused",
-    "OutcomeForgotten",
     "OutcomeUnknown",
     "Page",
     "PendingResult",
     "PreconditionFailed",
     "Put",
-    "Refused",
     "Rejected",
     "Response",
     "Set",

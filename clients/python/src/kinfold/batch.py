@@ -109,10 +109,6 @@ BatchRequest = Get | Put | Delete | Operate
 BatchResult = Item | str | Rejected
 """The result of a batch request: an item, a causal context or the error."""
 
-# Aliases for the names up to release 0.4.
-Ask = BatchRequest
-Answer = BatchResult
-
 
 def batch(
     delivery: Delivery, requests: Iterable[BatchRequest], timeout_ms: int | None = None

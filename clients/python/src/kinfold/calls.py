@@ -247,11 +247,18 @@ class TableCalls:
                 )
             exact_value = numbers.restore(value)
             if content_type is None and len(item.versions) == 1:
-                encoded = encode_like(exact_value, item.value, item.content_type)
+                body, body_type = encode_like(exact_value, item.value, item.content_type)
             else:
-                encoded = encode(exact_value, content_type)
+                body, body_type = encode(exact_value, content_type)
             try:
-                yield from self._replace(key, item, encoded, expires, w)
+                yield from self.put(
+                    key,
+                    body,
+                    context=item.context,
+                    expires="keep" if expires is None else expires,
+                    w=w,
+                    content_type=body_type,
+                )
                 return value
             except Rejected as error:
                 if error.code == "stored_before":
@@ -268,27 +275,6 @@ class TableCalls:
                 ):
                     raise
             yield Pause(random.random() * MAX_UPDATE_BACKOFF)
-
-    def _replace(
-        self,
-        key: Key,
-        item: Item,
-        encoded: tuple[bytes, str],
-        expires: Expiry | None,
-        w: Quorum | None,
-    ) -> Steps[Written]:
-        """Writes the new value of an item that was read. By default, it keeps its expiry time."""
-        body, content_type = encoded
-        options = {"context": item.context, "w": w, "content_type": content_type}
-        if expires is None:
-            try:
-                return (yield from self.put(key, body, expires="keep", **options))
-            except Rejected as error:
-                if error.code != "bad_request" or error.may_be_stored:
-                    raise
-            # Nodes before 0.8 reject `keep`.
-            expires = (item.expires or "never") if item.exists else None
-        return (yield from self.put(key, body, expires=expires, **options))
 
     def _send(
         self,

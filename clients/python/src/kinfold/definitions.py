@@ -41,16 +41,11 @@ def ensure_table(
 ) -> Steps[None]:
     update = _change("PATCH", table, settings, confirm, {"prefer": "keep-indexes"})
     create = _change("PUT", table, _without_nulls(settings), confirm, {"if-none-match": "*"})
-    # Nodes before 0.5 ignore the condition, so a retry could replace the table.
+    # The loop retries the PUT itself, because it first looks for the table again.
     create.is_idempotent = False
 
     for attempt in itertools.count(1):
         reply = yield from _send_update(delivery, update)
-        if reply.status == 405:
-            # Release 0.1 has no PATCH.
-            current = (yield from read_tables(delivery)).get(table, {})
-            definition = _without_nulls({**current, **settings})
-            return (yield from make_table(delivery, table, definition, confirm))
         if not _is_missing(reply):
             return _finish_change(reply)
         try:

@@ -183,7 +183,7 @@ class _Call:
             self._untried = nodes.order(request.table, request.partition_key, avoid)
         endpoint = self._untried.pop(0)
         step.endpoint, step.is_first = endpoint.url, not self._attempts
-        if self._attempt_counter and now >= endpoint.legacy_until:
+        if self._attempt_counter:
             self._attempt_counter.sent = self._attempt_counter.sent or nodes.time_at(
                 self._started_at
             )

@@ -106,13 +106,6 @@ class UnknownUnavailable(Unavailable, OutcomeUnknown):
     """The outcome of a write is unknown because no node responded."""
 
 
-# Aliases for the names up to release 0.4. `__name__` keeps those names too, because applications
-# and retry policies compare it. Tracebacks and pickles use `__qualname__`.
-Refused = Rejected
-OutcomeForgotten = DeduplicationExpired
-Rejected.__name__ = "Refused"
-DeduplicationExpired.__name__ = "OutcomeForgotten"
-
 ERRORS_BY_CODE: Mapping[str, tuple[type[Rejected], bool]] = {
     "precondition_failed": (PreconditionFailed, False),
     "operation_refused": (OperationRefused, False),
@@ -147,10 +140,8 @@ def json_body(reply: Reply) -> Mapping[str, Any]:
 def _error_detail(body: Mapping[str, Any], request_indexes: Sequence[int]) -> str:
     """Returns a server's error message, with the caller's key syntax and request index."""
     index = body.get("request")
-    # Nodes before 0.5 send neither `request_detail` nor `missing_sort_key`.
-    detail = str(body.get("detail") or "").removeprefix(f"request {index}: ")
-    detail = str(body.get("request_detail", detail))
-    if body.get("missing_sort_key") or detail.startswith("the table has sort keys:"):
+    detail = str(body.get("request_detail") or body.get("detail") or "")
+    if body.get("missing_sort_key"):
         detail = SORT_KEY_HINT
     if not isinstance(index, int):
         return detail

@@ -39,7 +39,7 @@ class HotKeys:
     unreachable_nodes: Sequence[str]
     """Nodes that did not respond, so their requests are not counted."""
     outdated_nodes: Sequence[str]
-    """Nodes that run a release before 0.4, which does not track hot keys."""
+    """Always empty, because every member of a cluster tracks hot keys."""
 
 
 def read_hot_keys(delivery: Delivery, table: str, timeout_ms: int | None) -> Steps[HotKeys]:

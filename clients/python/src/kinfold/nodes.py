@@ -34,10 +34,6 @@ MIN_DEMOTION = 10.0
 """Minimum seconds for which a demoted endpoint is tried last. An isolated node reports ready until
 it detects that its peers are unreachable, and a needless demotion costs only one forwarding hop."""
 
-LEGACY_NODE_TTL = 60.0
-"""Seconds for which attempt headers are omitted after an endpoint reports them as unknown. Version
-0.2 nodes log every request that has them."""
-
 _UNAVAILABLE_STATUSES = (502, 503)
 """Statuses with which a node or proxy reports that it cannot serve requests."""
 
@@ -49,7 +45,6 @@ class Endpoint:
         "demoted_at",
         "last_response_at",
         "latency",
-        "legacy_until",
         "name",
         "silent_since",
         "url",
@@ -67,8 +62,6 @@ class Endpoint:
         """When the endpoint last failed to reach a quorum that another one reached. While this is
         set, only unresponsive endpoints are tried later."""
         self.latency = tuple(LatencyEstimator() for _ in RequestKind)
-        self.legacy_until = 0.0
-        """Attempt headers are omitted until this time."""
 
 
 class Nodes:
@@ -143,13 +136,11 @@ class Nodes:
             self._next_refresh = min(self._next_refresh, now + REFRESH_RETRY_INTERVAL)
 
     def observe(self, endpoint: Endpoint, headers: Mapping[str, str]) -> None:
-        """Updates the clock estimate and legacy status from response headers."""
+        """Updates the clock estimate from response headers, and logs their warning."""
         if date := headers.get("date"):
             self._time.observe(endpoint.url, date)
         if warning := write_warning(headers):
             logging.getLogger("kinfold").warning("%s", warning)
-        elif "kinfold-warning" in headers:
-            endpoint.legacy_until = self.clock() + LEGACY_NODE_TTL
 
     def time_at(self, instant: float) -> str | None:
         """Converts a monotonic instant to cluster time. Returns None if the offset is unknown."""
@@ -235,5 +226,5 @@ class Nodes:
             document = json.loads(outcome.body)
             self._ring, endpoint.name = Ring.from_json(document), str(document["node"])
         except (ValueError, LookupError, TypeError):
-            pass  # Not a kinfold node, an older version, or the access key lacks permission.
+            pass  # Not a kinfold node, or the access key lacks permission.
         return None

@@ -15,7 +15,7 @@ import time
 from collections.abc import Generator, Mapping
 
 from .messages import Outcome, Reply, Send, TransportFailure
-from .parser import InvalidResponse, Parser, parser
+from .parser import InvalidResponse, Parser
 from .targets import MAX_IDLE, MAX_IDLE_SECONDS, Target, transport_failure
 
 READ, WRITE = 1, 2
@@ -110,7 +110,7 @@ class InFlightRequest:
         if self._step.request.is_idempotent:
             self._socket = self._connections.acquire(self._endpoint)
         if self._socket:
-            response = parser()
+            response = Parser()
             try:
                 yield from self._round_trip(self._socket, response)
                 return self._reply(response)
@@ -121,7 +121,7 @@ class InFlightRequest:
                 self.drop()
         yield from self._connect()
         assert self._socket
-        response = parser()
+        response = Parser()
         yield from self._round_trip(self._socket, response)
         return self._reply(response)
 

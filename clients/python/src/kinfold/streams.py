@@ -17,7 +17,7 @@ from typing import cast
 from weakref import WeakKeyDictionary
 
 from .messages import Outcome, Reply, Send, TransportFailure
-from .parser import InvalidResponse, Parser, parser
+from .parser import InvalidResponse, Parser
 from .targets import MAX_IDLE, MAX_IDLE_SECONDS, Target, transport_failure
 
 
@@ -32,7 +32,7 @@ class Connection(asyncio.Protocol):
 
     def send(self, pending: InFlightRequest, message: bytes) -> None:
         assert self.transport
-        self._pending, self._response = pending, parser()
+        self._pending, self._response = pending, Parser()
         self.transport.write(message)
 
     def drop(self) -> None:

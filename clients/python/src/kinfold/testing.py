@@ -49,13 +49,8 @@ class Node:
                 f"binary {name} not found: install kinfold-server or set KINFOLD_BIN"
             )
         self._log_file = tempfile.TemporaryFile()  # noqa: SIM115
-        self._process = self._start(binary, "--nodes", "1")
+        self._process = self._start(binary)
         line = self._read_ready_line()
-        if not line and b"--nodes" in self._log():
-            # Older releases lack --nodes and always start three nodes, which is slower.
-            self._terminate()
-            self._process = self._start(binary)
-            line = self._read_ready_line()
         if not line:
             self._terminate()
             with self._log_file:
@@ -100,9 +95,7 @@ class Node:
                 self._process.kill()
 
     def _adapt_settings(self, settings: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the table settings, reduced to one replica if there is only one node."""
-        if len(self.endpoints) > 1:
-            return dict(settings)
+        """Returns the table settings, reduced to one replica."""
         return {
             name: value for name, value in settings.items() if name not in REPLICATION_SETTINGS
         } | {"n": 1}
@@ -110,11 +103,11 @@ class Node:
     def _create_table(self, table: str) -> None:
         self.client.make_table(table, **self._tables[table])
 
-    def _start(self, program: str, *arguments: str) -> subprocess.Popen[bytes]:
+    def _start(self, program: str) -> subprocess.Popen[bytes]:
         memory = {"TMPDIR": str(TMPFS)} if os.access(TMPFS, os.W_OK) else {}
         atexit.register(self._terminate)
         return subprocess.Popen(
-            [program, "dev", *arguments, "--port-base", "0", "--json"],
+            [program, "dev", "--nodes", "1", "--port-base", "0", "--json"],
             env={**os.environ, **memory},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

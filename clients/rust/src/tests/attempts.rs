@@ -76,16 +76,6 @@ async fn retries_carry_attempt_number_and_first_sent_time() {
 }
 
 #[tokio::test]
-async fn retry_headers_are_omitted_after_legacy_node_warning() {
-    let (client, server) = client_with_response(204, &[(WARNING, "it is not known")], "");
-    for _ in 0..5 {
-        client.table("t").put("k", "v").await.expect("written");
-    }
-    let with_headers = retry_headers(&server).into_iter().filter(|(number, _)| number.is_some());
-    assert_eq!(with_headers.count(), 1);
-}
-
-#[tokio::test]
 async fn conditional_write_sends_headers_and_returns_etag_and_version() {
     let server = scripted_server(vec![success_response]);
     let client = Client::new(&server.url).unwrap();

@@ -7,7 +7,6 @@ mod hedging;
 mod isolation;
 mod lists_and_batches;
 mod raw;
-mod released_names;
 mod retries;
 mod transactions;
 mod typed;
