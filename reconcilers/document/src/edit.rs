@@ -52,8 +52,6 @@ pub struct Editor<'a, 'v> {
     pub tag: Option<u32>,
     /// More bits of the request's id, if another attempt may insert the same elements elsewhere.
     pub attempt_salt: Option<u32>,
-    /// Whether all nodes know families, and elements that are stored under a key other than `id`.
-    pub is_upgraded: bool,
     /// Whether the value takes the place of an old element. Its sums then start as plain numbers, which do
     /// not add up if another client writes the same copy.
     pub is_copy: bool,
@@ -246,7 +244,7 @@ impl<'a> Editor<'a, '_> {
         let needs_unpacking = || {
             matches!(policy, Policy::Set | Policy::Key(_))
                 || self.view.options.has_policy_below(&self.view.path)
-                || self.is_upgraded && ElementKey::may_occur_in(new)
+                || ElementKey::may_occur_in(new)
         };
         match Container::of(new) {
             Some(_) if *policy == Policy::Whole => self.add(node, Content::Whole(new)),

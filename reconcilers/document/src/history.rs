@@ -1,11 +1,9 @@
 //! The log of what recent edits have removed.
 //!
-//! A log has one of two forms. Release 0.7 knows only [`records`]. A write in a cluster without such nodes
-//! converts them to the compact [`Log`], and so does a join with one.
+//! Writes and joins produce a compact [`Log`]. They convert the [`records`] that release 0.7 has stored.
 //!
-//! Release 0.7 must still open every state, after a downgrade or at a linked site. A compact log is therefore
-//! stored inside a record that has already expired, and the state's header says that all edits are forgotten.
-//! That release then drops the log, and restores no version from before.
+//! A compact log is stored inside a record that has already expired, and the state's header says that all edits
+//! are forgotten. That is the format of release 0.8, which 0.7 could still open.
 //!
 //! ```text
 //! history = horizon, record count, records
@@ -153,17 +151,9 @@ impl<'a> History<'a> {
         record: RecordWriter,
         actors: &mut [Actor<'_>],
     ) -> Result<History<'static>, Fault> {
-        match (&self.form, record.compaction()) {
-            (Form::Records(records, _), None) => {
-                records.append(record, actors).map(History::from_records)
-            }
-            (_, retention) => {
-                let retention = retention.expect("a compact log stays compact");
-                let log = self.to_log(actors, retention)?;
-                let log = Log::decode(&log, actors.len())?.append(&record, retention)?;
-                History::from_log(log.into(), actors)
-            }
-        }
+        let log = self.to_log(actors, record.retention())?;
+        let log = Log::decode(&log, actors.len())?.append(&record)?;
+        History::from_log(log.into(), actors)
     }
 
     /// Returns the union of two logs, without conflict values. `indexes` maps `their_actors` to `actors`.
@@ -174,12 +164,6 @@ impl<'a> History<'a> {
         actors: &mut [Actor<'_>],
         retention: Retention,
     ) -> Result<History<'static>, Fault> {
-        if let (Form::Records(ours, _), Form::Records(theirs, _)) = (&self.form, &other.form) {
-            for (actor, index) in their_actors.iter().zip(indexes) {
-                actors[*index].forget(actor.forgotten);
-            }
-            return ours.join(theirs, indexes, actors).map(History::from_records);
-        }
         let (ours, theirs) =
             (self.to_log(actors, retention)?, other.to_log(their_actors, retention)?);
         let theirs = LogReader::new(Log::decode(&theirs, their_actors.len())?)?;

@@ -49,10 +49,6 @@ impl Actor<'_> {
     pub fn has_writes(&self) -> bool {
         self.last > 0
     }
-
-    pub fn forget(&mut self, counter: u64) {
-        self.forgotten = self.forgotten.max(counter);
-    }
 }
 
 /// Parses a document or a patch.
@@ -236,12 +232,12 @@ impl<'a> State<'a> {
     }
 
     /// Returns an encoding that is the same for all equivalent states.
-    pub fn normalized(self) -> Result<Vec<u8>, Fault> {
+    pub fn normalized(self, retention: Retention) -> Result<Vec<u8>, Fault> {
         let mut actors =
             Vec::from_iter(self.actors.iter().map(|actor| Actor { last: 0, ..actor.clone() }));
         actors.sort_by(|one, other| one.key().cmp(&other.key()));
         let mut sorted = State { incarnation: self.incarnation, actors, ..State::default() };
-        sorted.join(self, false, Retention::Values)?;
+        sorted.join(self, false, retention)?;
         sorted.root.normalize();
         Ok(sorted.encode(0))
     }

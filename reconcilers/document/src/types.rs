@@ -221,7 +221,8 @@ impl<R: Rule> DocumentType for Document<R> {
 
 impl<R: Rule> SemanticEq for Document<R> {
     fn equal(one: &[u8], other: &[u8]) -> bool {
-        let normalized = |bytes| Stored::new(bytes).ok()?.open(0).ok()?.normalized().ok();
+        let retention = Retention::of(Self::RULE);
+        let normalized = |bytes| Stored::new(bytes).ok()?.open(0).ok()?.normalized(retention).ok();
         normalized(one).is_some_and(|one| Some(one) == normalized(other))
     }
 }

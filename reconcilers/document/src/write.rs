@@ -20,9 +20,6 @@ use crate::tree::{Container, Entry, Key};
 use crate::version::{SeenRemovals, Version};
 use crate::view::{RuleFn, View};
 
-/// The format version of release 0.8. Earlier nodes rewrite an array whose elements are stored under a key
-/// other than `id`, show all members of a family, discard all but the latest incarnation even if edits win, and drop a compact log.
-const FORMAT_OF_0_8: u32 = 10;
 /// The number of incarnations that restored copies of an item choose from, which makes equal ones unlikely.
 const RESTORED_INCARNATIONS: u64 = 1 << 20;
 
@@ -49,7 +46,7 @@ fn hash_of_dot(event: &Event) -> u64 {
 
 /// Returns the state in which a write to an absent item starts, unless it must not create the item.
 fn empty_state(
-    (write, details): (&Write, &Details),
+    write: &Write,
     is_whole: bool,
     options: &Options,
     event: &Event,
@@ -70,7 +67,6 @@ fn empty_state(
         return Err(WriteError::VersionTooOld);
     }
     let incarnation = match write.incarnation {
-        _ if !options.delete_wins && details.format_version < FORMAT_OF_0_8 => 0,
         // The client's copy restores the item. It must merge neither with another client's, which has the
         // same contents, nor with a new item.
         incarnation if write.predates_deletion => {
@@ -115,7 +111,7 @@ pub fn apply(
     let stored = stored.map(Stored::new).transpose().map_err(WriteError::Invalid)?;
     let mut state = match &stored {
         Some(stored) => stored.open(0)?,
-        None => empty_state(request, is_whole, options, event)?,
+        None => empty_state(write, is_whole, options, event)?,
     };
     let (mut tree, history) = (mem::take(&mut state.root), mem::take(&mut state.history));
 
@@ -184,7 +180,6 @@ pub fn apply(
 
     // Record the difference.
     let is_copy_complete = matches!(copy, ClientCopy::Complete(_));
-    let is_compact = history.is_compact() || details.format_version >= FORMAT_OF_0_8;
     let everything = Version::default();
     let mut editor = Editor {
         view: view(&version),
@@ -194,11 +189,10 @@ pub fn apply(
             .operation_id
             .filter(|_| details.may_be_duplicate)
             .map(|id| (id >> 32) as u32),
-        is_upgraded: details.format_version >= FORMAT_OF_0_8,
         is_copy: false,
         has_digests,
         removals: SeenRemovals::new(&history, &version, &state.actors),
-        record: RecordWriter::new(&Edit { stamp, copy }, is_compact.then(|| Retention::of(rule))),
+        record: RecordWriter::new(&Edit { stamp, copy }, Retention::of(rule)),
         new_actors: Vec::new(),
         kept_field: None,
         changes_sum: false,

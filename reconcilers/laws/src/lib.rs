@@ -53,8 +53,6 @@ mod validator;
 
 pub use check::{Progress, Report, Settings, Verdict, check, check_conflict, check_siblings};
 pub use dice::SampleRng;
-/// An alias of [`SampleRng`], which had this name up to release 0.4.
-pub use dice::SampleRng as Dice;
 pub use finding::{Law, Side};
 pub use samples::{MAX_SAMPLE_BYTES, MAX_SAMPLE_FILES, Samples, SamplesError};
 pub use subject::{

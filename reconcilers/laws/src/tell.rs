@@ -210,16 +210,6 @@ impl Counterexample {
         lines.join("\n")
     }
 
-    /// An alias of [`Self::report`], which had this name up to release 0.4.
-    pub fn tell(&self, command: &str) -> String {
-        self.report(command)
-    }
-
-    /// An alias of [`Self::report_case`], which had this name up to release 0.4.
-    pub fn tell_case(&self) -> String {
-        self.report_case()
-    }
-
     fn write_siblings(&self, lines: &mut Vec<String>) {
         let value = |sibling: &Sibling| match &sibling.value {
             Some(value) => display_value(value),

@@ -7,9 +7,6 @@
 #[derive(Clone, Debug)]
 pub struct SampleRng(u64);
 
-/// An alias of [`SampleRng`], which had this name up to release 0.4.
-pub use SampleRng as Dice;
-
 impl SampleRng {
     pub fn new(seed: u64) -> Self {
         SampleRng(seed)

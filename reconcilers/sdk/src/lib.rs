@@ -81,8 +81,6 @@ pub mod varint;
 use std::fmt;
 
 pub use dice::SampleRng;
-/// An alias of [`SampleRng`], which had this name up to release 0.4.
-pub use dice::SampleRng as Dice;
 #[doc(hidden)]
 pub use export::{Package, Sampling};
 pub use json::{JsonDataType, JsonMerge};
@@ -249,9 +247,6 @@ pub trait Deduplicating: DataType {
     }
 }
 
-/// An alias of [`Deduplicating`], which had this name up to release 0.4.
-pub use Deduplicating as CountsOnce;
-
 /// Support for using a [`DataType`] in strict tables, where an item has a single state and
 /// operations are applied serially. Also export the type with [`export_strict!`].
 pub trait Strict: DataType {
@@ -311,9 +306,6 @@ pub trait SemanticEq {
     /// Returns whether two values or states are equivalent, and false if either cannot be parsed.
     fn equal(one: &[u8], other: &[u8]) -> bool;
 }
-
-/// An alias of [`SemanticEq`], which had this name up to release 0.4.
-pub use SemanticEq as Meaning;
 
 /// A [`DataType`] whose clients keep a copy of the view, and exchange operations over a WebSocket.
 /// Also export the type with [`export_sync!`].

@@ -67,15 +67,9 @@ fn is_expired(applied_at: u64, now_us: u64) -> bool {
 /// Operations applied by more than one actor, keyed by operation id and sorted by actor.
 pub type Duplicates<'a> = BTreeMap<u64, Vec<(&'a [u8], Named)>>;
 
-/// An alias of [`Duplicates`], which had this name up to release 0.4.
-pub use Duplicates as Twins;
-
 /// The deduplication records of all actors. No actor has an empty list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DedupRecords<'a>(SortedMap<&'a [u8], RecordList<'a>>);
-
-/// An alias of [`DedupRecords`], which had this name up to release 0.4.
-pub use DedupRecords as Names;
 
 impl<'a> DedupRecords<'a> {
     /// Returns whether any actor has applied the operation with this id.
@@ -135,11 +129,6 @@ impl<'a> DedupRecords<'a> {
         }
         duplicates.extend(groups.into_iter().filter(|(_, group)| group.len() > 1));
         duplicates
-    }
-
-    /// An alias of [`Self::duplicates`], which had this name up to release 0.4.
-    pub fn twins(&self) -> Duplicates<'a> {
-        self.duplicates()
     }
 
     /// Removes and returns `actor`'s records of operations that an actor with a lower id also

@@ -6,7 +6,7 @@ use std::mem;
 
 use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::json::text;
-use kinfold_sequence::embedded::{entry_id, longest_increasing_subsequence};
+use kinfold_sequence::embedded::longest_increasing_subsequence;
 
 use super::pairing::Pairing;
 use super::{Children, Editor, Failure, Outcome};
@@ -47,7 +47,6 @@ enum Step {
 }
 
 /// The ids and families of the elements that a write gives a new position.
-#[derive(Default)]
 struct Names<'a> {
     new_ids: BTreeSet<&'a str>,
     /// The family that an element inherits, by its new index.
@@ -185,7 +184,7 @@ impl<'a> Editor<'a, '_> {
         };
         let intent_of = |index: usize| intent.of_element(index, sources[index]);
         let steps = old.plan(node, &sources);
-        let mut names = if self.is_upgraded { Names::new(node, &steps) } else { Names::default() };
+        let mut names = Names::new(node, &steps);
         let resolved = (0..sources.len()).filter(|index| intent_of(*index).resolves());
         let resolved = resolved.filter_map(|index| Some(old.children[sources[index].index()?]));
         self.remove_old_elements(node, &old, &steps, resolved, intent)?;
@@ -218,8 +217,7 @@ impl<'a> Editor<'a, '_> {
                     Step::Move { child } => Some(children.node.children[child].0.clone()),
                     _ => self.free_id(children.node, json).and_then(|id| names.claim(id)),
                 };
-                if let Some(salt) =
-                    self.attempt_salt.filter(|_| self.tag.is_some() && self.is_upgraded)
+                if let Some(salt) = self.attempt_salt.filter(|_| self.tag.is_some())
                     && matches!((step, &id), (Step::Insert, None))
                 {
                     names.join_attempts(index, &position, salt);
@@ -246,8 +244,7 @@ impl<'a> Editor<'a, '_> {
         let id = self.view.policy().key().of(json)?;
         let is_taken =
             node.find(&Key::Id(id)).is_ok_and(|it| self.view.is_present(&node.children[it].1));
-        let is_supported = self.is_upgraded || entry_id(json) == Some(id);
-        (is_supported && !is_taken).then_some(id)
+        (!is_taken).then_some(id)
     }
 
     /// Writes an element that stays at its position.

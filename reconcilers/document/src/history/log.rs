@@ -89,17 +89,13 @@ impl<'a> Log<'a> {
     }
 
     /// Encodes the log with the newest edit, and without the edits beyond its limits.
-    pub fn append(
-        mut self,
-        record: &'a RecordWriter,
-        retention: Retention,
-    ) -> Result<Vec<u8>, Fault> {
+    pub fn append(mut self, record: &'a RecordWriter) -> Result<Vec<u8>, Fault> {
         let decoded = record.decode(self.edits.actor_count())?;
         if record.is_too_large() {
             self.edits.push(&decoded.edit);
             self.edits.truncate(0)?;
         } else {
-            self.add(decoded, retention)?;
+            self.add(decoded, record.retention())?;
             self.edits.truncate(MAX_EDITS)?;
         }
         // The size of an edit's removals is not stored. Doubling the step limits the attempts to a dozen.

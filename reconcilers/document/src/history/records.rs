@@ -11,11 +11,10 @@ use std::borrow::Cow;
 
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
+use super::MAX_BYTES;
 use super::edits::{ClientCopy, Edit};
-use super::{MAX_BYTES, MAX_EDITS};
 use crate::codec::{self, Decoder};
 use crate::digests::Retention;
-use crate::state::Actor;
 use crate::tree::{Key, Node, Stamp};
 
 /// How a record with a compact log starts: with actor 0 and counter 0, which no edit has. Its time follows.
@@ -58,14 +57,14 @@ pub fn unwrap(log: &[u8]) -> Result<Option<&[u8]>, Fault> {
 pub struct RecordWriter {
     stamp: Stamp,
     bytes: Vec<u8>,
-    compaction: Option<Retention>,
+    retention: Retention,
     /// Whether the record already has all that the edit is removing.
     pub is_paused: bool,
 }
 
 impl RecordWriter {
-    /// Starts a record. It is for a compact log if `compaction` says what that keeps.
-    pub fn new(Edit { stamp, copy }: &Edit, compaction: Option<Retention>) -> Self {
+    /// Starts a record. `retention` says what the log keeps of removed values.
+    pub fn new(Edit { stamp, copy }: &Edit, retention: Retention) -> Self {
         let mut bytes = Vec::new();
         codec::put_stamp(&mut bytes, *stamp, Stamp::default());
         match copy {
@@ -79,11 +78,11 @@ impl RecordWriter {
                 }
             }
         }
-        RecordWriter { stamp: *stamp, bytes, compaction, is_paused: false }
+        RecordWriter { stamp: *stamp, bytes, retention, is_paused: false }
     }
 
-    pub(super) fn compaction(&self) -> Option<Retention> {
-        self.compaction
+    pub(super) fn retention(&self) -> Retention {
+        self.retention
     }
 
     /// Returns whether the log must drop the record at once. It then lacks some removals.
@@ -102,8 +101,7 @@ impl RecordWriter {
         mut removed: Node<'_>,
     ) {
         if !removed.is_empty() && !self.is_paused && !self.is_too_large() {
-            let retention = self.compaction.unwrap_or(Retention::Values);
-            retention.apply(&mut removed, path.clone().any(Key::is_element));
+            self.retention.apply(&mut removed, path.clone().any(Key::is_element));
             codec::put_path(&mut self.bytes, path);
             codec::put_tree(&mut self.bytes, &removed, self.stamp);
         }
@@ -113,7 +111,6 @@ impl RecordWriter {
 /// One edit in the log.
 pub struct Record<'a> {
     pub edit: Edit,
-    bytes: &'a [u8],
     removals: Decoder<'a>,
 }
 
@@ -129,7 +126,7 @@ impl<'a> Record<'a> {
                 ClientCopy::Complete(counters.collect::<Result<_, Fault>>()?)
             }
         };
-        Ok(Record { edit: Edit { stamp, copy }, bytes, removals: decoder })
+        Ok(Record { edit: Edit { stamp, copy }, removals: decoder })
     }
 
     /// Returns the next tree that the edit has removed, with its path.
@@ -138,19 +135,6 @@ impl<'a> Record<'a> {
             return Ok(None);
         }
         Ok(Some((self.removals.path()?, self.removals.tree(self.edit.stamp)?)))
-    }
-
-    /// Encodes the record with each actor index `i` replaced by `indexes[i]`.
-    fn remap(mut self, indexes: &[usize]) -> Result<Vec<u8>, Fault> {
-        // The stored removals are relative to the original stamp.
-        let mut edit = self.edit.clone();
-        edit.remap(indexes);
-        let mut writer = RecordWriter::new(&edit, None);
-        while let Some((path, mut removed)) = self.next_removal()? {
-            removed.remap(indexes);
-            writer.add(path.iter(), removed);
-        }
-        Ok(writer.bytes)
     }
 }
 
@@ -171,66 +155,5 @@ impl Records<'_> {
             records.push(Record::decode(log.bytes()?, actor_count)?);
         }
         Ok(records)
-    }
-
-    /// Returns the log with the newest edit's record, and without the records beyond its limits.
-    pub fn append(
-        &self,
-        record: RecordWriter,
-        actors: &mut [Actor<'_>],
-    ) -> Result<Records<'static>, Fault> {
-        let (mut horizon, mut count, mut rest) = (self.horizon, self.count + 1, &self.bytes[..]);
-        while !rest.is_empty() {
-            let mut log = Reader::new(rest);
-            let Stamp { time, actor, counter } =
-                Record::decode(log.bytes()?, actors.len())?.edit.stamp;
-            if time > horizon && count <= MAX_EDITS && rest.len() + record.bytes.len() <= MAX_BYTES
-            {
-                break;
-            }
-            actors[actor].forget(counter);
-            (horizon, count, rest) = (time, count.saturating_sub(1), log.rest());
-        }
-        if record.is_too_large() {
-            actors[record.stamp.actor].forget(record.stamp.counter);
-            return Ok(Records { horizon: record.stamp.time, ..Records::default() });
-        }
-        let mut bytes = Vec::with_capacity(rest.len() + record.bytes.len() + 4);
-        bytes.extend_from_slice(rest);
-        varint::put_bytes(&mut bytes, &record.bytes);
-        Ok(Records { horizon, count, bytes: bytes.into() })
-    }
-
-    /// Returns the union of two logs. `indexes` maps the actors of `other` to `actors`.
-    pub fn join(
-        &self,
-        other: &Records<'_>,
-        indexes: &[usize],
-        actors: &mut [Actor<'_>],
-    ) -> Result<Records<'static>, Fault> {
-        let ours =
-            self.decode(actors.len())?.into_iter().map(|record| (record.edit.stamp, false, record));
-        let theirs = other.decode(indexes.len())?.into_iter().map(|record| {
-            let stamp = record.edit.stamp;
-            (Stamp { actor: indexes[stamp.actor], ..stamp }, true, record)
-        });
-        let mut records = Vec::from_iter(ours.chain(theirs));
-        let order = |stamp: &Stamp| (stamp.time, stamp.counter, actors[stamp.actor].key());
-        records.sort_by(|one, next| order(&one.0).cmp(&order(&next.0)));
-        records.dedup_by_key(|(stamp, ..)| *stamp);
-
-        let (horizon, mut count) = (self.horizon.max(other.horizon), 0);
-        let mut bytes = Vec::with_capacity(self.bytes.len().max(other.bytes.len()));
-        for (stamp, is_theirs, record) in records {
-            if stamp.time <= horizon {
-                actors[stamp.actor].forget(stamp.counter);
-                continue;
-            }
-            count += 1;
-            let encoded: Cow<'_, [u8]> =
-                if is_theirs { record.remap(indexes)?.into() } else { record.bytes.into() };
-            varint::put_bytes(&mut bytes, &encoded);
-        }
-        Ok(Records { horizon, count, bytes: bytes.into() })
     }
 }

@@ -224,18 +224,6 @@ fn each_change_inside_a_removed_value_is_listed() {
     assert_eq!(replica.conflicts(), conflicts);
 }
 
-#[test]
-fn concurrent_replacements_are_both_shown_while_a_node_would_show_both() {
-    let mut replica = Replica::with("[{}]");
-    let seen = replica.context.clone();
-    let details = Details { format_version: 9, ..details(Some(&seen)) };
-    for value in [1, 2] {
-        let patch = json!([{"op": "replace", "path": "/0", "value": [value]}]).to_string();
-        replica.write_with(Format::JsonPatch, &patch, Some(&seen), &details).unwrap();
-    }
-    assert_eq!((replica.json().as_array().unwrap().len(), replica.conflicts()), (2, json!([])));
-}
-
 /// Applies a JSON Patch as an attempt of the request with this id.
 fn attempt(replica: &mut Replica, patch: &str, id: u64, may_be_duplicate: bool) {
     let details = Details { operation_id: Some(id << 32 | id), may_be_duplicate, ..details(None) };

@@ -2,11 +2,11 @@
 
 use kinfold_document::{Document, Rule};
 use kinfold_reconciler::document::{Details, DocumentType, Format, WriteError};
-use kinfold_reconciler::{SampleRng, testing};
+use kinfold_reconciler::{SampleRng, SemanticEq, testing};
 use serde_json::{Value, json};
 
 use crate::histories::{change, random_value};
-use crate::replica::{Context, Replica, details, seeds, set_fields};
+use crate::replica::{Context, Doc, Replica, details, seeds, set_fields};
 
 const SECRET: &str = "a secret that no later read of the state reveals";
 
@@ -33,22 +33,57 @@ fn state_does_not_keep_a_removed_string() {
     }
 }
 
-#[test]
-fn first_write_in_an_upgraded_cluster_converts_the_log() {
-    let (mut replica, old) = (Replica::new(1), Details { format_version: 9, ..details(None) });
-    let first = json!({"a": SECRET, "n": 0});
-    replica.write_with(Format::Whole, &first.to_string(), None, &old).unwrap();
-    let seen = replica.context.clone();
-    replica.write_with(Format::MergePatch, r#"{"a":"other"}"#, None, &old).unwrap();
-    assert!(reveals_secret(&replica), "release 0.7 needs the value");
+/// The states in which release 0.7 has left the replicas of [`replicas_of_0_7`], in hex.
+const STATES_OF_0_7: [&str; 2] = [
+    concat!(
+        "f50100b897e2c4f2a29903021001010101010101010101010101010101010200100202020202020202020202",
+        "02020202020101000003620b0001d08fc489e5c5b20602490002a09fc489e5c5b206000100016101800001cf",
+        "0f322261207365637265742074686174206e6f206c617465722072656164206f662074686520737461746520",
+        "72657665616c7322000b0101f0aec489e5c5b2060001820001d08fc489e5c5b2060300016101800002d00f07",
+        "226f74686572220000016201800101a01f01310080016e0130",
+    ),
+    concat!(
+        "f50100a09fe2c4f2a29903021001010101010101010101010101010101010200100303030303030303030303",
+        "03030303030101000003620b0001d08fc489e5c5b20602490002a09fc489e5c5b206000100016101800001cf",
+        "0f322261207365637265742074686174206e6f206c617465722072656164206f662074686520737461746520",
+        "72657665616c7322000b0101c0bec489e5c5b2060001820001d08fc489e5c5b2060300016101800002d00f07",
+        "226f74686572220000016301800101f02e01310080016e0130",
+    ),
+];
 
-    let (mut joined, mut upgraded) = (replica.fork(2), replica.fork(3));
-    joined.write_with(Format::MergePatch, r#"{"b":1}"#, None, &old).unwrap();
-    upgraded.patch(r#"{"c":1}"#);
-    joined.receive(&upgraded);
-    assert!(!reveals_secret(&upgraded) && !reveals_secret(&joined));
-    joined.put(&json!({"a": SECRET, "n": 1}).to_string(), &seen);
-    assert_eq!(joined.json(), json!({"a": "other", "b": 1, "c": 1, "n": 1}));
+/// Returns two replicas whose logs release 0.7 has written, and the context of their first version.
+fn replicas_of_0_7() -> ([Replica; 2], Context) {
+    let mut first = Replica::with(&json!({"a": SECRET, "n": 0}).to_string());
+    let seen = first.context.clone();
+    first.patch(r#"{"a":"other"}"#);
+    let mut replicas = [first.fork(2), first.fork(3)];
+    replicas[0].patch(r#"{"b":1}"#);
+    replicas[1].patch(r#"{"c":1}"#);
+    for (replica, hex) in replicas.iter_mut().zip(STATES_OF_0_7) {
+        let digits = hex.as_bytes().chunks(2).map(|pair| str::from_utf8(pair).unwrap());
+        replica.state = Some(digits.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect());
+        assert!(reveals_secret(replica), "release 0.7 kept the value");
+    }
+    (replicas, seen)
+}
+
+#[test]
+fn write_or_join_converts_a_log_of_0_7_which_still_restores_its_versions() {
+    let ([old, other], seen) = replicas_of_0_7();
+    let (mut written, mut joined, mut reversed) = (old.clone(), old.clone(), other.clone());
+    written.patch(r#"{"c":1}"#);
+    joined.receive(&other);
+    reversed.receive(&old);
+    assert!(Doc::equal(joined.bytes(), reversed.bytes()));
+    assert!(Doc::equal(old.bytes(), &testing::join::<Doc>(&[old.bytes(), old.bytes()])));
+    let mut rejoined = joined.clone();
+    rejoined.receive(&old);
+    assert!(Doc::equal(joined.bytes(), rejoined.bytes()));
+    for mut replica in [written, joined] {
+        assert!(!reveals_secret(&replica));
+        replica.put(&json!({"a": SECRET, "n": 1}).to_string(), &seen);
+        assert_eq!(replica.json(), json!({"a": "other", "b": 1, "c": 1, "n": 1}));
+    }
 }
 
 #[test]

@@ -1,16 +1,15 @@
-//! Both forms of the log, in long histories and in damaged states.
+//! The log in long histories and in damaged states.
 
-use kinfold_reconciler::document::{Details, DocumentType, Format};
+use kinfold_reconciler::document::{DocumentType, Format};
 use kinfold_reconciler::{DataType, SampleRng, SemanticEq, testing};
 use serde_json::json;
 
 use crate::histories::change;
-use crate::replica::{Doc, Replica, details, seeds, set_fields};
+use crate::replica::{Doc, Replica, seeds, set_fields};
 
-/// Returns three replicas that have edited one document. The first runs in a cluster with release 0.7.
+/// Returns three replicas that have edited one document.
 fn diverged_replicas(rng: &mut SampleRng, steps: u64) -> [Replica; 3] {
-    let (mut first, old) = (Replica::new(1), Details { format_version: 9, ..details(None) });
-    first.write_with(Format::Whole, r#"{"a":[1,{"id":1}],"n":0}"#, None, &old).unwrap();
+    let first = Replica::with(r#"{"a":[1,{"id":1}],"n":0}"#);
     let mut replicas = [first.clone(), first.fork(2), first.fork(3)];
     for step in 0..steps {
         let index = rng.below(3) as usize;
@@ -24,15 +23,14 @@ fn diverged_replicas(rng: &mut SampleRng, steps: u64) -> [Replica; 3] {
             change(rng, &mut document, 3);
         }
         document["n"] = json!(step);
-        let details = if index == 0 { old.clone() } else { details(None) };
         let format = rng.pick(&[Format::Whole, Format::MergePatch]);
-        replica.write_with(format, &document.to_string(), None, &details).unwrap();
+        replica.write(format, &document.to_string(), None).unwrap();
     }
     replicas
 }
 
 #[test]
-fn joins_obey_the_laws_whichever_form_and_horizon_each_log_has() {
+fn joins_obey_the_laws_whichever_horizon_each_log_has() {
     set_fields(r#"{"/n":"sum"}"#);
     let join = |one: &[u8], other: &[u8]| testing::join::<Doc>(&[one, other]);
     for seed in seeds(40) {
@@ -70,8 +68,8 @@ fn damaged_state_causes_no_panic() {
 }
 
 #[test]
-fn join_of_records_keeps_an_entry_that_one_edit_has_added_and_removed() {
-    let (mut replica, old) = (Replica::new(1), Details { format_version: 9, ..details(None) });
+fn join_keeps_an_entry_that_one_edit_has_added_and_removed() {
+    let mut replica = Replica::new(1);
     let start = Some(&Default::default());
     // The last edit marks the element with the id 1 as removed, and then stores another under that id.
     for (patch, seen) in [
@@ -79,11 +77,11 @@ fn join_of_records_keeps_an_entry_that_one_edit_has_added_and_removed() {
         (r#"{"a":[{"id":2}]}"#, start),
         (r#"{"a":[{"a":0,"id":1},{"id":2}]}"#, None),
     ] {
-        replica.write_with(Format::MergePatch, patch, seen, &old).unwrap();
+        replica.write(Format::MergePatch, patch, seen).unwrap();
     }
     let others = [2, 3].map(|actor| {
         let mut other = Replica::new(actor);
-        other.write_with(Format::MergePatch, "{}", None, &old).unwrap();
+        other.write(Format::MergePatch, "{}", None).unwrap();
         other
     });
     let [a, b, c] = [replica.bytes(), others[0].bytes(), others[1].bytes()];
