@@ -6,7 +6,7 @@ use std::thread;
 
 use crate::common::http::runtime;
 use crate::common::{Cluster, ClusterConfig, ResponseExt, StopOnDrop, wait_for_more};
-use kinfold_client::{Answer, Ask, Client, Key};
+use kinfold_client::{BatchRequest, BatchResult, Client, Key};
 
 const TABLE_CONFIG: &str = "[tables.events]\nsort_keys = true\n\n[tables.raw]\n";
 
@@ -28,13 +28,14 @@ fn key(number: usize) -> Key {
 fn scan_is_complete_while_nodes_crash_and_lose_disks() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let client = client(&cluster);
-    let put =
-        |number: usize| Ask::put("events", key(number), format!("{number}"), "application/json");
-    let requests: Vec<Ask> = (0..STABLE_ITEM_COUNT).map(put).collect();
+    let put = |number: usize| {
+        BatchRequest::put("events", key(number), format!("{number}"), "application/json")
+    };
+    let requests: Vec<BatchRequest> = (0..STABLE_ITEM_COUNT).map(put).collect();
     let responses = runtime().block_on(client.batch(&requests)).expect("responses");
     assert_eq!(responses.len(), STABLE_ITEM_COUNT);
     for response in &responses {
-        assert!(matches!(response, Answer::Written(_)), "{response:?}");
+        assert!(matches!(response, BatchResult::Written(_)), "{response:?}");
     }
     // Wait for full replication before destroying a replica.
     cluster.wait_no_hints();
@@ -109,10 +110,10 @@ fn streaming_scan_resumes_on_another_node() {
     let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let client = client(&cluster);
     let requests =
-        (0..1_500).map(|number| Ask::put("raw", format!("k{number}"), "x", "text/plain"));
-    let requests: Vec<Ask> = requests.collect();
+        (0..1_500).map(|number| BatchRequest::put("raw", format!("k{number}"), "x", "text/plain"));
+    let requests: Vec<BatchRequest> = requests.collect();
     let responses = runtime().block_on(client.batch(&requests)).expect("responses");
-    assert!(responses.iter().all(|response| matches!(response, Answer::Written(_))));
+    assert!(responses.iter().all(|response| matches!(response, BatchResult::Written(_))));
     let ndjson = |path: &str| {
         crate::common::http::with_header(
             kinfold_client::Request::get(path),

@@ -351,8 +351,9 @@ fn public_item_name(line: &str) -> Option<&str> {
 }
 
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
+/// `only_since` has other users only in a release that adds an enum variant to a message.
 const FOR_TESTS_OF_OTHER_CRATES: &[&str] =
-    &["revoke_in_legacy_format", "set_network", "set_partitioned", "set_scheduler", "wait_for_job"];
+    &["only_since", "set_network", "set_partitioned", "set_scheduler", "wait_for_job"];
 
 /// An item that only tests use must be marked `#[cfg(test)]` or removed.
 #[test]
@@ -391,6 +392,47 @@ fn every_public_item_is_used() {
         }
     }
     assert!(unused.is_empty(), "unused public items:\n{}", unused.join("\n"));
+}
+
+/// The files whose types are stored, and so keep the version attributes of every release.
+const STORED_FORMAT_FILES: [&str; 5] = [
+    "src/core/causality/expiry.rs",
+    "src/core/causality/siblings.rs",
+    "src/core/cluster/catalog/modules.rs",
+    "src/core/cluster/membership/member.rs",
+    // The history records in a backup have no `source_version`.
+    "src/core/strict/request.rs",
+];
+
+#[test]
+fn only_the_previous_release_is_supported() {
+    use kinfold_protocol::format::{NEWEST, OLDEST_PEER};
+    assert_eq!(OLDEST_PEER + 1, NEWEST, "raise both constants at each release");
+    let mut obsolete = Vec::new();
+    for (name, text) in rust_sources() {
+        if !name.starts_with("src/") || STORED_FORMAT_FILES.contains(&name.as_str()) {
+            continue;
+        }
+        let code = strip_comments(&text);
+        for function in ["before", "needs", "since", "only_since"] {
+            let attribute = format!("format::{function}::<");
+            if code.split(&attribute).skip(1).any(|rest| !rest.starts_with(&format!("{NEWEST},"))) {
+                obsolete.push(name.clone());
+            }
+        }
+    }
+    assert!(obsolete.is_empty(), "delete the attributes that every peer satisfies: {obsolete:?}");
+}
+
+#[test]
+fn scheduled_workflow_runs_every_stage_of_the_long_tier() {
+    let read = |path| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
+    let (script, workflow) = (read("scripts/test-all"), read(".github/workflows/long-tier.yml"));
+    let (_, rest) = script.split_once("long_tier=(").expect("a list of stages");
+    let (stages, _) = rest.split_once(')').expect("the end of the list");
+    for stage in stages.split_whitespace() {
+        assert!(workflow.split_whitespace().any(|word| word == stage), "nothing runs {stage}");
+    }
 }
 
 #[test]

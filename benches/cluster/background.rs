@@ -24,7 +24,7 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use clap::ValueEnum as _;
-use kinfold_client::{Answer, Ask, Client};
+use kinfold_client::{BatchRequest, BatchResult, Client};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -330,13 +330,14 @@ impl Bench<'_> {
         let client =
             Client::new(&self.cluster.seeds()[..FAULTY_NODE].join(",")).expect("endpoints");
         let make_request = |number: usize| {
-            Ask::put("raw", format!("gone{number}"), "{}", "application/json").expires("1s")
+            BatchRequest::put("raw", format!("gone{number}"), "{}", "application/json")
+                .expires("1s")
         };
-        let requests: Vec<Ask> = (0..EXPIRING_ITEM_COUNT).map(make_request).collect();
+        let requests: Vec<BatchRequest> = (0..EXPIRING_ITEM_COUNT).map(make_request).collect();
         for response in
             runtime().block_on(async { client.batch(&requests).await }).expect("a batch")
         {
-            assert!(matches!(response, Answer::Written(_)), "{response:?}");
+            assert!(matches!(response, BatchResult::Written(_)), "{response:?}");
         }
     }
 

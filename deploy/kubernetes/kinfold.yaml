@@ -125,8 +125,6 @@ spec:
             #   valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
             - {name: https, containerPort: 8101}
-          # Releases before 0.4 do not respond to /healthz while they migrate data, which takes a few
-          # seconds per million items.
           startupProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 5

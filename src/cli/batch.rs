@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kinfold_base::text;
-use kinfold_client::{Reply, Request, fitting};
+use kinfold_client::{Reply, Request, batch_len};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -81,7 +81,7 @@ pub async fn run(global_args: &GlobalArgs, args: BatchArgs) -> Result<(), CliErr
     while sent_count < requests.len() {
         let remaining_requests = &requests[sent_count..];
         let batch = &remaining_requests
-            [..fitting(remaining_requests.iter().map(|request| request.get().len()))];
+            [..batch_len(remaining_requests.iter().map(|request| request.get().len()))];
         let texts: Vec<&str> = batch.iter().map(|request| request.get()).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let mut request = Request::post("/v1/batch", body).content_type("application/json")?;

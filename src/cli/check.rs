@@ -247,7 +247,7 @@ impl LawCheckResult<'_> {
             Verdict::Violated(counterexample) => {
                 document["verdict"] = json!("unlawful");
                 document["counterexample"] = counterexample.to_json();
-                document["text"] = json!(counterexample.tell(&self.rerun_command()));
+                document["text"] = json!(counterexample.report(&self.rerun_command()));
             }
         }
         document
@@ -282,7 +282,7 @@ impl LawCheckResult<'_> {
     }
 
     fn format_violation(&self, counterexample: &Counterexample) -> String {
-        let mut lines = vec![counterexample.tell(&self.rerun_command())];
+        let mut lines = vec![counterexample.report(&self.rerun_command())];
         lines.extend(self.format_stats());
         lines.join("\n")
     }

@@ -99,7 +99,7 @@ pub async fn run(global_args: &GlobalArgs, command: ClusterCommand) -> Result<()
         ClusterCommand::Status => {
             let (status, jobs) = tokio::join!(client.get("/v1/cluster"), client.get("/v1/jobs"));
             let mut response: Value = expect_success(status?)?.json()?;
-            // A node has no list of jobs if it has not joined, or runs a release before 0.5.
+            // A node has no list of jobs if it has not joined.
             let jobs = jobs.ok().and_then(|reply| reply.json::<Value>().ok()?.get("jobs").cloned());
             if let Some((status, jobs)) = response.as_object_mut().zip(jobs) {
                 status.insert("jobs".to_owned(), jobs);
@@ -303,11 +303,15 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
         cell(&response["under_replicated"]),
         cell(&response["strays"]),
     ))?;
-    if let Some(release) = response["oldest_release"]["release"].as_str() {
-        let feature = response["oldest_release"]["feature"].as_str();
-        let reason = feature.map(|feature| format!(" ({feature})")).unwrap_or_default();
-        let line = format!("the oldest release that can open the data is {release}{reason}");
-        output.line(&escape_controls(&line))?;
+    let mut awaited: Vec<String> =
+        array_field(response, "upgrade_waits_for").iter().map(cell).collect();
+    awaited.sort();
+    if !awaited.is_empty() {
+        output.line(&format!(
+            "the upgrade waits for {}; until it is complete, any node can go back to {}",
+            awaited.join(", "),
+            cell(&response["oldest_release"]["release"]),
+        ))?;
     }
     for transfer in array_field(response, "transfers") {
         output.line(&format!(

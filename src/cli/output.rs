@@ -159,12 +159,8 @@ pub fn warn(text: &str) {
 
 /// Warns about each node that did not contribute to a cluster-wide response.
 pub fn warn_about_missing_nodes(response: &Value, consequence: &str) {
-    for (field, reason) in
-        [("unreachable_nodes", "is unreachable"), ("outdated_nodes", "runs a release before 0.4")]
-    {
-        for node in array_field(response, field).iter().map(cell) {
-            warn(&format!("node {node} {reason}, so {consequence}"));
-        }
+    for node in array_field(response, "unreachable_nodes").iter().map(cell) {
+        warn(&format!("node {node} is unreachable, so {consequence}"));
     }
 }
 

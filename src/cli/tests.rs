@@ -256,20 +256,6 @@ fn table_set_creates_missing_table() {
 }
 
 #[test]
-fn table_set_falls_back_to_put_without_patch_support() {
-    let (url, handle) = mock_server(&[
-        "200 OK\n\n{\"name\":\"t\",\"n\":3,\"r\":2,\"reconciler\":null}",
-        "405 Method Not Allowed\n\n{\"code\":\"method_not_allowed\"}",
-        "200 OK\n\n{}",
-    ]);
-    run_cli(&url, &["table", "set", "t", "--w", "all"]).unwrap();
-    let requests = handle.join().unwrap();
-    assert_eq!(requests[2].0, "PUT /v1/tables/t HTTP/1.1");
-    let sent_body: serde_json::Value = serde_json::from_str(&requests[2].1).unwrap();
-    assert_eq!(sent_body, serde_json::json!({"n": 3, "r": 2, "w": "all"}));
-}
-
-#[test]
 fn all_commands_accept_both_confirmation_flags() {
     for command in [
         "table set t",

@@ -12,7 +12,7 @@ use super::error::CliError;
 const HELP: &str = "\
 Stop the node first. Each file is replaced with a compact copy, which from then on shrinks in the
 background. The disk needs free space for the live data of one file; this is checked before each
-copy. The command is safe to interrupt, and does not prevent a downgrade.";
+copy. The command is safe to interrupt.";
 
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]

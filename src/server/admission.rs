@@ -18,8 +18,8 @@ use anyhow::Context as _;
 use kinfold_base::clock::{Clock, SeededRng};
 use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_cluster::membership::admission::{
-    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes,
-    StoredIdentity, has_found_cluster,
+    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcomes, StoredIdentity,
+    has_found_cluster,
 };
 use kinfold_cluster::membership::startup::{DataDirState, ItemsAction, StartupPlan};
 use kinfold_cluster::membership::{
@@ -55,9 +55,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum interval at which a running node rechecks with its peers that it may stay in the
 /// cluster. A change must be noticed within seconds, but each check opens a connection.
 const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Number of periodic membership checks that skip a peer after it is found to run kinfold 0.1.
-const LEGACY_PEER_SKIP_ROUNDS: u32 = 60;
 
 /// A cluster that was created from a copied data directory with `--as-new-cluster`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -169,6 +166,12 @@ impl DataDir {
         self.forked_cluster =
             cluster.map(|cluster| ForkedCluster { cluster, name: name.to_owned() });
         Ok(true)
+    }
+
+    /// Returns the name of the recorded member at `address`.
+    fn member_name(&self, address: &Address) -> Option<Arc<str>> {
+        let mut members = self.state.membership.as_ref()?.members.iter();
+        members.find(|member| member.address == *address).map(|member| member.name.clone())
     }
 
     fn is_forked(&self) -> bool {
@@ -312,7 +315,7 @@ impl AdmissionController {
             placeholder.report_phase(StartupPhase::QueryingPeers);
         }
         let (decision, responses) =
-            self.wait_until_admitted(stored_identity.as_ref(), is_forked, report_rejection).await;
+            self.wait_until_admitted(&dir_state, is_forked, report_rejection).await;
         placeholder.report_starting();
         let admission_check = self.admission_check(None, false, false);
         let self_aliases: Vec<Address> =
@@ -358,10 +361,12 @@ impl AdmissionController {
     /// responses. Logs and reports each new rejection reason.
     async fn wait_until_admitted(
         &mut self,
-        stored_identity: Option<&StoredIdentity>,
+        dir: &DataDir,
         is_forked: bool,
         report_rejection: impl Fn(MembershipFault),
     ) -> (AdmissionDecision, QueryOutcomes) {
+        let stored_identity = dir.state.stored_identity();
+        let stored_identity = stored_identity.as_ref();
         let mut responses = QueryOutcomes::new();
         let mut last_reported_fault = None;
         loop {
@@ -379,11 +384,14 @@ impl AdmissionController {
                     .await
                 }
             };
-            let (fault, is_temporary) = match decision {
+            let (mut fault, is_temporary) = match decision {
                 AdmissionDecision::Wait(fault) => (fault, true),
                 AdmissionDecision::Reject(fault) => (fault, false),
                 decision => return (decision, responses),
             };
+            if let MembershipFault::PeerTooOld { name: name @ None, address } = &mut fault {
+                *name = dir.member_name(address);
+            }
             if last_reported_fault.as_ref() != Some(&fault) {
                 tracing::error!(node = %self.identity.name, "{fault}");
                 report_rejection(fault.clone());
@@ -475,9 +483,6 @@ impl AdmissionController {
     pub async fn monitor_admission(&mut self, node: &Node, startup_state: &StartupState) {
         let mut rng = SeededRng::from_system();
         let interval = self.config.cluster.gossip_interval.min(MAX_RECHECK_INTERVAL);
-        // Track peers on release 0.1 in order to query them rarely: that release logs each query as
-        // a new peer connection.
-        let mut skipped_peers: BTreeMap<Address, u32> = BTreeMap::new();
         loop {
             tokio::time::sleep(interval).await;
             if node.members.is_strict_outdated() {
@@ -496,10 +501,7 @@ impl AdmissionController {
                     true,
                 )
             };
-            skipped_peers.values_mut().for_each(|rounds_left| *rounds_left -= 1);
-            skipped_peers.retain(|_, rounds_left| *rounds_left > 0);
             let mut addresses = admission_check.initial_addresses();
-            addresses.retain(|address| !skipped_peers.contains_key(address));
             if stored_identity.cluster.is_some() && !stored_identity.peer_addresses.is_empty() {
                 // Query one random peer per round, which covers all peers over time.
                 let peer_index = rng.next_u64() as usize % addresses.len().max(1);
@@ -520,11 +522,6 @@ impl AdmissionController {
                 )
                 .await;
             }
-            let runs_v0_1 = |reply: &QueryOutcome| matches!(reply, QueryOutcome::Report(report) if report.life.is_none());
-            let legacy_peers = responses.iter().filter(|(_, reply)| runs_v0_1(reply));
-            skipped_peers.extend(
-                legacy_peers.map(|(address, _)| (address.clone(), LEGACY_PEER_SKIP_ROUNDS)),
-            );
             let seed_is_self = admission_check.own_address_aliases(&responses).next().is_some();
             if stored_identity.cluster.is_none() && seed_is_self {
                 tracing::info!("a seed address resolves to this node");
@@ -546,15 +543,20 @@ async fn query_peers(
     mut addresses: Vec<Address>,
     responses: &mut QueryOutcomes,
 ) -> AdmissionDecision {
-    let has_cluster =
-        admission_check.stored_identity.is_some_and(|stored| stored.cluster.is_some());
+    let (cluster, checks_release) =
+        (admission_check.local_cluster(), admission_check.waits_for_old_peers());
     loop {
         let mut queries = JoinSet::new();
         for address in addresses {
             let peer_identity = peer_identity.clone();
             queries.spawn(async move {
-                let outcome =
-                    peer_report::request_peer_report(&peer_identity, &address, has_cluster).await;
+                let outcome = peer_report::request_peer_report(
+                    &peer_identity,
+                    &address,
+                    cluster,
+                    checks_release,
+                )
+                .await;
                 (address, outcome)
             });
         }

@@ -12,6 +12,7 @@ mod directory;
 mod file_modes;
 mod health_warnings;
 mod host;
+mod migrate;
 mod module_files;
 mod peer_gate;
 mod placeholder;

@@ -65,8 +65,7 @@ impl Reporter {
     /// Returns this node's record of the node `name`, or `None` if this node has stopped.
     fn report(&self, name: &str) -> Option<PeerReport> {
         let Reporter { node, status, stored_members } = self;
-        let mut report = node.upgrade()?.members.peer_report(name);
-        report.life = Some(status.incarnation);
+        let mut report = node.upgrade()?.members.peer_report(name, status.incarnation);
         report.cluster = report.cluster.or(status.expected_cluster);
         report.origin = report.origin.or_else(|| status.expected_origin.clone());
         let id = NodeId::from_name(name);

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 
 use anyhow::Context as _;
-use kinfold_cluster::config_file::TableSection;
+use kinfold_cluster::config_file::{TableSection, TableSections};
 use kinfold_node::Node;
 use kinfold_node::config_file::{ConfigApplier, ConfigFile, OnWritable};
 use kinfold_protocol::machine::RepairSettings;
@@ -27,19 +27,24 @@ pub fn repair_settings(config: &Config) -> RepairSettings {
     }
 }
 
+/// Returns each table of the config, with the settings that the file specifies.
+pub fn table_sections(config: &Config) -> TableSections {
+    let tables = config.tables.iter().map(|(name, definition)| {
+        let explicit = config.explicit_table_settings.get(name).cloned().unwrap_or_default();
+        (name.clone(), TableSection::new(definition.clone(), &explicit))
+    });
+    tables.collect()
+}
+
 /// Extracts the tables from the config, and reads its module files.
 ///
 /// # Errors
 ///
 /// Fails if a module file is unreadable, too large or not WebAssembly.
 pub fn config_file(config: &Config) -> anyhow::Result<ConfigFile> {
-    let tables = config.tables.iter().map(|(name, definition)| {
-        let explicit = config.explicit_table_settings.get(name).cloned().unwrap_or_default();
-        (name.clone(), TableSection::new(definition.clone(), &explicit))
-    });
     Ok(ConfigFile {
         path: config.file.clone(),
-        tables: tables.collect(),
+        tables: table_sections(config),
         modules: super::module_files::read_modules(config)?,
         is_example: config.node.has_example_tables,
     })

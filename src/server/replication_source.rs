@@ -14,6 +14,7 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Method, Request, Response};
 use kinfold_client::{Access, Endpoint};
 use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::format::{NEWEST, OLDEST_PEER};
 use kinfold_protocol::replication::{SourceRequest, SourceResponse, wire};
 use kinfold_reconcile::wasm::MAX_MODULE_BYTES;
 use kinfold_replication::description::{
@@ -72,7 +73,7 @@ impl SourceCall {
     /// Creates a `GET` request for the metadata at `/v1/tables/{table}{suffix}`.
     fn new(table: &SourceTable, suffix: &str) -> Self {
         let identity = table.identity.iter().map(|value| (IDENTITY_HEADER, value.clone()));
-        let format = (wire::FORMAT_HEADER, kinfold_protocol::format::NEWEST.to_string());
+        let format = (wire::FORMAT_HEADER, NEWEST.to_string());
         SourceCall {
             method: Method::GET,
             path: format!("/v1/tables/{}{suffix}", table.name),
@@ -130,7 +131,6 @@ pub fn connect(config: SourceConfig) -> Result<Arc<dyn Source>, String> {
 impl Source for SourceClient {
     fn describe(&self, table: &SourceTable) -> SourceFuture<'_, TableDescription> {
         let call = SourceCall::new(table, &format!("/replication?format={FORMAT_VERSION}"));
-        let probe = SourceCall::for_items(table, &SourceRequest::Fetch(Vec::new()));
         let description = self.fetch(call, |body| {
             let description =
                 serde_json::from_slice(&body).ok().filter(TableDescription::is_well_formed);
@@ -139,14 +139,9 @@ impl Source for SourceClient {
             })
         });
         Box::pin(async move {
-            let mut description = description.await?;
-            if description.data_format.is_none() && !description.definition.is_strict() {
-                // The first byte of a response is its format, which since release 0.7 is the newest.
-                let version = self.fetch(probe, |body| Ok(body.first().copied())).await;
-                description.data_format =
-                    version.ok().flatten().map(|it| u32::from(it).max(wire::UNSTATED_FORMAT));
-            }
-            Ok(description)
+            let description = description.await?;
+            let is_recent = description.data_format.is_some_and(|version| version >= OLDEST_PEER);
+            is_recent.then_some(description).ok_or(SourceError::TooOld)
         })
     }
 

@@ -377,6 +377,10 @@ pub(super) async fn start(
     let metrics = Arc::new(Metrics::new());
     let data_dir = config.node.data_dir.clone();
     let store = open_store(host.clone(), config, &mut rng).await?;
+    let tables = reload::table_sections(config);
+    for (name, bytes) in super::migrate::plan(|name| store.read_metadata(name), &tables)? {
+        put_metadata_record(&store, name, bytes).await?;
+    }
     let (registry, workers) = open_sandbox(config, clock.clone()).await?;
     let persisted_membership = load_membership(&store, startup_state, &data_dir)?;
     let is_new_node = persisted_membership.is_none();
@@ -459,7 +463,7 @@ fn start_with_transport(
     let identity = admission.secrets().identity(&config.node.name, address);
     // Set a stored cluster id before the first handshake. If the id changes during a handshake, the
     // peer rejects this node as unauthenticated.
-    if let Some(cluster) = node.members.peer_report(&config.node.name).cluster {
+    if let Some(cluster) = node.members.identity_record(None).cluster {
         identity.join_cluster(cluster);
     }
     let transport = Arc::new(HttpTransport::new(identity.clone(), deliver_inputs));

@@ -8,8 +8,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kinfold_client::{
-    Answer, Ask, Call, Client, ClientError, Context, Found, IndexQuery, Item, Key, Problem,
-    Request, Transaction, Value as Bytes,
+    BatchRequest, BatchResult, Call, Client, ClientError, Context, Found, IndexQuery, Item, Key,
+    Problem, Request, Transaction, Value as Bytes,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -230,18 +230,18 @@ impl ConformanceRunner<'_> {
     }
 
     /// Parses one request of a `send` step.
-    fn parse_request(&self, step: &Value) -> Ask {
+    fn parse_request(&self, step: &Value) -> BatchRequest {
         let (verb, args) = step.as_object().and_then(|step| step.iter().next()).expect("a request");
         let (table, key) = (text(&args["table"]), parse_key(args));
         let request = match &**verb {
-            "get" => Ask::get(table, key),
+            "get" => BatchRequest::get(table, key),
             "put" => {
                 let (bytes, media_type) = parse_value(args);
-                Ask::put(table, key, bytes, media_type)
+                BatchRequest::put(table, key, bytes, media_type)
             }
-            "delete" => Ask::delete(table, key),
-            "check" => Ask::check(table, key),
-            _ => Ask::operate(table, key, args["operation"].to_string()).expect("JSON"),
+            "delete" => BatchRequest::delete(table, key),
+            "check" => BatchRequest::check(table, key),
+            _ => BatchRequest::operate(table, key, args["operation"].to_string()).expect("JSON"),
         };
         let request =
             parameters(args).fold(request, |request, (name, value)| request.parameter(name, value));
@@ -258,7 +258,8 @@ impl ConformanceRunner<'_> {
 
     async fn send(&self, args: &Value) -> Result<Value, ClientError> {
         let requests = args["requests"].as_array().expect("requests").iter();
-        let requests: Vec<Ask> = requests.map(|request| self.parse_request(request)).collect();
+        let requests: Vec<BatchRequest> =
+            requests.map(|request| self.parse_request(request)).collect();
         let work = async |transaction: &mut Transaction| {
             for read in args["reads"].as_array().into_iter().flatten() {
                 transaction.get(text(&read["table"]), parse_key(read)).await?;
@@ -279,9 +280,9 @@ impl ConformanceRunner<'_> {
             }
         };
         let results = results.iter().map(|result| match result {
-            Answer::Item(item) => json_value(item),
-            Answer::Written(context) => json!(warning_code(context).unwrap_or("written")),
-            Answer::Failed(problem) => json!(problem.code),
+            BatchResult::Item(item) => json_value(item),
+            BatchResult::Written(context) => json!(warning_code(context).unwrap_or("written")),
+            BatchResult::Failed(problem) => json!(problem.code),
         });
         Ok(json!({"results": results.collect::<Vec<_>>()}))
     }
@@ -503,17 +504,18 @@ impl ConformanceRunner<'_> {
         if let Some(count) = args["puts"].as_u64() {
             let put = |number: u64| {
                 let number = number.to_string();
-                Ask::put(&table, number.as_str(), number.clone(), "application/json")
+                BatchRequest::put(&table, number.as_str(), number.clone(), "application/json")
             };
-            let requests: Vec<Ask> = (0..count).map(put).collect();
+            let requests: Vec<BatchRequest> = (0..count).map(put).collect();
             let responses = self.client.batch(&requests).await?;
-            let is_written = |response: &&Answer| matches!(response, Answer::Written(_));
+            let is_written = |response: &&BatchResult| matches!(response, BatchResult::Written(_));
             return Ok(json!({"written": responses.iter().filter(is_written).count()}));
         }
         let keys = args["gets"].as_array().expect("keys");
-        let requests: Vec<Ask> = keys.iter().map(|key| Ask::get(&table, text(key))).collect();
+        let requests: Vec<BatchRequest> =
+            keys.iter().map(|key| BatchRequest::get(&table, text(key))).collect();
         let values = self.client.batch(&requests).await?.into_iter().map(|response| {
-            let Answer::Item(item) = response else { panic!("{response:?}") };
+            let BatchResult::Item(item) = response else { panic!("{response:?}") };
             json_value(&item)
         });
         Ok(json!({"values": values.collect::<Vec<_>>()}))
@@ -662,7 +664,7 @@ async fn check_oversized_value_does_not_fail_batch(client: &Client) {
     let settings = r#"{"reconciler":"lww","max_value_bytes":"16MiB"}"#;
     client.make_table("roomy", settings).await.expect("made");
     let put = |table: &str, key: &str, mebibytes: usize| {
-        Ask::put(table, key, vec![0_u8; mebibytes << 20], "application/x-thing")
+        BatchRequest::put(table, key, vec![0_u8; mebibytes << 20], "application/x-thing")
     };
     let requests = [
         put("profiles", "before", 0),
@@ -673,7 +675,7 @@ async fn check_oversized_value_does_not_fail_batch(client: &Client) {
     ];
     let responses = client.batch(&requests).await.expect("responses");
     let codes = responses.iter().map(|response| match response {
-        Answer::Failed(problem) => &*problem.code,
+        BatchResult::Failed(problem) => &*problem.code,
         _ => "",
     });
     let codes: Vec<&str> = codes.collect();

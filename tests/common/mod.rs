@@ -9,6 +9,7 @@
 // Each test binary includes this module but uses only part of it.
 #![allow(dead_code, unused_imports)]
 
+mod archives;
 mod cli;
 mod cores;
 pub mod http;
@@ -36,6 +37,7 @@ use kinfold_causality::id::RingPosition;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+pub use archives::unpack_archive;
 pub use cli::{CommandOutput, DevCluster, cli_command, kinfold_command, output_of, run_offline};
 pub use http::{
     HttpClient, ResponseExt, item_url, item_version, retry_server_errors, wait_for_response,

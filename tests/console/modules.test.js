@@ -181,13 +181,6 @@ test('a dry run can be stopped', async () => {
   await check();
 });
 
-test('#/playground links open the Modules tab', async () => {
-  const { page, check } = await open(browser, a, '#/playground/lww');
-  await page.getByRole('heading', { level: 1, name: 'lww' }).waitFor();
-  assert.equal(await page.locator('header [aria-current]').textContent(), 'Modules');
-  await check();
-});
-
 test('module logs show text literally and name the missing nodes', async () => {
   const path = 'v1/tables/logged/items/k';
   await send(a, 'PUT', 'v1/tables/logged', { reconciler: 'cart-union' });
@@ -201,13 +194,11 @@ test('module logs show text literally and name the missing nodes', async () => {
   const json = {
     entries: [{ ...entries[0], text: '<b>bold</b>\u202e' }],
     unreachable_nodes: ['b'],
-    outdated_nodes: ['c'],
   };
   await page.route('**/logs', (route) => route.fulfill({ json }));
   await logs.getByRole('button', { name: 'Refresh logs' }).click();
   await logs.getByText('<b>bold</b>\\u{202e}').waitFor();
   await logs.getByText('Node b is unreachable').waitFor();
-  await logs.getByText('Node c runs a release before 0.4').waitFor();
   await check();
 });
 

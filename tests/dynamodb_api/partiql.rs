@@ -63,9 +63,6 @@ fn next_token_belongs_to_its_statement() {
     for other in [request("sk >= ?", "0", &token), request("sk > ?", "1", &token)] {
         assert_invalid("ExecuteStatement", other, "NextToken does not match");
     }
-    // Release 0.4 named no statement, and also stopped at items that do not match.
-    let old_token = json!(token.as_str().and_then(|token| token.split('.').next()));
-    assert_eq!(select(request("sk IN [1, 3, ?]", "5", &old_token)).0, "a3 a5");
 }
 
 #[test]

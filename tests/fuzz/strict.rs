@@ -20,8 +20,8 @@ use serde::de::DeserializeOwned;
 use super::{MemoryBound, fuzz, fuzz_frames};
 
 /// The format version of [`GOLDEN_ENCODINGS`].
-const GOLDEN_VERSION: u32 = 5;
-const GOLDEN_ENCODINGS: &str = include_str!("../../src/core/strict/tests/pins/5.txt");
+const GOLDEN_VERSION: u32 = 10;
+const GOLDEN_ENCODINGS: &str = include_str!("../../src/core/strict/tests/pins/10.txt");
 
 /// Limit on the peak memory of the strict table decoders. High because one input byte can decode to
 /// an enum of several hundred bytes, in a vector whose capacity has just doubled.

@@ -8,7 +8,6 @@ mod common;
 mod released_data;
 mod released_formats;
 mod released_in_progress;
-mod released_names;
 mod released_replication;
 mod released_surface;
 // The smoke tests use only the shim's clock offset.

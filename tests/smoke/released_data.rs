@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -17,7 +16,7 @@ use tokio::net::TcpSocket;
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, eventually,
-    output_of, retry_server_errors,
+    retry_server_errors, unpack_archive,
 };
 
 /// An archived cluster from an earlier release, with the node addresses in its membership records.
@@ -82,14 +81,6 @@ pub fn reserve_addresses(addresses: &[&str]) -> Vec<TcpSocket> {
         .iter()
         .map(|address| eventually(&format!("{address} is free"), || reserve(address)))
         .collect()
-}
-
-/// Unpacks an archive from `tests/released/` into `dir`, and returns its `expected.json`.
-pub fn unpack_archive(name: &str, dir: &Path) -> Value {
-    let archive = format!("{}/tests/released/{name}", env!("CARGO_MANIFEST_DIR"));
-    output_of(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(dir)).assert_exit_code(0);
-    let expected = fs::read(dir.join("expected.json")).expect("read expected.json");
-    serde_json::from_slice(&expected).expect("JSON")
 }
 
 /// Unpacks a release's cluster and configures it with free ports. Also returns the recorded

@@ -44,7 +44,7 @@ fn cluster_origin_is_pinned() {
     assert_eq!(ORIGIN_RECORD, "origin");
 
     let report = concat!(
-        r#"{"name":"a","life":null,"serves":true,"cluster":1,"would_join":["b:8101"],"oldest":7,"#,
+        r#"{"name":"a","life":{"id":1,"moved":false,"began_us":2},"serves":true,"cluster":1,"would_join":["b:8101"],"oldest":7,"#,
         r#""known":null,"could_refill":true,"origin":ORIGIN,"abandoned":[4]}"#,
     );
     assert_json_is_pinned::<PeerReport>(&report.replace("ORIGIN", pinned));
@@ -53,7 +53,7 @@ fn cluster_origin_is_pinned() {
 #[test]
 fn sole_replicas_are_pinned() {
     assert_json_is_pinned::<PeerReport>(concat!(
-        r#"{"name":"a","life":null,"serves":true,"cluster":1,"would_join":["b:8101"],"oldest":8,"#,
+        r#"{"name":"a","life":{"id":1,"moved":false,"began_us":2},"serves":true,"cluster":1,"would_join":["b:8101"],"oldest":10,"newest":11,"#,
         r#""known":null,"could_refill":false,"sole_replicas":{"tables":[2],"partitions":[3]}}"#,
     ));
 }
@@ -65,7 +65,7 @@ fn history_backup_formats_are_pinned() {
         r#""changes":[{"at_us":2,"old_values":{"/history":"2h"}}]}}"#,
     ));
     let pinned = b"prefix01\x02\x03\x04\x05";
-    let watermark = HistoryWatermark::decode(pinned).expect("the pinned form decodes");
+    let watermark: HistoryWatermark = format::decode(pinned, 6).expect("the pinned form decodes");
     assert_eq!(watermark.key_prefix, KeyPrefix(*b"prefix01"));
     assert_eq!(watermark.end_positions, [Version(3), Version(4)]);
     assert_eq!(watermark.complete_since_us, 5);

@@ -5,11 +5,11 @@
 use serde_json::{Value, json};
 
 use crate::common::http::with_header;
+use crate::common::unpack_archive;
 use crate::common::{
     HttpClient, Node, Request, ResponseExt, assert_no_logged_errors, eventually, free_port,
     item_url, retry_server_errors,
 };
-use crate::released_data::unpack_archive;
 use crate::released_replication::{archive_clock_offset, prepare_site};
 use crate::shim::shim_available;
 

@@ -10,11 +10,12 @@ use kinfold_client::Access;
 use serde_json::{Value, json};
 
 use crate::LONG_TIMEOUT_PARAM;
+use crate::common::unpack_archive;
 use crate::common::{
     Cluster, ClusterConfig, HttpClient, Reply, ResponseExt, assert_no_logged_errors, free_port,
     item_url, retry_server_errors, wait_for_response,
 };
-use crate::released_data::{reserve_addresses, unpack_archive};
+use crate::released_data::reserve_addresses;
 use crate::shim::{FaultShim, shim_available};
 
 /// The source's port. It cannot change, because the stored replication has the source's URL.

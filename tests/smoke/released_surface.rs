@@ -1,6 +1,6 @@
-//! Checks that the public interface is backward compatible with earlier releases.
+//! Checks that the public interface is backward compatible with the previous release.
 //!
-//! Every command, flag, environment variable and metric of those releases must still exist, and so
+//! Every command, flag, environment variable and metric of that release must still exist, and so
 //! must every route, parameter and response status in `/openapi.json`. A config file with every key
 //! of release 0.1 must load and define its table correctly. Additions are fine; a removal fails the
 //! test unless [`INTENTIONAL_REMOVALS`] lists it with a reason.
@@ -15,6 +15,9 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, ClusterConfig, HttpClient, ResponseExt, kinfold_command, output_of};
+
+/// The release whose interface must still exist.
+const PREVIOUS_RELEASE: &str = "0.8";
 
 /// Deliberately removed interface entries, in the format of [`surface_entries`], each with a
 /// reason.
@@ -172,19 +175,18 @@ fn public_interface_is_backward_compatible() {
     fs::write(output_path, text).expect("a file");
 
     let current_entries = surface_entries(&surface);
-    let mut removed_entries = BTreeSet::new();
-    for release in ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"] {
-        let path = release_dir.with_file_name(release).join("surface.json");
-        let previous_surface = fs::read_to_string(path).expect("a surface");
-        let previous_surface =
-            surface_entries(&serde_json::from_str(&previous_surface).expect("JSON"));
-        removed_entries.extend(previous_surface.difference(&current_entries).cloned());
-    }
-    let removed_entries: BTreeSet<&str> = removed_entries.iter().map(String::as_str).collect();
+    let previous_path = release_dir.with_file_name(PREVIOUS_RELEASE).join("surface.json");
+    let previous_surface = fs::read_to_string(previous_path).expect("a surface");
+    let previous_entries = surface_entries(&serde_json::from_str(&previous_surface).expect("JSON"));
+    let removed_entries: BTreeSet<&str> =
+        previous_entries.difference(&current_entries).map(String::as_str).collect();
     let intentional_removals: BTreeSet<&str> =
         INTENTIONAL_REMOVALS.iter().map(|(entry, _reason)| *entry).collect();
     let breaking_changes: Vec<_> = removed_entries.difference(&intentional_removals).collect();
-    assert!(breaking_changes.is_empty(), "removed since an earlier release: {breaking_changes:#?}");
+    assert!(
+        breaking_changes.is_empty(),
+        "removed since the previous release: {breaking_changes:#?}"
+    );
     let still_present: Vec<_> = intentional_removals.difference(&removed_entries).collect();
     assert!(
         still_present.is_empty(),

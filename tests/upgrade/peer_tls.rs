@@ -9,7 +9,7 @@ use crate::common::{Node, assert_no_logged_errors};
 
 #[test]
 fn plaintext_ends_with_the_upgrade_of_the_last_node_of_0_8() {
-    let Some(old) = Release::earlier("0.8") else { return };
+    let Some(old) = Release::previous() else { return };
     let (cluster, wiretap) = prepare_cluster("enforce");
     cluster.nodes.iter().for_each(|node| old.install_on(node));
     start_with_key(&cluster);

@@ -91,7 +91,7 @@ fn finish_import_and_upgrade(cluster: &Cluster, release: &Release) {
 
 #[test]
 fn provisional_cluster_becomes_ordinary_with_its_first_upgraded_member() {
-    let Some(release) = Release::earlier("0.8") else {
+    let Some(release) = Release::previous() else {
         return;
     };
     let cluster = Cluster::prepare(3, ClusterConfig::from_toml(TABLE_CONFIG));
@@ -115,7 +115,7 @@ fn provisional_cluster_becomes_ordinary_with_its_first_upgraded_member() {
 
 #[test]
 fn upgraded_provisional_cluster_keeps_its_items_apart_from_the_earlier_cluster() {
-    let Some(release) = Release::earlier("0.8") else {
+    let Some(release) = Release::previous() else {
         return;
     };
     let (cluster, _) = split_cluster(&release);
@@ -136,7 +136,7 @@ fn upgraded_provisional_cluster_keeps_its_items_apart_from_the_earlier_cluster()
 
 #[test]
 fn provisional_node_of_0_8_imports_its_items_into_an_upgraded_cluster() {
-    let Some(release) = Release::earlier("0.8") else {
+    let Some(release) = Release::previous() else {
         return;
     };
     let (cluster, _) = split_cluster(&release);
@@ -150,7 +150,7 @@ fn provisional_node_of_0_8_imports_its_items_into_an_upgraded_cluster() {
 
 #[test]
 fn unfinished_import_prevents_the_upgrade_until_it_has_finished() {
-    let Some(release) = Release::earlier("0.8") else {
+    let Some(release) = Release::previous() else {
         return;
     };
     let (cluster, _) = interrupt_import(&release);
@@ -161,7 +161,7 @@ fn unfinished_import_prevents_the_upgrade_until_it_has_finished() {
 
 #[test]
 fn half_moved_store_prevents_the_upgrade_until_it_is_imported() {
-    let Some(release) = Release::earlier("0.8") else {
+    let Some(release) = Release::previous() else {
         return;
     };
     let (cluster, id) = split_cluster(&release);
@@ -178,7 +178,7 @@ fn half_moved_store_prevents_the_upgrade_until_it_is_imported() {
 
 #[test]
 fn items_of_an_unfinished_import_can_be_served_as_a_new_cluster() {
-    let Some(release) = Release::earlier("0.8") else {
+    let Some(release) = Release::previous() else {
         return;
     };
     let (cluster, subdirectory) = interrupt_import(&release);

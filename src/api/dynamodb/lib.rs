@@ -106,7 +106,7 @@ pub fn error_message(attribute_error: kinfold_attributes::AttributeError) -> Str
 pub fn validate_create_table(
     body: &[u8],
 ) -> Result<kinfold_attributes::schema::ItemSchema, String> {
-    let parsed = params::Params::parse(body)
-        .and_then(|request| tables::create::parse_request(&request, 0, false));
+    let parsed =
+        params::Params::parse(body).and_then(|request| tables::create::parse_request(&request, 0));
     parsed.map(|(_, schema)| schema.shape).map_err(|error| error.message)
 }

@@ -36,9 +36,6 @@ use crate::writes::{
 const MAX_TRANSACTION_BYTES: usize = 4 << 20;
 /// How long a transaction's idempotency token is retained, in microseconds.
 const IDEMPOTENCY_TOKEN_TTL_US: u64 = 10 * 60 * 1_000_000;
-/// The first format version whose Raft leaders can safely handle SDK attempts that share a request
-/// id but have different timestamps. In an older cluster, only the idempotency token links them.
-const SHARED_REQUEST_ID_FORMAT_VERSION: u32 = 6;
 /// The action types of `TransactWriteItems`, by parameter name.
 const WRITE_ACTIONS: [(&str, WriteKind); 4] = [
     ("ConditionCheck", WriteKind::ConditionCheck),
@@ -233,10 +230,8 @@ pub async fn write_atomically(
     let parts =
         writes.iter().map(|write| transaction_part(&write.location, write.request_kind(now_us)));
     let parts = parts.chain(token.as_ref().map(|token| token.put_if_absent(context)));
-    let attempt = context
-        .invocation()
-        .filter(|_| context.node.cluster.all_members_support(SHARED_REQUEST_ID_FORMAT_VERSION))
-        .map(|invocation| invocation.attempt(&writes[0].location.key));
+    let attempt =
+        context.invocation().map(|invocation| invocation.attempt(&writes[0].location.key));
     let may_be_resubmitted = token.as_ref().is_some_and(|token| token.is_client_token);
     let call_error =
         |error| if may_be_resubmitted { retries::with_unknown_outcome(error) } else { error };

@@ -202,7 +202,6 @@ async fn handle(
     let name = path::decode_string(table)?.unwrap_or_default();
     let table = node.tables().get(&*name).cloned();
     let table = table.ok_or_else(|| no_such_table(node))?;
-    node.cluster.require_scan_support("backups")?;
     match request.parts.method {
         Method::POST => read_selected(node, &table, request, permit).await,
         Method::PUT => restore_items(node, &table, request, permit).await,

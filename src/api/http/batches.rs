@@ -245,7 +245,6 @@ async fn handle(
 ) -> crate::ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
-    node.cluster.require_scan_support("lists and batches")?;
     let body = read_body(request, permit).await?;
     let stopwatch = Stopwatch::start();
     let body = json_body::as_text(&body)?;
@@ -339,7 +338,7 @@ async fn execute_chunk(
         match &entry.node_request {
             NodeRequest::Eventual(item) => {
                 let item = ItemRequest { timeout_ms, ..item.clone() };
-                *needs_read = keep_expiry::needs_read(node, &item);
+                *needs_read = keep_expiry::needs_read(&item);
                 if *needs_read {
                     after_read.push(keep_expiry::read_and_write(node, &entry.table, item));
                 } else {

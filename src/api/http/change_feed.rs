@@ -226,7 +226,6 @@ impl ChangeFeedReader {
     ) -> Result<Self, Problem> {
         let query = Query::parse(parts.uri.query(), &["cursor", "every", "limit", "wait"])?;
         let history = resolve_history(&table, query.flag("every")?)?;
-        node.cluster.require_scan_support("changes")?;
         let limit = parse_limit(&query)?;
         if is_streaming && limit == Some(0) {
             return Err(Problem::bad_request(

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use kinfold_cluster::access::Action;
-use kinfold_cluster::catalog::release_of_format;
 use kinfold_cluster::config_file::Difference;
 use kinfold_cluster::membership::RemoveError;
 use kinfold_node::{AdminError, MemberView, Node, TransferView};
+use kinfold_protocol::format;
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::storage_reports::StorageReportRequest;
 use serde_json::{Value, json};
@@ -65,9 +65,13 @@ impl Endpoint {
         },
         "oldest_release": {
           "type": "object",
-          "description": "The oldest release that can still open the data, and the feature that needs it.",
+          "description": "The oldest release that a member can run. `feature` is always null.",
           "properties": {"release": {"type": "string"}, "feature": {"type": ["string", "null"]}},
           "required": ["release", "feature"]
+        },
+        "upgrade_waits_for": {
+          "type": "array", "items": {"type": "string"},
+          "description": "Present until an upgrade is complete: the members that are down or run an older release."
         },
         "warnings": {
           "type": "array", "items": {"type": "string"},
@@ -244,9 +248,11 @@ async fn get_cluster_status(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
             "strays": view.misplaced_items,
             "transfers": transfers,
     });
-    let (format_version, feature) = node.admin.oldest_usable_format();
-    document["oldest_release"] =
-        json!({"release": release_of_format(format_version), "feature": feature});
+    let release = format::release_name(node.catalog().min_format_version());
+    document["oldest_release"] = json!({"release": release, "feature": null});
+    if let Some(members) = node.cluster.pending_upgrade() {
+        document["upgrade_waits_for"] = json!(members);
+    }
     let is_changing_n = node.tables().values().any(|table| table.replicas.is_changing());
     let is_layout_changing = view.read_layout_version != view.layout_version;
     let mut warnings = storage::disk_warnings(&view.members, is_layout_changing);

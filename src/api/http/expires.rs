@@ -77,7 +77,7 @@ pub fn from_request<'a>(
         ));
     }
     let Some(text) = query.get(EXPIRES_PARAM) else { return Ok(None) };
-    parse_if_supported(node, text).map(Some).map_err(|problem| {
+    parse_item_expiry(node, text).map(Some).map_err(|problem| {
         if idempotency::may_be_retry(headers) && has_passed(node, text) {
             problem.with_unknown_outcome()
         } else {
@@ -91,13 +91,11 @@ pub fn has_passed(node: &Node, text: &str) -> bool {
     parse_timestamp(text.trim()).is_some_and(|time_us| time_us <= node.cluster.cluster_time_us())
 }
 
-/// Parses an item's expiry, which may be [`KEEP_EXPIRY_US`]. Any other fails unless every node in the
-/// cluster supports TTL.
-pub fn parse_if_supported<'a>(node: &Node, text: &'a str) -> Result<(&'a str, u64), Problem> {
+/// Parses an item's expiry, which may be [`KEEP_EXPIRY_US`].
+pub fn parse_item_expiry<'a>(node: &Node, text: &'a str) -> Result<(&'a str, u64), Problem> {
     if text.trim().eq_ignore_ascii_case("keep") {
         return Ok((text, KEEP_EXPIRY_US));
     }
-    node.cluster.require_scan_support("items that expire")?;
     Ok((text, parse(text, node.cluster.cluster_time_us())?))
 }
 

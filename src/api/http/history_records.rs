@@ -32,18 +32,7 @@ pub struct HistoryWatermark {
     /// The end of the history in each Raft group.
     pub end_positions: Vec<Version>,
     /// The history has every change after this time, in microseconds since the Unix epoch.
-    /// `u64::MAX` if the node runs kinfold 0.3, which does not report it.
     pub complete_since_us: u64,
-}
-
-impl HistoryWatermark {
-    /// Decodes a response of this release or of kinfold 0.3. Returns `None` if it is malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let ((key_prefix, end_positions), rest) = postcard::take_from_bytes(bytes).ok()?;
-        let complete_since_us =
-            if rest.is_empty() { u64::MAX } else { postcard::from_bytes(rest).ok()? };
-        Some(HistoryWatermark { key_prefix, end_positions, complete_since_us })
-    }
 }
 
 impl Endpoint {

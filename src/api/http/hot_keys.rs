@@ -65,7 +65,7 @@ impl Endpoint {
         },
         "outdated_nodes": {
           "type": "array", "items": {"type": "string"},
-          "description": "Nodes that run a release before 0.4, which does not track hot keys."
+          "description": "Always empty."
         }
       },
       "required": ["keys", "unreachable_nodes", "outdated_nodes"]
@@ -114,7 +114,7 @@ async fn handle(node: &Node, table: &str, request: &ApiRequest<'_>) -> ApiResult
     let document = json!({
         "keys": keys,
         "unreachable_nodes": hot_keys.missing_nodes.unreachable,
-        "outdated_nodes": hot_keys.missing_nodes.outdated,
+        "outdated_nodes": [],
     });
     Ok(crate::json_response(StatusCode::OK, &document))
 }

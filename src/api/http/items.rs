@@ -216,7 +216,7 @@ impl ItemTarget<'_> {
     ) -> impl Future<Output = NodeResponse> + use<'a> {
         let write =
             ItemRequest { idempotency, expires_at_us, ..self.request(node, quorum, item_op) };
-        if keep_expiry::needs_read(node, &write) {
+        if keep_expiry::needs_read(&write) {
             // Box this path, so that it does not enlarge the future of every request.
             Either::Left(Box::pin(keep_expiry::read_and_write(node, &self.table, write)))
         } else {
@@ -408,7 +408,6 @@ async fn put(
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
     let item_op = edits::build_put(
-        node,
         &target.table,
         (value, content_type),
         client_context,
@@ -515,7 +514,7 @@ async fn apply_operation(
     )?;
     target.reserve_memory(node, permit, &mut quorum).await?;
     // Operations other than `clear` and edits ignore the causal context.
-    let is_clear = clear::recognize(node, &target.table, &operation)?;
+    let is_clear = clear::recognize(&target.table, &operation);
     let client_context = if is_clear || target.table.is_editable() {
         context_token::from_headers(header_flags, &parts.headers, &target.key)?
     } else {
@@ -527,7 +526,7 @@ async fn apply_operation(
         client_context.as_ref().is_some_and(|it| !it.is_empty() || !target.table.has_documents());
     let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
     let content_type = headers::content_type_or_empty(&parts.headers);
-    let operation = documents::with_number_type(node, &target.table, content_type, operation);
+    let operation = documents::with_number_type(&target.table, content_type, operation);
     let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
     let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
     let (result, warnings) = result.split_warnings();

@@ -44,7 +44,7 @@ impl Endpoint {
         "unreachable_nodes": {"type": "array", "items": {"type": "string"}},
         "outdated_nodes": {
           "type": "array", "items": {"type": "string"},
-          "description": "Nodes that run a release before 0.5, which does not report its jobs."
+          "description": "Always empty."
         }
       },
       "required": ["jobs", "unreachable_nodes", "outdated_nodes"]
@@ -94,7 +94,7 @@ async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let document = json!({
         "jobs": jobs.collect::<Value>(),
         "unreachable_nodes": missing_nodes.unreachable,
-        "outdated_nodes": missing_nodes.outdated,
+        "outdated_nodes": [],
     });
     Ok(crate::json_response(StatusCode::OK, &document))
 }

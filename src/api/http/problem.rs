@@ -219,7 +219,6 @@ impl Problem {
 
     /// Creates the error for an item key without the sort key that its table requires.
     pub fn missing_sort_key(advice: &str) -> Self {
-        // Clients up to release 0.4 recognize this error by the start of its message.
         Problem::bad_request(format_args!("the table has sort keys: {advice}"))
             .with_field("missing_sort_key", true.into())
     }

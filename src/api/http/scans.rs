@@ -386,7 +386,6 @@ impl Scan {
             authorization = authorization.with_states();
         }
         self.state_access = caller.state_access(&self.table);
-        node.cluster.require_scan_support("lists and batches")?;
         self.rate_limits = if self.page_request.low_priority {
             RateLimitScope::for_background_work(caller, &self.table)
         } else {

@@ -55,8 +55,6 @@ struct SiblingJson<'a> {
     dot: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    #[cfg(feature = "next-release")]
-    next_release: serde_json::Value,
     /// Whether `value` is what a data type's state reads as, and not the state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     rendered: bool,
@@ -76,8 +74,6 @@ pub(crate) fn to_json(set: &SiblingSet, views: Option<&SiblingViews>, token: &st
         content_type: version.media_type(),
         dot: dot.to_string(),
         expires: format_expiry(version.expires_at_us()),
-        #[cfg(feature = "next-release")]
-        next_release: serde_json::json!(version.next_release),
         rendered: views.is_some(),
         value: version.value.as_deref().map(Base64),
         written_at: rfc3339(version.written_at_us),

@@ -16,13 +16,10 @@ use std::time::Duration;
 use hyper::header::IF_NONE_MATCH;
 use hyper::{Method, StatusCode};
 use kinfold_cluster::access::{Action, Scope};
-use kinfold_cluster::catalog::settings::{
-    DELETION_PROTECTION_FORMAT_VERSION, DELETION_PROTECTION_SETTING,
-};
+use kinfold_cluster::catalog::settings::DELETION_PROTECTION_SETTING;
 use kinfold_cluster::catalog::table_spec;
 use kinfold_cluster::catalog::{
-    CatalogChange, ChangeOutcome, HIDDEN_SETTINGS_FORMAT_VERSION, Table, TableDefinition,
-    consistency, table_changes,
+    CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
 };
 use kinfold_cluster::config_file::TableSection;
 use kinfold_node::{AdminError, Node, cluster_events};
@@ -49,14 +46,11 @@ fn table_to_json(name: &str, definition: &TableDefinition) -> Map<String, Value>
     table
 }
 
-/// Like [`table_to_json`], but also shows the protection of a DynamoDB table as a setting. Release
-/// 0.3 rejects unknown settings, so this does not apply during an upgrade, or to the table list,
-/// which `kinfold backup` reads.
-fn describe_table(node: &Node, name: &str, definition: &TableDefinition) -> Map<String, Value> {
+/// Like [`table_to_json`], but also shows the protection of a DynamoDB table as a setting. The
+/// table list does not, because `kinfold backup` stores it, and the schema has the same flag.
+fn describe_table(name: &str, definition: &TableDefinition) -> Map<String, Value> {
     let mut table = table_to_json(name, definition);
-    if definition.is_deletion_protected()
-        && node.cluster.all_members_support(DELETION_PROTECTION_FORMAT_VERSION)
-    {
+    if definition.is_deletion_protected() {
         table.insert(DELETION_PROTECTION_SETTING.into(), true.into());
     }
     table
@@ -250,7 +244,7 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
             let name = name.ok_or_else(|| no_such_table(node))?;
             let tables = node.tables();
             let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(node))?;
-            let mut document = describe_table(node, &name, &table.definition);
+            let mut document = describe_table(&name, &table.definition);
             document.insert("folds_with".into(), active_module_json(table));
             document.extend(declaration_field(node, &name, request));
             Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
@@ -342,9 +336,8 @@ async fn create_or_update(
         None => definition.schema.is_none().then(|| omitted::defaults_for(&definition)),
     };
     let file_edit = omitted::config_file_deployment(&request.parts.headers).map(|deployment| {
-        let logs_edits = node.cluster.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
         let section = TableSection::new(definition.clone(), &specified);
-        deployment.file_edit(&node.cluster.catalog(), &name, section.settings(), logs_edits)
+        deployment.file_edit(&node.cluster.catalog(), &name, section.settings())
     });
     // Publish even an unchanged definition: this may be the retry of a change whose response was
     // lost.
@@ -365,7 +358,7 @@ async fn create_or_update(
     if query.flag("check_only")? {
         node.admin.check_publishable(&change)?;
         let outcome = ChangeOutcome::default();
-        return Ok(change_response(node, &name, &definition, &outcome, &warnings, None));
+        return Ok(change_response(&name, &definition, &outcome, &warnings, None));
     }
     let promotion =
         match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
@@ -383,7 +376,7 @@ async fn create_or_update(
             .push(format!("standbys may not follow the table yet; repeat the request: {error}"));
     }
     let coverage = dry_run::coverage_to_json(request.caller, &coverage);
-    Ok(change_response(node, &name, &definition, &change_outcome, &warnings, coverage))
+    Ok(change_response(&name, &definition, &change_outcome, &warnings, coverage))
 }
 
 /// Returns whether the request has `If-None-Match: *`.
@@ -437,14 +430,13 @@ fn new_definition(
 
 /// Builds the response to a table creation or update.
 fn change_response(
-    node: &Node,
     name: &str,
     definition: &TableDefinition,
     change_outcome: &ChangeOutcome,
     warnings: &[String],
     coverage: Option<Value>,
 ) -> hyper::Response<crate::Body> {
-    let mut document = describe_table(node, name, definition);
+    let mut document = describe_table(name, definition);
     if definition.moved_to.is_some() || definition.read_only {
         document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
     }

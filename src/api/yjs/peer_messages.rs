@@ -36,11 +36,9 @@ mod tests {
     fn messages_keep_their_encoding() {
         let payload = Bytes::from_static(&[7]);
         for (message, pinned) in [
-            // Release 0.5.
             (PeerMessage::Announce { is_new: true }, vec![0_u8, 1]),
             (PeerMessage::Depart, vec![1]),
             (PeerMessage::Forward(payload.clone()), vec![2, 1, 7]),
-            // Release 0.6.
             (PeerMessage::ForwardUpdate(ItemIncarnation(9), payload), vec![3, 9, 1, 7]),
             (PeerMessage::Changed { version: 9 }, vec![4, 9]),
             (PeerMessage::ChangeSeen { version: 9 }, vec![5, 9]),

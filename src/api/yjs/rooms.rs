@@ -30,8 +30,6 @@ use crate::subscriptions::{MAX_SUBSCRIBED_ITEMS, Subscriptions};
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rooms that tick before other tasks get their turn.
 const TICK_BATCH_ROOMS: usize = 64;
-/// The format version from which replicas notify rooms of changes.
-const NOTIFICATION_FORMAT_VERSION: u32 = 8;
 /// Maximum number of sockets. They may also use only half of the process's file descriptors.
 const MAX_SOCKETS: u64 = 65_536;
 /// Maximum number of sockets in one room, because each edit is sent to all of them.
@@ -165,20 +163,13 @@ impl Rooms {
 
     fn tick(&self, rooms: &[Arc<RoomDriver>]) {
         let (node, now_us) = (&self.node, self.node.cluster.cluster_time_us());
-        let must_poll =
-            node.cluster.require_format(NOTIFICATION_FORMAT_VERSION, "notifications").is_err();
         for room in rooms {
             let table = room.document.table();
             room.check_clients(|client| {
                 table.as_ref()?;
                 Ok(client.grant.check(node, now_us)?)
             });
-            room.update(|room, now| {
-                room.tick(|peer| node.cluster.is_up(peer), now);
-                if must_poll {
-                    room.on_item_changed();
-                }
-            });
+            room.update(|room, now| room.tick(|peer| node.cluster.is_up(peer), now));
         }
     }
 

@@ -128,8 +128,7 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
         {
             let reply =
                 client.send(args.confirm(request, name).query("check_only", "true")).await?;
-            // Releases before 0.8 reject the parameter.
-            if reply.status != StatusCode::OK && reply.problem().code != "bad_request" {
+            if reply.status != StatusCode::OK {
                 output::warn(&format!("nothing was changed because of table {name}"));
                 expect_change_applied(&output, reply)?;
             }
@@ -190,7 +189,6 @@ struct Comparison {
 
 struct ClusterTable {
     definition: TableDefinition,
-    /// Empty if the node runs a release before 0.7.
     declaration: Declaration,
 }
 
@@ -378,7 +376,7 @@ async fn fetch_table(client: &Client, name: &str) -> Result<Option<ClusterTable>
     let mut settings: SettingsPatch = expect_success(reply)?.json()?;
     let declaration = settings.remove("config_file").unwrap_or_else(|| json!({}));
     // Ignore the fields that are not settings, and the settings of later releases.
-    settings.retain(|name, _| table_spec::setting_format_version(name).is_some());
+    settings.retain(|name, _| table_spec::introduction_of(name).is_some());
     let (definition, declaration) = serde_json::from_value(json!([settings, declaration]))
         .map_err(|error| {
             CliError::Usage(format!(

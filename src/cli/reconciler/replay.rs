@@ -203,7 +203,7 @@ impl ReplayResult {
         output.line(&format!("\nmerged, using {} fuel\n{result}", self.fuel))?;
         match &self.law_check {
             Verdict::Violated(counterexample) => {
-                output.line(&format!("\n{}", counterexample.tell_case()))
+                output.line(&format!("\n{}", counterexample.report_case()))
             }
             _ => Ok(()),
         }

@@ -176,10 +176,6 @@ pub async fn run(output: &Output, client: &Client, args: &SetArgs) -> Result<(),
                 StatusCode::PRECONDITION_FAILED => send(patch, settings).await?,
                 _ => reply,
             }
-        } else if reply.status == StatusCode::METHOD_NOT_ALLOWED {
-            // Release 0.1 does not support PATCH.
-            let definition = before.as_object().cloned().unwrap_or_default();
-            send(put, merge_definition(definition, settings)).await?
         } else {
             reply
         }

@@ -22,8 +22,6 @@ use crate::time::Now;
 pub const NEVER_EXPIRES_US: u64 = u64::MAX;
 /// Sentinel expiry time of a request that keeps the item's. No version has it.
 pub const KEEP_EXPIRY_US: u64 = 0;
-/// The format version from which a coordinator recognizes [`KEEP_EXPIRY_US`] in an operation.
-pub const KEEP_EXPIRY_FORMAT_VERSION: u32 = 10;
 
 /// Minimum TTL that a table can set, in milliseconds.
 pub const MIN_TTL_MS: u64 = 1_000;

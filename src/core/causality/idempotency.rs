@@ -27,8 +27,7 @@
 //! # Limits
 //!
 //! Such a duplicate remains if its key was purged, if the recovering primary has other unreplicated
-//! writes, or if its clock was ahead by more than the client's retry delay. Keys are
-//! ignored while the cluster includes a node of release 0.1.
+//! writes, or if its clock was ahead by more than the client's retry delay.
 
 use serde::{Deserialize, Serialize};
 
@@ -193,8 +192,6 @@ mod tests {
                 idempotency,
                 expires_at_us: None,
                 now_us: 0,
-                #[cfg(feature = "next-release")]
-                next_release: None,
             },
             mint_params: MintParams {
                 node: NodeId::from_name(node),

@@ -17,8 +17,6 @@ use crate::dot::{Actor, Dot, Epoch};
 use crate::id::NodeId;
 use crate::siblings::{SiblingSet, Version};
 
-/// The format version from which all nodes keep the reserved actor.
-pub const INCARNATION_FORMAT_VERSION: u32 = 8;
 /// The actor whose timestamp is the recorded incarnation.
 pub const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
 const TOMBSTONE_TYPE_PREFIX: &str = "application/vnd.kinfold.deleted; incarnation=";

@@ -21,9 +21,6 @@ use crate::idempotency::IdempotencyRecord;
 use crate::sha256;
 use crate::siblings::SiblingSet;
 
-/// The first format version whose nodes keep records out of their rows.
-pub const OUTCOME_FORMAT_VERSION: u32 = 10;
-
 /// Distinguishes a record from a request hash.
 const RECORD_PREFIX: u64 = 0xffff_fffe;
 const REQUEST_BITS: u32 = 28;

@@ -98,9 +98,6 @@ pub struct ClientWrite {
     /// Current time on the [cluster clock](crate::expiry::ClusterClock). If the item has expired by
     /// then, the write supersedes all its versions.
     pub now_us: u64,
-    /// Simulates a field added by the next release, for upgrade tests.
-    #[cfg(feature = "next-release")]
-    pub next_release: Option<Arc<str>>,
 }
 
 impl ClientWrite {
@@ -113,8 +110,6 @@ impl ClientWrite {
             idempotency: None,
             expires_at_us: None,
             now_us: 0,
-            #[cfg(feature = "next-release")]
-            next_release: None,
         }
     }
 }
@@ -264,8 +259,6 @@ pub fn plan_write(
         origin_dot: idempotency.map(IdempotencyRecord::dot),
         expires: (write.expires_at_us.is_some() || created_at_us > 0 || deletes_expiring_item)
             .then(|| Expiry::new(write.expires_at_us, created_at_us)),
-        #[cfg(feature = "next-release")]
-        next_release: write.next_release.clone(),
         ..Version::new(write.value.clone(), write.content_type.clone(), written_at_us)
     };
     let delta = if is_planted(PlantedBug::DeltaCarriesRow) {

@@ -51,27 +51,12 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
         deserialize_with = "crate::format::since::<4, _, _>"
     )]
     pub expires: Option<Expiry>,
-    /// Simulates a field added by the next release, for upgrade tests.
-    #[cfg(feature = "next-release")]
-    #[serde(
-        skip_serializing_if = "crate::format::needs::<{ crate::format::NEWEST }, _>",
-        deserialize_with = "crate::format::since::<{ crate::format::NEWEST }, _, _>"
-    )]
-    pub next_release: Option<Arc<str>>,
 }
 
 impl Version {
     /// Creates an item version with `origin_dot` and `expires` unset.
     pub fn new(value: Option<Bytes>, content_type: Arc<str>, written_at_us: u64) -> Self {
-        Version {
-            value,
-            content_type,
-            written_at_us,
-            origin_dot: None,
-            expires: None,
-            #[cfg(feature = "next-release")]
-            next_release: None,
-        }
+        Version { value, content_type, written_at_us, origin_dot: None, expires: None }
     }
 
     /// Returns the synthetic dot (write id) that encodes the write's idempotency key. Returns

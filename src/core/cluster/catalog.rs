@@ -59,14 +59,13 @@ mod tests;
 mod upgrades;
 mod validation;
 
-pub use api::{MAX_STREAM_SHARDS, STREAM_LOG_FORMAT_VERSION, STREAM_RETENTION_MS, TableApi};
+pub use api::{MAX_STREAM_SHARDS, STREAM_RETENTION_MS, TableApi};
 pub use change::{CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome};
 pub use consistency::Consistency;
 pub use digest::{Digest, DigestError};
 pub use entry::{CatalogEntry, Setting, Settings};
 pub use entry_digests::EntryDigest;
 pub use file_edits::FileEdit;
-pub use formats::release_of_format;
 pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHistory};
 pub use indexes::{
     CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
@@ -75,13 +74,10 @@ pub use json_schema::{JsonSchema, MAX_JSON_SCHEMA_BYTES};
 pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
 pub use module_options::{MAX_OPTIONS_BYTES, ModuleOptions, options_as_text};
-pub use modules::{
-    LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition,
-    STRICT_TYPES_FORMAT_VERSION,
-};
-pub use replica_counts::{HIDDEN_SETTINGS_FORMAT_VERSION, MAX_REPLICATION_FACTOR, ReplicaCounts};
-pub(crate) use replica_counts::{STAGED_CHANGE_FORMAT_VERSION, VersionedCounts};
-pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
+pub use modules::{LawCheckResult, ModuleInfo, ModuleInterfaces, ModuleKind, ReconcilerDefinition};
+pub(crate) use replica_counts::VersionedCounts;
+pub use replica_counts::{MAX_REPLICATION_FACTOR, ReplicaCounts};
+pub use settings::{DEFAULT_MAX_ACTORS, Introduced, TableDefinition};
 pub use settings_log::SettingsLog;
 pub(crate) use table_entry::TableEntry;
 use table_entry::first_generation;
@@ -337,8 +333,8 @@ impl Catalog {
         });
     }
 
-    /// Returns the minimum format version that a member must support. It rises when a feature
-    /// unknown to older releases is first used, and never falls.
+    /// Returns the minimum format version that a member must support. This is the cluster's version:
+    /// it rises when an upgrade completes, and never falls.
     pub fn min_format_version(&self) -> u32 {
         self.min_format_version
     }
@@ -408,9 +404,6 @@ impl Catalog {
         definition: Option<TableDefinition>,
     ) {
         if generation > self.generation(name) {
-            self.require_format_version(
-                definition.as_ref().map_or(0, TableDefinition::min_format_version),
-            );
             let entry = TableEntry::new(generation, 1, definition);
             self.tables.insert(name.into(), entry);
         }
@@ -454,7 +447,6 @@ impl Catalog {
         base: Option<&TableDefinition>,
         definition: TableDefinition,
     ) {
-        self.require_format_version_for(&definition);
         match self.tables.get_mut(name) {
             Some(entry) => entry.set(base, &definition),
             None => {
@@ -468,7 +460,6 @@ impl Catalog {
     /// version 0, so any explicit change to the table takes precedence.
     pub fn propose_table(&mut self, name: &str, definition: TableDefinition) {
         if !self.tables.contains_key(name) {
-            self.require_format_version_for(&definition);
             let initial_entry = TableEntry::new(1, 0, Some(definition));
             self.tables.insert(name.into(), initial_entry);
         }
@@ -495,7 +486,7 @@ impl Catalog {
         keep_current: Option<Digest>,
     ) -> bool {
         let mut modules = self.reconciler(name).map_or_else(Vec::new, |r| r.modules.clone());
-        let (added_digest, required_format) = (module.digest, module.required_format());
+        let added_digest = module.digest;
         let current = keep_current.unwrap_or(added_digest);
         let existing = modules.iter().position(|existing| existing.digest == added_digest);
         match existing.map(|index| modules.remove(index)) {
@@ -517,9 +508,6 @@ impl Catalog {
             };
         }
         set_register(&mut self.reconcilers, name, ReconcilerDefinition { current, modules });
-        if let Some((_, version)) = required_format {
-            self.require_format_version(version);
-        }
         true
     }
 

@@ -27,7 +27,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::applied::{AppliedFile, AppliedRecords, AppliedSection};
+pub use self::applied::{
+    APPLIED_FILE_RECORD, AppliedFile, AppliedSection, NO_DEFINITIONS, SectionsRecord,
+};
 pub use self::deployment::{Declaration, Deployment};
 pub use self::drift::{ConfigReport, Difference, MAX_REPORTED_DIFFERENCES};
 pub use self::plan::{TablePlan, plan_table, preferred_creator};

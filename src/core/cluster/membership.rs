@@ -34,7 +34,7 @@ use kinfold_causality::id::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::access::SecurityStatus;
-use crate::catalog::{Catalog, CatalogChange, CatalogChangeError, Table};
+use crate::catalog::Catalog;
 use crate::detector::FailureDetector;
 use crate::layout::Layout;
 
@@ -57,6 +57,7 @@ mod readiness;
 pub mod startup;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 pub use bootstrap::BootstrapOptions;
 use bootstrap::BootstrapState;
@@ -102,20 +103,6 @@ impl MembershipRecord {
             member.layout_synced = 0;
             member.synced_fingerprint = 0;
         }
-    }
-}
-
-/// The catalog's digests in the legacy and the current format.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct CatalogDigest {
-    /// The digest that nodes running 0.1 compare.
-    legacy_digest: u64,
-    root_digest: u64,
-}
-
-impl CatalogDigest {
-    fn of(catalog: &Catalog) -> Self {
-        CatalogDigest { legacy_digest: catalog.legacy_digest(), root_digest: catalog.root_digest() }
     }
 }
 
@@ -175,7 +162,7 @@ pub struct Membership {
     /// The revision that must be durable before this node stops leaving.
     cancel_leave_after_revision: Option<u64>,
     catalog: Catalog,
-    catalog_digest: CatalogDigest,
+    catalog_digest: u64,
     data_sync: DataSync,
     detector: FailureDetector,
     peer_clocks: BTreeMap<NodeId, ClockFilter>,
@@ -191,6 +178,8 @@ pub struct Membership {
     reported_faults: BTreeSet<MembershipFault>,
     /// The fault, if any, that prevents this node from serving.
     fatal_fault: Option<MembershipFault>,
+    /// Why this node has not joined the cluster that a seed has described.
+    join_blocker: Option<MembershipFault>,
     /// Number of times since startup that another node has claimed this node's identity.
     identity_conflicts: u32,
     effects: Vec<MembershipEffect>,
@@ -210,10 +199,12 @@ impl Membership {
         let is_foreign_record = persisted_record.as_ref().is_some_and(|record| record.node != node);
         let record = persisted_record.filter(|_| !is_foreign_record);
         let incarnation = record.as_ref().map_or(1, |record| record.incarnation + 1);
-        let (cluster, entries, layouts, catalog) = match record {
+        let (cluster, entries, layouts, mut catalog) = match record {
             Some(record) => (record.cluster, record.members, record.layouts, record.catalog),
             None => (None, Vec::new(), Vec::new(), Catalog::default()),
         };
+        // The admission check has found no running member that this would cut off.
+        catalog.require_format_version(crate::format::OLDEST_PEER);
         let mut members: BTreeMap<NodeId, Member> =
             entries.into_iter().map(|member| (member.node, member)).collect();
         let previous_entry = members.remove(&node);
@@ -228,7 +219,7 @@ impl Membership {
         );
         let is_removed = local_member.status == MemberStatus::Removed;
         members.insert(node, local_member);
-        let catalog_digest = CatalogDigest::of(&catalog);
+        let catalog_digest = catalog.root_digest();
         let mut membership = Membership {
             origin: None,
             bootstrap: BootstrapState::new(&identity),
@@ -253,6 +244,7 @@ impl Membership {
             persist_requested_revision: 1,
             reported_faults: BTreeSet::new(),
             fatal_fault: None,
+            join_blocker: None,
             identity_conflicts: 0,
             effects: Vec::new(),
         };
@@ -282,6 +274,7 @@ impl Membership {
             } else if self.bootstrap.is_durable() {
                 self.propose_layout_if_due(now_ms);
                 self.advance_changes_of_n();
+                self.complete_upgrade();
                 self.run_gossip_round(now_ms, now_us, rng);
             } else {
                 self.retry_persist(now_ms);
@@ -447,64 +440,6 @@ impl Membership {
         self.take_effects()
     }
 
-    /// Returns the members that do not support format `version`. Members that are down are
-    /// included, because they must be able to decode the catalog when they return.
-    pub fn members_below_format(&self, version: u32) -> impl Iterator<Item = &Member> {
-        let members = self.members.values();
-        members.filter(move |member| {
-            member.status != MemberStatus::Removed && member.wire_version < version
-        })
-    }
-
-    /// Returns whether every member supports format `version`.
-    pub fn all_support_format(&self, version: u32) -> bool {
-        self.members_below_format(version).next().is_none()
-    }
-
-    /// Returns the highest format version that every member supports, or 0 if there is no member.
-    pub fn common_format_version(&self) -> u32 {
-        self.members_below_format(u32::MAX).map(|member| member.wire_version).min().unwrap_or(0)
-    }
-
-    /// Returns the highest format in which a table's items may be written, here and at its linked sites.
-    pub fn item_format_version(&self, table: &Table) -> u32 {
-        self.common_format_version().min(table.linked_format.unwrap_or(u32::MAX))
-    }
-
-    /// Checks that every member supports the features that `change` uses.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error that names the members to upgrade first.
-    pub fn check_members_support(&self, change: &CatalogChange) -> Result<(), CatalogChangeError> {
-        // Also check the format version that the table's module and JSON Schema need: earlier releases
-        // lack some built-in modules and would store raw values in such a table.
-        let table_requirement = match change {
-            CatalogChange::SetTable { name, definition, .. } => {
-                let module = self.catalog().gated_feature_of(definition);
-                let schema = self.catalog().gated_json_schema_feature(name, definition);
-                module.into_iter().chain(schema).max_by_key(|(_, version)| *version)
-            }
-            CatalogChange::SetTables(changes) => {
-                return changes.iter().try_for_each(|change| self.check_members_support(change));
-            }
-            _ => None,
-        };
-        let table_requirement =
-            table_requirement.map(|(feature, version)| (feature.into(), version));
-        let requirements = table_requirement.into_iter().chain(change.required_format());
-        let Some((feature, min_version)) = requirements.max_by_key(|(_, min_version)| *min_version)
-        else {
-            return Ok(());
-        };
-        let members = self.members_below_format(min_version);
-        let nodes: Vec<Arc<str>> = members.map(|member| member.name.clone()).collect();
-        if nodes.is_empty() {
-            return self.catalog().check_linked_sites_support(change);
-        }
-        Err(CatalogChangeError::NodesTooOld { feature, min_version, nodes })
-    }
-
     /// Returns all members in id order, including this node and removed members.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
@@ -636,7 +571,7 @@ impl Membership {
 
     /// Schedules the catalog to be persisted and gossiped, if it has changed.
     fn on_catalog_updated(&mut self, source: CatalogSource) {
-        let digest = CatalogDigest::of(&self.catalog);
+        let digest = self.catalog.root_digest();
         if digest != self.catalog_digest {
             self.catalog_digest = digest;
             self.find_late_tables(source);

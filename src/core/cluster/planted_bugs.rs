@@ -26,6 +26,8 @@ pub enum PlantedBug {
     StaleDiskMerged,
     /// The first seed bootstraps a cluster although another seed has not answered.
     BootstrapWithoutSeeds,
+    /// A node completes an upgrade from the releases in its stored entries, without hearing from the peers.
+    UpgradeTrustsStoredEntries,
 }
 
 impl Bug for PlantedBug {

@@ -36,7 +36,6 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::LogSyncPoint;
-use crate::format;
 use crate::machine::{Machine, io};
 use crate::message::{MessageId, Rejection};
 use crate::repair::anti_entropy_rounds::SessionId;
@@ -44,7 +43,7 @@ use crate::repair::pulls::TreeId;
 use crate::rpc::PeerRpc;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 pub use leaf_pages::LeafPage;
-pub(crate) use leaf_pages::{LEAF_PAGES_MIN_VERSION, PageDiff};
+pub(crate) use leaf_pages::PageDiff;
 pub use session::{AntiEntropySession, SessionAction};
 
 /// Maximum Merkle tree nodes per message. 64 nodes with 16 child hashes each take 16 KiB.
@@ -59,10 +58,6 @@ pub const MAX_BATCH_BYTES: usize = 1 << 20;
 pub const MAX_BATCH_ROWS: usize = 512;
 /// Time after which a missing response fails the session.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
-/// The format version that introduced [`RootComparison::NoIndex`].
-pub const NO_INDEX_MIN_VERSION: u32 = 8;
-/// The format version that introduced [`AntiEntropyRequest::PullFile`].
-pub const FILE_PULL_MIN_VERSION: u32 = 8;
 
 /// A peer, and the Merkle tree (identified by partition and replication factor) to sync with that
 /// peer.
@@ -125,10 +120,6 @@ pub enum AntiEntropyRequest {
         width: u32,
         roots: Vec<MerkleRoot>,
         /// The sender's change log position for each tree, if it has a change log.
-        #[serde(
-            skip_serializing_if = "format::before::<4, _>",
-            deserialize_with = "format::since::<4, _, _>"
-        )]
         log_positions: Option<PartitionLogPositions>,
     },
     /// Sent by an anti-entropy session for each Merkle tree level that the session descends.
@@ -149,16 +140,8 @@ pub enum AntiEntropyRequest {
         buckets: Vec<u32>,
         leaves: Vec<(ItemKey, StateHash)>,
         /// The key after which the page starts, unless it is the first.
-        #[serde(
-            skip_serializing_if = "format::needs::<7, _>",
-            deserialize_with = "format::since::<7, _, _>"
-        )]
         after: Option<ItemKey>,
         /// The key at which the page ends, unless it is the last.
-        #[serde(
-            skip_serializing_if = "format::before::<7, _>",
-            deserialize_with = "format::since::<7, _, _>"
-        )]
         last_key: Option<ItemKey>,
     },
     /// Sent by a replica that is missing most of a partition, to fetch the rows that follow the
@@ -182,9 +165,7 @@ pub enum AntiEntropyRequest {
     /// Sent after all GC votes have passed. The receiver purges the tombstones whose state hash
     /// still matches.
     PurgeTombstones { partition: Partition, items: Vec<(ItemKey, StateHash)> },
-    /// Sent only by release 0.1 to scan a table for a client; later releases send
-    /// [`scan::ScanRequest`](crate::scan::ScanRequest). Returns only rows with siblings unless
-    /// `include_single_version` is set.
+    /// Never sent. The variant remains because the encoding is positional.
     LegacyScan {
         table: TableId,
         partition: Partition,
@@ -194,18 +175,10 @@ pub enum AntiEntropyRequest {
     /// Sent by a primary before it removes expired items. The receiver responds with an
     /// [`AntiEntropyResponse::Vote`] that lists the items with a matching state hash that have
     /// expired by its own clock.
-    ConfirmExpired {
-        #[serde(serialize_with = "format::only_since::<4, _, _>")]
-        partition: Partition,
-        items: Vec<(ItemKey, StateHash)>,
-    },
+    ConfirmExpired { partition: Partition, items: Vec<(ItemKey, StateHash)> },
     /// Sent by a replica that is missing most of these trees, which are sorted, to fetch a page of the
     /// receiver's store file that holds the first of them.
-    PullFile {
-        #[serde(serialize_with = "format::only_since::<8, _, _>")]
-        trees: Vec<(Partition, ReplicationFactor)>,
-        row_ids: Range<u64>,
-    },
+    PullFile { trees: Vec<(Partition, ReplicationFactor)>, row_ids: Range<u64> },
 }
 
 /// The response to an [`AntiEntropyRequest`].
@@ -224,10 +197,6 @@ pub enum AntiEntropyResponse {
         /// Whether some differing rows did not fit in the response.
         has_more: bool,
         /// The key at which the responder stopped, if `has_more` is set.
-        #[serde(
-            skip_serializing_if = "format::before::<7, _>",
-            deserialize_with = "format::since::<7, _, _>"
-        )]
         resume_after: Option<ItemKey>,
     },
     /// The response to `PullRows`.
@@ -250,7 +219,7 @@ pub enum AntiEntropyResponse {
     },
     /// Acknowledges that the tombstones were purged.
     PurgeAck,
-    /// The response to `LegacyScan`.
+    /// Never sent, like `LegacyScan`.
     LegacyScanRows {
         /// Number of the table's items that were scanned.
         scanned: u64,
@@ -259,14 +228,9 @@ pub enum AntiEntropyResponse {
         next: Option<ItemKey>,
     },
     /// Sent instead of [`AntiEntropyResponse::RootComparisons`] when both nodes have a change log.
-    RootsWithLogPositions {
-        #[serde(serialize_with = "format::only_since::<4, _, _>")]
-        comparisons: Vec<RootComparison>,
-        log_positions: PartitionLogPositions,
-    },
+    RootsWithLogPositions { comparisons: Vec<RootComparison>, log_positions: PartitionLogPositions },
     /// The response to `PullFile`. The responder stores partition `p` in file `p % file_count`.
     FileRows {
-        #[serde(serialize_with = "format::only_since::<8, _, _>")]
         file_count: u32,
         rows: Vec<(ItemKey, SiblingSet)>,
         /// The row ids of the next request, which are empty if these are the last rows.
@@ -274,10 +238,7 @@ pub enum AntiEntropyResponse {
     },
     /// The response to the first `PullFile` if the trees are so small a part of the file that `PullRows`
     /// is cheaper.
-    SparseFile {
-        #[serde(serialize_with = "format::only_since::<8, _, _>")]
-        file_count: u32,
-    },
+    SparseFile { file_count: u32 },
 }
 
 /// The local component that waits for the response to an [`AntiEntropyRequest`].

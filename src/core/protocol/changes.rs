@@ -24,7 +24,6 @@ use kinfold_cluster::layout::MAX_PARTITIONS;
 use serde::{Deserialize, Serialize};
 
 use crate::effect::PageItem;
-use crate::format;
 use crate::machine::{Machine, io};
 use crate::message::{MessageId, Rejection};
 use crate::rpc::PeerRpc;
@@ -172,10 +171,6 @@ pub struct ChangeBatch {
     /// Whether the batch includes the last committed change.
     pub done: bool,
     /// The age of the oldest acknowledged write that the primary may lack, or 0 if it has all.
-    #[serde(
-        skip_serializing_if = "format::before::<9, _>",
-        deserialize_with = "format::since::<9, _, _>"
-    )]
     pub replica_lag_ms: u64,
 }
 

@@ -17,9 +17,6 @@ use crate::io::{Io, Job};
 
 /// Name of the node's metadata record that holds its [`DataLoss`].
 pub const DATA_LOSS_RECORD: &str = "data-loss";
-/// The format version of that record, and of one with a possible loss. The record does not name it.
-const FORMAT_VERSION: u32 = 8;
-const POSSIBLE_LOSS_FORMAT_VERSION: u32 = 9;
 /// Maximum number of keys in the record: 300 kB with the longest.
 pub const MAX_LISTED_ITEMS: usize = 100;
 /// Delay after the record could not be written.
@@ -37,10 +34,6 @@ pub struct DataLoss {
     /// Whether any table may be affected, including those that the node no longer knows.
     pub is_extent_unknown: bool,
     /// Those of `tables` whose partitions each still have a replica, which may have missed writes.
-    #[serde(
-        skip_serializing_if = "format::before::<9, _>",
-        deserialize_with = "format::since::<9, _, _>"
-    )]
     pub possible_tables: BTreeSet<TableId>,
 }
 
@@ -103,9 +96,7 @@ impl DataLossLog {
     /// Decodes the record at startup. An unreadable record still shows that something was lost.
     pub fn load(&mut self, record: &[u8]) {
         let unknown_loss = DataLoss { is_extent_unknown: true, ..DataLoss::default() };
-        let mut loss = format::decode(record, POSSIBLE_LOSS_FORMAT_VERSION)
-            .or_else(|_| format::decode(record, FORMAT_VERSION))
-            .unwrap_or(unknown_loss);
+        let mut loss = format::decode(record, format::OLDEST_PEER).unwrap_or(unknown_loss);
         // A node without peers finishes its rebuild in the first tick, and reports its tables.
         loss.possible_tables.retain(|table| !self.loss.tables.contains(table));
         loss.tables.append(&mut self.loss.tables);
@@ -199,12 +190,8 @@ impl Io<'_> {
         let log = &mut self.data_loss;
         if log.has_unsaved_changes && !log.is_writing && now_ms >= log.not_before_ms {
             (log.has_unsaved_changes, log.is_writing) = (false, true);
-            let version = if log.loss.possible_tables.is_empty() {
-                FORMAT_VERSION
-            } else {
-                POSSIBLE_LOSS_FORMAT_VERSION
-            };
-            let bytes = format::encode(&log.loss, version).expect("no field is newer").into();
+            let bytes =
+                format::encode(&log.loss, format::OLDEST_PEER).expect("no field is newer").into();
             self.store(Job::SaveDataLoss, StoreRequest::PutMeta { name: DATA_LOSS_RECORD, bytes });
         }
     }

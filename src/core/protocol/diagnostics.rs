@@ -19,9 +19,6 @@ use crate::module_violations::{ModuleViolation, ViolationsRequest};
 use crate::rpc::PeerResponse;
 use crate::storage_reports::{StorageReport, StorageReportRequest};
 
-/// The format version that introduced [`DiagnosticsRequest`].
-pub const DIAGNOSTICS_FORMAT_VERSION: u32 = 6;
-
 /// A request for one node's diagnostics.
 #[derive(Clone, Debug)]
 pub enum DiagnosticsRequest {
@@ -31,20 +28,6 @@ pub enum DiagnosticsRequest {
     ConfigReport(ConfigReportRequest),
     StorageReport(StorageReportRequest),
     Violations(ViolationsRequest),
-}
-
-impl DiagnosticsRequest {
-    /// Returns the format version that a peer needs for this request.
-    pub fn format_version(&self) -> u32 {
-        match self {
-            DiagnosticsRequest::ModuleLogs(_) | DiagnosticsRequest::HotKeys(_) => {
-                DIAGNOSTICS_FORMAT_VERSION
-            }
-            DiagnosticsRequest::Jobs(_) => 7,
-            DiagnosticsRequest::ConfigReport(_) | DiagnosticsRequest::StorageReport(_) => 8,
-            DiagnosticsRequest::Violations(_) => 10,
-        }
-    }
 }
 
 /// The response to the [`DiagnosticsRequest`] variant of the same name.

@@ -74,18 +74,15 @@ impl PeerRpc for HotKeysRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnostics::DIAGNOSTICS_FORMAT_VERSION;
-    use crate::format::frame::{FrameError, decode_one, encode};
+    use crate::format::frame::{decode_one, encode};
     use crate::message::Message;
     use crate::rpc::{PeerRequest, PeerResponse};
 
     #[test]
-    fn encoding_is_pinned_and_requires_release_0_4() {
+    fn encoding_is_pinned() {
         let id = MessageId(1);
         let request = PeerRequest::HotKeys(HotKeysRequest { table: TableId(7) });
         let request = Message::PeerRequest { id, request: request.into() };
-        let result = encode(&request, DIAGNOSTICS_FORMAT_VERSION - 1, &mut bytes::BytesMut::new());
-        assert!(matches!(result, Err(FrameError::TooNew(_))), "{result:?}");
         let key =
             KeyCounts { partition_key: "k".into(), reads: 2, writes: 3, leader: Some(NodeId(4)) };
         let report = HotKeysReport { window_ms: 9, total: 8, keys: vec![key] };
@@ -97,9 +94,9 @@ mod tests {
             (response, &[13, 1, 5, 0, 9, 8, 1, 1, b'k', 2, 3, 1, 4]),
         ] {
             let mut frame = bytes::BytesMut::new();
-            encode(&message, DIAGNOSTICS_FORMAT_VERSION, &mut frame).expect("0.4 supports it");
+            encode(&message, crate::format::NEWEST, &mut frame).expect("it encodes");
             assert_eq!(frame[8..], *expected);
-            assert_eq!(decode_one(&frame, DIAGNOSTICS_FORMAT_VERSION), Ok(Some(message)));
+            assert_eq!(decode_one(&frame, crate::format::NEWEST), Ok(Some(message)));
         }
     }
 }

@@ -72,7 +72,7 @@ use crate::repair::missed_writes::MissedWrites;
 pub use crate::repair::rebuild::TransferProgress;
 use crate::repair::rebuild::{Rebuild, RebuildProgress, RebuildStage};
 use crate::repair::rebuild_meter::RebuildMeter;
-pub use crate::repair::saved_cursors::CURSORS_RECORD;
+pub use crate::repair::saved_cursors::{CURSORS_RECORD, is_cursors_record};
 use crate::repair::saved_cursors::{CursorWriter, Cursors};
 use crate::repair::scrub::Scrubber;
 pub use crate::repair::tombstone_gc::REQUIRED_GC_VOTES;

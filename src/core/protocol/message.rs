@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::{KEEP_EXPIRY_FORMAT_VERSION, KEEP_EXPIRY_US, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::ItemIncarnation;
@@ -26,7 +26,6 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::editing::DocumentEdit;
 use crate::editing::documents::WriteWarning;
 use crate::effect::{Address, ModuleCost, StoreError};
-use crate::format;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::MAX_SIBLING_SET_BYTES;
 use crate::rpc::{PeerRequest, PeerResponse};
@@ -61,32 +60,10 @@ pub struct ItemRequest {
     /// Time remaining until the client's deadline; 0 once it has passed.
     pub timeout_ms: u64,
     /// The idempotency key that deduplicates retries of a write.
-    #[serde(
-        skip_serializing_if = "format::needs::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
     pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the written value in microseconds since the Unix epoch, or
     /// [`NEVER_EXPIRES_US`]. `None` uses the table's TTL. An operation can have [`KEEP_EXPIRY_US`].
-    #[serde(
-        skip_serializing_if = "format::needs::<4, _>",
-        serialize_with = "serialize_expiry",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
     pub expires_at_us: Option<u64>,
-}
-
-/// Encodes a request's expiry. Fails for a release that would take [`KEEP_EXPIRY_US`] for a time.
-fn serialize_expiry<S: serde::Serializer>(
-    at_us: &Option<u64>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    match at_us {
-        Some(KEEP_EXPIRY_US) => {
-            format::only_since::<KEEP_EXPIRY_FORMAT_VERSION, _, _>(at_us, serializer)
-        }
-        _ => at_us.serialize(serializer),
-    }
 }
 
 impl ItemRequest {
@@ -124,28 +101,17 @@ pub enum ItemOperation {
     /// Applies a CRDT operation.
     ApplyOperation {
         operation: Bytes,
-        /// Whether the client needs only the context. Older coordinators return the value anyway.
-        #[serde(
-            skip_serializing_if = "format::before::<8, _>",
-            deserialize_with = "format::since::<8, _, _>"
-        )]
+        /// Whether the client needs only the context.
         minimal_response: bool,
-        /// Rejects the operation if the item has a later incarnation. Older coordinators ignore it.
-        #[serde(
-            skip_serializing_if = "format::before::<8, _>",
-            deserialize_with = "format::since::<8, _, _>"
-        )]
+        /// Rejects the operation if the item has a later incarnation.
         incarnation: Option<ItemIncarnation>,
     },
     /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,
     /// Stores an item from a backup; see [`restore`](kinfold_causality::restore). Idempotent.
-    Restore {
-        #[serde(serialize_with = "format::only_since::<4, _, _>")]
-        set: SiblingSet,
-    },
+    Restore { set: SiblingSet },
     /// Edits a CRDT document, relative to the document state that the client last read.
-    Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] DocumentEdit),
+    Edit(DocumentEdit),
     /// Reads the siblings from every live primary, once each has stored the operations that it has
     /// begun. Every other operation will see the writes that were acknowledged before this request.
     #[serde(skip)]
@@ -316,23 +282,10 @@ pub struct ValueResponse {
     /// The name and digest of the module that merged the siblings, if any.
     pub merged_by: Option<(Arc<str>, Digest)>,
     /// Expiry time in microseconds since the Unix epoch; `None` if the value never expires.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
     pub expires_at_us: Option<u64>,
-    /// Timestamp of the item's latest write, in microseconds since the Unix epoch; `None` in
-    /// responses from release 0.1.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
+    /// Timestamp of the item's latest write, in microseconds since the Unix epoch.
     pub written_at_us: Option<u64>,
     /// The number of a document's fields that have a conflict.
-    #[serde(
-        skip_serializing_if = "format::before::<9, _>",
-        deserialize_with = "format::since::<9, _, _>"
-    )]
     pub conflicts: u32,
 }
 
@@ -364,25 +317,22 @@ pub enum Rejection {
     Storage(#[serde(serialize_with = "serialize_store_error")] StoreError),
     #[error("the reconciler is quarantined on this node, and nothing was written: {0}")]
     Quarantined(String),
-    /// The write failed validation. Never sent to release 0.1, which has no value validation.
+    /// The write failed validation.
     #[error("the write failed validation, and nothing was written: {0}")]
     ValueRejected(String),
-    /// The idempotency key was used for a different request. Never sent to release 0.1, which has
-    /// no such keys.
+    /// The idempotency key was used for a different request.
     #[error(
         "this Idempotency-Key was already used for a different request on the item, and nothing \
          was written; use a new key for each write, and reuse it only for retries"
     )]
     KeyReused,
-    /// The changes after the cursor are no longer retained. Never sent to release 0.1, which has no
-    /// change feed.
+    /// The changes after the cursor are no longer retained.
     #[error(
         "cursor is too old: the changes after it are no longer retained; get a fresh cursor with \
          a request that has none, scan the table, then resume from that cursor"
     )]
     CursorExpired,
-    /// The read met its quorum, but merging the siblings timed out. Never sent to peers, because
-    /// release 0.2 cannot decode this variant.
+    /// The read met its quorum, but merging the siblings timed out. Never sent to peers.
     #[error(
         "the replicas responded, but the table's reconciler is still merging the item's \
          siblings; try again in a moment, or give the request more time with timeout_ms"
@@ -444,10 +394,6 @@ pub enum Message {
         hash_only: bool,
         /// An idempotency key to look up. If the replica has seen this key, the causal context in
         /// the response includes the key.
-        #[serde(
-            skip_serializing_if = "format::before::<5, _>",
-            deserialize_with = "format::since::<5, _, _>"
-        )]
         idempotency: Option<IdempotencyRecord>,
     },
     /// Sent by a replica in response to `Read`.
@@ -503,16 +449,13 @@ pub enum Message {
         digest: Digest,
         bytes: Option<Bytes>,
     },
-    /// A request from a component such as anti-entropy, sent to a peer or to the local node. Uses a
-    /// legacy encoding for peers older than release 0.3.
+    /// A request from a component such as anti-entropy, sent to a peer or to the local node.
     PeerRequest {
-        #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
         request: Box<PeerRequest>,
     },
     /// Sent in response to the `PeerRequest` with this id.
     PeerResponse {
-        #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
         response: PeerResponse,
     },
@@ -535,7 +478,6 @@ pub enum Message {
     /// Sent by a node on an older release that could not decode the message with this id. The
     /// undecodable message had no effect.
     UnsupportedMessage {
-        #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,
         /// The variant tag of the undecodable message.
         kind: u32,
@@ -544,20 +486,17 @@ pub enum Message {
     },
     /// Sent to all live members with the sender's rate limit usage since its last report.
     RateLimitUsage {
-        #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,
         usage: Vec<(BucketId, Usage)>,
     },
     /// Sent between the Raft groups of two nodes.
     Strict {
-        #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
         message: Box<groups::Message>,
     },
     /// Sent by a coordinator instead of `Read`, to look up or claim the idempotency keys of up to
     /// [`MAX_GROUP_SIZE`] writes.
     GroupRead {
-        #[serde(serialize_with = "format::only_since::<8, _, _>")]
         id: MessageId,
         partition: Partition,
         key: ItemKey,
@@ -567,23 +506,17 @@ pub enum Message {
         claims_keys: bool,
         /// The writes that the sender has read already. The replica may [omit their
         /// values](SiblingSet::without_values_in).
-        #[serde(
-            skip_serializing_if = "format::before::<9, _>",
-            deserialize_with = "format::since::<9, _, _>"
-        )]
         known: Option<Box<Context>>,
     },
     /// Sent by a replica instead of `ReadResponse`, if another coordinator has claimed a key of the
     /// `GroupRead`.
     ContestedReadResponse {
-        #[serde(serialize_with = "format::only_since::<8, _, _>")]
         id: MessageId,
         response: Box<ReadResponse>,
         key_hashes: Vec<u64>,
     },
     /// Like a `GroupRead` of the full state, but replaces the claims whose lease has ended.
     TakeOver {
-        #[serde(serialize_with = "format::only_since::<9, _, _>")]
         id: MessageId,
         partition: Partition,
         key: ItemKey,
@@ -592,7 +525,6 @@ pub enum Message {
     /// Like a `Write` of operations that the coordinator has not stored yet. The replica rejects it if
     /// another attempt has claimed one of their idempotency keys.
     Propose {
-        #[serde(serialize_with = "format::only_since::<9, _, _>")]
         id: MessageId,
         partition: Partition,
         key: ItemKey,
@@ -602,7 +534,6 @@ pub enum Message {
     /// Like a `Read`, but waits until the replica has stored the operations on the item that it is
     /// coordinating.
     ReadAfterOperations {
-        #[serde(serialize_with = "format::only_since::<9, _, _>")]
         id: MessageId,
         partition: Partition,
         key: ItemKey,
@@ -611,7 +542,6 @@ pub enum Message {
     /// Like a `ContestedReadResponse` to a `TakeOver`, from a replica that has proposed one of the keys
     /// itself and does not know the result. `key_hashes` may be empty.
     InDoubtReadResponse {
-        #[serde(serialize_with = "format::only_since::<10, _, _>")]
         id: MessageId,
         response: Box<ReadResponse>,
         key_hashes: Vec<u64>,

@@ -93,19 +93,16 @@ mod tests {
     use kinfold_causality::id::TableId;
 
     use super::*;
-    use crate::diagnostics::DIAGNOSTICS_FORMAT_VERSION;
-    use crate::format::frame::{FrameError, decode_one, encode};
+    use crate::format::frame::{decode_one, encode};
     use crate::message::Message;
     use crate::rpc::{PeerRequest, PeerResponse};
 
     #[test]
-    fn encoding_is_pinned_and_requires_release_0_4() {
+    fn encoding_is_pinned() {
         let (id, digest, key) =
             (MessageId(1), Digest([7; 32]), ItemKey::new(TableId(0), b"k", None));
         let request = PeerRequest::ModuleLogs(ModuleLogRequest { digests: vec![digest] });
         let request = Message::PeerRequest { id, request: request.into() };
-        let result = encode(&request, DIAGNOSTICS_FORMAT_VERSION - 1, &mut bytes::BytesMut::new());
-        assert!(matches!(result, Err(FrameError::TooNew(_))), "{result:?}");
         let request_bytes = [&[12, 1, 3, 1][..], &digest.0].concat();
         let response_bytes =
             [&[13, 1, 3, 0, 1, 9][..], &digest.0, b"\x01t\x0b", key.as_bytes(), b"\x02\x01x"]
@@ -122,9 +119,9 @@ mod tests {
             Message::PeerResponse { id, response: PeerResponse::ModuleLogs(Ok(vec![entry])) };
         for (message, expected) in [(request, request_bytes), (response, response_bytes)] {
             let mut frame = bytes::BytesMut::new();
-            encode(&message, DIAGNOSTICS_FORMAT_VERSION, &mut frame).expect("0.4 supports it");
+            encode(&message, crate::format::NEWEST, &mut frame).expect("it encodes");
             assert_eq!(frame[8..], expected[..]);
-            assert_eq!(decode_one(&frame, DIAGNOSTICS_FORMAT_VERSION), Ok(Some(message)));
+            assert_eq!(decode_one(&frame, crate::format::NEWEST), Ok(Some(message)));
         }
     }
 }

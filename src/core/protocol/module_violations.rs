@@ -92,12 +92,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::format::frame::{FrameError, decode_one, encode};
+    use crate::format::frame::{decode_one, encode};
     use crate::message::Message;
     use crate::rpc::{PeerRequest, PeerResponse};
 
     #[test]
-    fn messages_round_trip_and_the_request_requires_format_10() {
+    fn messages_round_trip() {
         let dot = Dot { actor: Actor::from_bytes([1; 16]), counter: 2 };
         let violation = ModuleViolation {
             at_us: 9,
@@ -115,9 +115,6 @@ mod tests {
             Message::PeerRequest { id, request: request.into() },
             Message::PeerResponse { id, response: PeerResponse::Violations(Ok(vec![violation])) },
         ] {
-            let result = encode(&message, 9, &mut bytes::BytesMut::new());
-            let is_request = matches!(message, Message::PeerRequest { .. });
-            assert_eq!(matches!(result, Err(FrameError::TooNew(_))), is_request, "{result:?}");
             let mut frame = bytes::BytesMut::new();
             encode(&message, 10, &mut frame).expect("0.8 supports it");
             assert_eq!(decode_one(&frame, 10), Ok(Some(message)));

@@ -12,9 +12,6 @@ use crate::machine::{Machine, io};
 use crate::message::{Message, MessageId, Rejection};
 use crate::rpc::{PeerRequest, PeerRpc};
 
-/// The format version that introduced [`RelayMessage`].
-const RELAY_FORMAT_VERSION: u32 = 7;
-
 /// A message about one item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RelayMessage {
@@ -70,7 +67,6 @@ impl Machine {
     ) -> Vec<Effect> {
         let members = self.membership().members();
         let peers: Vec<NodeId> = members
-            .filter(|member| member.wire_version >= RELAY_FORMAT_VERSION)
             .map(|member| member.node)
             .filter(|node| *node != self.node_state.me && is_recipient(*node) && self.is_up(*node))
             .collect();

@@ -14,9 +14,6 @@ use crate::machine::{Machine, io};
 use crate::message::{Message, MessageId, Rejection};
 use crate::rpc::{PeerRequest, PeerRpc};
 
-/// The format version that introduced replication between clusters.
-pub const REPLICATION_FORMAT_VERSION: u32 = 6;
-
 /// A node's replication status, which the API layer encodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicationReport(pub Bytes);
@@ -45,11 +42,10 @@ impl PeerRpc for ReplicationReport {
 }
 
 impl Machine {
-    /// Sends a report to all live peers that support replication.
+    /// Sends a report to all live peers.
     pub fn broadcast_replication_report(&mut self, report: &Bytes) -> Vec<Effect> {
         let members = self.membership().members();
         let peers: Vec<NodeId> = members
-            .filter(|member| member.wire_version >= REPLICATION_FORMAT_VERSION)
             .map(|member| member.node)
             .filter(|node| *node != self.node_state.me && self.is_up(*node))
             .collect();

@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::{
-    anti_entropy, changes, config_reports, format, hot_keys, jobs, module_logs, module_violations,
-    relay, replication_reports, scan, storage_reports,
+    anti_entropy, changes, config_reports, hot_keys, jobs, module_logs, module_violations, relay,
+    replication_reports, scan, storage_reports,
 };
 
 /// A type of request between nodes (such as anti-entropy or a scan), with its validation,
@@ -152,8 +152,8 @@ macro_rules! peer_rpcs {
 }
 
 // Append new features at the end: the position in this list is the variant index on the wire. An
-// attribute gives the first format version that supports the variant: `#[serde(serialize_with =
-// "format::only_since::<6, _, _>")]`.
+// attribute marks a variant that the previous release lacks: `#[serde(serialize_with =
+// "format::only_since::<11, _, _>")]`.
 peer_rpcs! {
     /// Sent between replicas for anti-entropy and other background repair.
     AntiEntropy(anti_entropy::AntiEntropyRequest) -> anti_entropy::AntiEntropyResponse,
@@ -163,28 +163,20 @@ peer_rpcs! {
     /// replica.
     Changes(changes::ChangeLogRequest) -> changes::ChangeBatch,
     /// Sent to all members by the node that serves a request for a module's logs.
-    #[serde(serialize_with = "format::only_since::<6, _, _>")]
     ModuleLogs(module_logs::ModuleLogRequest) -> Vec<module_logs::LogEntry>,
     /// Sent to all live members by each node of a cluster with replications. Has no response.
-    #[serde(serialize_with = "format::only_since::<6, _, _>")]
     ReplicationReport(replication_reports::ReplicationReport) -> (),
     /// Sent to all members by the node that serves a request for a table's hot keys.
-    #[serde(serialize_with = "format::only_since::<6, _, _>")]
     HotKeys(hot_keys::HotKeysRequest) -> hot_keys::HotKeysReport,
     /// Sent to all members by the node that serves a request for the status of jobs.
-    #[serde(serialize_with = "format::only_since::<7, _, _>")]
     Jobs(jobs::JobsRequest) -> Vec<jobs::JobStatus>,
     /// Sent between nodes whose clients are editing the same item. Has no response.
-    #[serde(serialize_with = "format::only_since::<7, _, _>")]
     Relay(relay::RelayMessage) -> (),
     /// Sent to all members by the node that serves the cluster status, and by a node that is about
     /// to create a table or module from its config file.
-    #[serde(serialize_with = "format::only_since::<8, _, _>")]
     ConfigReport(config_reports::ConfigReportRequest) -> kinfold_cluster::config_file::ConfigReport,
     /// Sent to all members by the node that serves the cluster status or an acknowledgement of data loss.
-    #[serde(serialize_with = "format::only_since::<8, _, _>")]
     StorageReport(storage_reports::StorageReportRequest) -> storage_reports::StorageReport,
     /// Sent to all members by the node that serves the cluster status or a module's description.
-    #[serde(serialize_with = "format::only_since::<10, _, _>")]
     Violations(module_violations::ViolationsRequest) -> Vec<module_violations::ModuleViolation>,
 }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::data_loss::{DataLoss, MAX_LISTED_ITEMS};
 use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
 use crate::effect::RequestId;
-use crate::format;
 use crate::machine::Machine;
 use crate::message::{MessageId, Rejection};
 use crate::replica::large_rows::MAX_OVERSIZED_ITEMS;
@@ -35,10 +34,6 @@ pub struct StorageReport {
     /// The items on which their table's module failed during a read.
     pub unmerged_items: Vec<ItemKey>,
     /// The space for new rows, if it is known.
-    #[serde(
-        skip_serializing_if = "format::before::<9, _>",
-        deserialize_with = "format::since::<9, _, _>"
-    )]
     pub available_bytes: Option<u64>,
 }
 

@@ -270,11 +270,7 @@ pub struct ChangeQuery {
     pub limit: u32,
     /// The batch ends once it reaches this size in bytes, but always includes the first change.
     pub max_bytes: u32,
-    /// The last version to return. Only a history read uses it, and release 0.4 ignores it.
-    #[serde(
-        skip_serializing_if = "format::before::<7, _>",
-        deserialize_with = "format::since::<7, _, _>"
-    )]
+    /// The last version to return. Only a history read uses it.
     pub until: Option<Version>,
 }
 
@@ -325,7 +321,7 @@ pub struct ChangedItem {
     /// The time of the change, in microseconds since the Unix epoch.
     pub changed_at_us: u64,
     pub new_state: ItemAfterChange,
-    /// The version of a replicated deletion at its source. Release 0.4 reports `version` instead.
+    /// The version of a replicated deletion at its source. Backups omit it.
     #[serde(
         skip_serializing_if = "format::before::<7, _>",
         deserialize_with = "format::since::<7, _, _>"
@@ -413,8 +409,7 @@ pub enum WriteOutcome {
     /// The table's data type module rejected the operation. `is_invalid` is true if the operation
     /// would be rejected whatever the item's state.
     OperationRejected { reason: Arc<str>, is_invalid: bool },
-    /// The table's schema or one of its modules rejected the write. Never sent to release 0.3,
-    /// because the settings that cause it need format version 6.
+    /// The table's schema or one of its modules rejected the write.
     ValueRejected { reason: Arc<str> },
 }
 

@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use serde::{Deserialize, Serialize};
 
@@ -134,11 +133,7 @@ pub struct ChangeRecord {
     /// The time of the change, in microseconds since the Unix epoch.
     pub changed_at_us: u64,
     pub kind: ChangeKind,
-    /// The version of a replicated deletion at its source. Release 0.4 reports `version` instead.
-    #[serde(
-        skip_serializing_if = "format::before::<7, _>",
-        deserialize_with = "format::since::<7, _, _>"
-    )]
+    /// The version of a replicated deletion at its source.
     pub source_version: Option<Version>,
 }
 

@@ -97,11 +97,6 @@ impl Cluster {
         self.node.cluster.partition_count()
     }
 
-    /// Returns whether the release of every member supports a format version.
-    pub fn supports(&self, format_version: u32) -> bool {
-        self.node.cluster.all_members_support(format_version)
-    }
-
     /// Returns the number of members that have left or were removed.
     pub fn removed_member_count(&self) -> usize {
         self.node.cluster.removed_member_count()

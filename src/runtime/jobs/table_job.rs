@@ -46,7 +46,7 @@ pub trait TableJob:
 
     /// Returns whether [`Step::Done`] is saved for this revision of `table`. Otherwise the job runs
     /// again after each restart or failover.
-    fn saves_completion(_cluster: &Cluster, _table: &Table) -> bool {
+    fn saves_completion(_table: &Table) -> bool {
         false
     }
 
@@ -149,7 +149,7 @@ impl<J: TableJob> Job for PerTable<J> {
                 state.insert(Positions { current: saved.clone(), saved })
             }
         };
-        let saves_completion = J::saves_completion(&cluster, &table);
+        let saves_completion = J::saves_completion(&table);
         let mut next = current.clone();
         let step = next.step(&cluster, &table).await?;
         if step == Step::Done {

@@ -18,7 +18,7 @@ use kinfold_cluster::catalog::{
 use kinfold_protocol::effect::{Effect, StoreError};
 use kinfold_protocol::machine::PublishError;
 use kinfold_protocol::message::Rejection;
-use kinfold_reconcile::registry::{LARGE_MODULE_FORMAT_VERSION, LinkedModule, link_wasi};
+use kinfold_reconcile::registry::{LinkedModule, link_wasi};
 use tokio::runtime::Handle;
 
 pub use self::formats::CatalogCorrection;
@@ -187,13 +187,15 @@ impl CatalogAdmin {
         let linked = host::spawn_blocking(&self.runtime, || link_wasi(bytes)).await;
         let linked = error::map_join_error(linked)?
             .map_err(|error| AdminError::InvalidModule(error.to_string()))?;
-        if !self.cluster.all_members_support(LARGE_MODULE_FORMAT_VERSION)
-            && let Some(limit) = linked.exceeded_legacy_limit()
-        {
-            return Err(AdminError::InvalidModule(format!(
-                "nodes before release 0.8 accept modules with at most {limit}; upgrade all nodes first"
-            )));
-        }
+        let upgrade = self.cluster.require_upgrade("wide arithmetic or a map type in a module");
+        let linked = match upgrade {
+            Ok(()) => linked,
+            Err(error) => {
+                let check = move || (!linked.uses_new_feature()).then_some(linked);
+                error::map_join_error(host::spawn_blocking(&self.runtime, check).await)?
+                    .ok_or(error)?
+            }
+        };
         let digest = Digest::of(&linked.bytes);
         let catalog = self.cluster.catalog();
         let existing = catalog

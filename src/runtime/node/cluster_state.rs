@@ -10,18 +10,14 @@ use std::time::Duration;
 
 use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ClusterId, NodeId, Partition, RingPosition, TableId};
-use kinfold_cluster::catalog::{Catalog, Table};
+use kinfold_cluster::catalog::{Catalog, CatalogChangeError, Table};
 use kinfold_cluster::membership::MemberStatus;
-use kinfold_protocol::format;
 use kinfold_protocol::machine::Machine;
-use kinfold_protocol::message::Rejection;
 use kinfold_strict::standby::timeline::Timeline;
 
 use crate::machine_lock::MachineLock;
 use crate::{AdminError, Tables, cluster_events, lock};
 
-/// The wire format version that introduced scans and batches.
-const SCAN_FORMAT_VERSION: u32 = 4;
 /// Maximum number of peers with which a node compares catalogs before it treats a table name as
 /// free. Gossip reaches one peer per round, so a majority of a large cluster would take minutes.
 const MAX_CATALOG_COMPARISONS: usize = 3;
@@ -206,31 +202,14 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Returns true if every member's release supports this format version.
-    pub fn all_members_support(&self, format_version: u32) -> bool {
-        self.machine().membership().members_below_format(format_version).next().is_none()
+    /// Fails until the cluster's upgrade is complete. `feature` names what the previous release lacks.
+    pub fn require_upgrade(&self, feature: &str) -> Result<(), CatalogChangeError> {
+        self.machine().membership().require_upgrade(feature)
     }
 
-    /// Fails if any member's release predates scans and batches. `feature` names the operation in
-    /// the error.
-    pub fn require_scan_support(&self, feature: &str) -> Result<(), Rejection> {
-        self.require_format(SCAN_FORMAT_VERSION, feature)
-    }
-
-    /// Fails if any member's release predates this format version. `feature` is a plural noun that
-    /// names the requests in the error.
-    pub fn require_format(&self, format_version: u32, feature: &str) -> Result<(), Rejection> {
-        let machine = self.machine();
-        let outdated_members = machine.membership().members_below_format(format_version);
-        let names: Vec<&str> = outdated_members.map(|member| &*member.name).collect();
-        if names.is_empty() {
-            return Ok(());
-        }
-        Err(Rejection::NotReady(format!(
-            "{feature} need kinfold {} on every node; upgrade {} first",
-            format::release_name(format_version),
-            names.join(", ")
-        )))
+    /// Returns the members that the cluster's upgrade waits for, or `None` if it is complete.
+    pub fn pending_upgrade(&self) -> Option<Vec<Arc<str>>> {
+        self.machine().membership().pending_upgrade()
     }
 
     /// Returns whether the cluster has strict tables or has bootstrapped its Raft groups. The

@@ -31,8 +31,6 @@ const MAX_CONCURRENT_PEERS: usize = 16;
 pub struct MissingNodes {
     /// The members that did not respond.
     pub unreachable: Vec<Arc<str>>,
-    /// The members whose release does not support the request.
-    pub outdated: Vec<Arc<str>>,
 }
 
 /// Returns the status of the jobs that run on a node.
@@ -144,11 +142,7 @@ impl Diagnostics {
             if member.status == MemberStatus::Removed || member.name == self.cluster.name {
                 continue;
             }
-            if member.wire_version < query.format_version() {
-                missing.outdated.push(member.name.clone());
-            } else {
-                peers.push((member.node, member.name.clone()));
-            }
+            peers.push((member.node, member.name.clone()));
         }
         on_response(&self.cluster.name, self.local_diagnostics(&query));
         for peers in peers.chunks(MAX_CONCURRENT_PEERS) {
@@ -166,7 +160,6 @@ impl Diagnostics {
             }
         }
         missing.unreachable.sort();
-        missing.outdated.sort();
         missing
     }
 

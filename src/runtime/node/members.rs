@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_cluster::access::SecurityStatus;
-use kinfold_cluster::membership::admission::{PeerReport, StoredIdentity};
+use kinfold_cluster::membership::admission::{PeerReport, ProcessInstance, StoredIdentity};
 use kinfold_cluster::membership::{MemberStatus, MembershipFault, RemoveError};
 use kinfold_protocol::effect::StoreError;
 use kinfold_protocol::machine::Machine;
@@ -48,8 +48,8 @@ impl MemberAdmin {
 
     /// Returns this node's knowledge of the member `name`, for a peer that is starting under that
     /// name.
-    pub fn peer_report(&self, name: &str) -> PeerReport {
-        self.cluster.machine().peer_report(name)
+    pub fn peer_report(&self, name: &str, process: ProcessInstance) -> PeerReport {
+        self.cluster.machine().peer_report(name, process)
     }
 
     /// Prevents this node from participating in the cluster because of `fault`.

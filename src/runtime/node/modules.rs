@@ -160,8 +160,7 @@ impl Modules {
         let mut upload = map_join_error(validation_task.await)??;
         if upload.is_cut_short {
             tracing::warn!(%digest, "the law check was cut short by its fuel or time limit");
-            upload.info.is_law_check_cut_short =
-                self.cluster.all_members_support(ModuleInfo::CUT_SHORT_FORMAT_VERSION);
+            upload.info.is_law_check_cut_short = true;
         }
         self.announce_loaded(vec![digest]);
         Ok(upload)

@@ -6,11 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::id::{ClusterId, NodeId, TableId};
-use kinfold_cluster::catalog::CatalogChangeError;
 use kinfold_protocol::format;
 use kinfold_protocol::message::Rejection;
 use kinfold_protocol::replication::{Export, ExportStep, Site, SourceRequest, SourceResponse};
-use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 
 use crate::{AdminError, ClusterState, Driver, Readiness, Requests, Scans};
 
@@ -76,34 +74,16 @@ impl ReplicationSupport {
         }
     }
 
-    /// Returns the cluster's id. Fails if this node is not ready, or if a member's release predates
-    /// replication.
+    /// Returns the cluster's id. Fails if this node is not ready.
     pub fn cluster_id(&self) -> Result<ClusterId, AdminError> {
         self.readiness.ensure_ready()?;
-        let (machine, min_version) = (self.cluster.machine(), REPLICATION_FORMAT_VERSION);
-        let outdated = machine.membership().members_below_format(min_version);
-        let nodes: Vec<Arc<str>> = outdated.map(|member| member.name.clone()).collect();
-        if !nodes.is_empty() {
-            let feature = "replication between clusters".into();
-            return Err(CatalogChangeError::NodesTooOld { feature, min_version, nodes }.into());
-        }
+        let machine = self.cluster.machine();
         machine.membership().cluster().ok_or(AdminError::Busy("the node has not joined a cluster"))
     }
 
-    /// Durably excludes the releases that predate replication from the cluster.
-    pub async fn require_format(&self) -> Result<(), AdminError> {
-        let version = REPLICATION_FORMAT_VERSION;
-        if self.cluster.catalog().min_format_version() < version {
-            self.driver
-                .update_local_catalog(|catalog| catalog.require_format_version(version))
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Returns the newest format that all members support.
+    /// Returns the newest format in which this cluster writes.
     pub fn format_version(&self) -> u32 {
-        self.cluster.machine().membership().common_format_version()
+        self.cluster.catalog().min_format_version()
     }
 
     /// Records the oldest format of a table's sources, for which new formats of its items wait.

@@ -89,11 +89,6 @@ impl Storage {
         self.store.largest_row_bytes(table)
     }
 
-    /// Returns the newest format in which this node has stored a row.
-    pub(crate) fn row_format(&self) -> u32 {
-        self.store.row_format()
-    }
-
     /// Reads a metadata record of this node.
     pub(crate) fn read_metadata(&self, name: &'static str) -> Result<Option<Vec<u8>>, StoreError> {
         self.store.read_metadata(name)

@@ -26,7 +26,7 @@ pub(crate) use self::built_in::{
 };
 use crate::laws::{self, Findings, TableSamples};
 use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
-pub use crate::wasm::{LARGE_MODULE_FORMAT_VERSION, LinkedModule, link_wasi};
+pub use crate::wasm::{LinkedModule, link_wasi};
 
 /// An error reading or storing a module binary.
 #[derive(Debug, thiserror::Error)]

@@ -48,7 +48,7 @@ pub(crate) use failure::PANIC_PREFIX;
 pub use failure::{CallError, InvalidModule, MAX_REASON_CHARS};
 pub use inline::{INLINE_STACK_BYTES, allow_inline_calls};
 pub use limits::{MAX_WORKERS, SMALL_INPUT_BYTES, SandboxLimits, ScaledLimits};
-pub use module::{ConfiguredModule, LARGE_MODULE_FORMAT_VERSION, LoadedModule, MAX_MODULE_BYTES};
+pub use module::{ConfiguredModule, LoadedModule, MAX_MODULE_BYTES};
 pub use request::run_blocking;
 pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};
 pub use simulated::{WorkerStep, simulate_workers};

@@ -7,7 +7,7 @@ use kinfold_causality::expiry::format_duration;
 use kinfold_causality::id::ItemKey;
 use kinfold_jobs::Throttle;
 use kinfold_node::Node;
-use kinfold_protocol::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use kinfold_protocol::format::OLDEST_PEER;
 use kinfold_protocol::message::Response;
 use kinfold_protocol::replication::{
     Checkpoint, PullAction, PullError, Puller, SourceRequest, SourceResponse, SourceStatus, wire,
@@ -253,14 +253,6 @@ pub(super) async fn check_lag(worker: &Worker) -> Result<(), WorkerError> {
 
     // Other errors are reported when the worker starts.
     match worker.describe(table).await {
-        // Release 0.4 skips purged tombstones silently, and holds them only for a two-way link.
-        Ok(source)
-            if source.nodes.is_none()
-                && source.inbound.is_empty()
-                && is_exceeded(&retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS)) =>
-        {
-            Err(WorkerError::gap("the table lagged by more than the source's `changes` retention"))
-        }
         Ok(source) if source.definition.changes.as_ref().is_some_and(is_exceeded) => {
             match send_to(worker, &table.remote, checkpoint.probe()).await {
                 Err(gap @ WorkerError::Gap(_)) => Err(gap),
@@ -300,12 +292,10 @@ pub(super) async fn record_linked_formats(
     node: &Node,
     definitions: &Definitions,
 ) -> Result<(), Error> {
-    // Until a source responds after this site's upgrade, keep to the formats that are in use here.
-    let (in_use, _) = node.admin.oldest_usable_format();
     let mut formats = BTreeMap::new();
     for entry in entries(definitions).filter(|it| it.mode == Mode::Active && !it.is_dropped(node)) {
         let known = entry.comparison.source_format.or(node.catalog().linked_format(&entry.name));
-        let version = known.unwrap_or(in_use.max(wire::UNSTATED_FORMAT));
+        let version = known.unwrap_or(OLDEST_PEER);
         let oldest = formats.entry(entry.name.as_str()).or_insert(version);
         *oldest = version.min(*oldest);
     }

@@ -122,11 +122,7 @@ async fn superseded(
 fn warning(node: &Node, table: &ReplicatedTable, source: &TableDescription) -> Option<String> {
     let (name, local) = (&table.local.name, &table.local.definition);
     if local.is_strict() {
-        return source.read_only_version.is_none().then(|| {
-            "the source has nodes of release 0.4, so its recovery or rollback would go unnoticed; \
-             upgrade them"
-                .to_owned()
-        });
+        return None;
     }
     let n = suitable_n(node, source);
     (local.n < n).then(|| {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::catalog::{Catalog, Table};
 use kinfold_node::Node;
-use kinfold_strict::standby::TIMELINE_FORMAT_VERSION;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::Comparison;
@@ -125,9 +124,7 @@ impl TableEntry {
     /// Returns true for an eventual table that may have lost replicated items in a recovery. The
     /// source does not resend them.
     pub(crate) fn needs_new_copy(&self, node: &Node) -> bool {
-        self.mode == Mode::Active
-            && self.timeline < node.cluster.timeline().id
-            && node.cluster.all_members_support(TIMELINE_FORMAT_VERSION)
+        self.mode == Mode::Active && self.timeline < node.cluster.timeline().id
     }
 
     /// Returns the destination table, or `None` if it was dropped or has not reached this node.

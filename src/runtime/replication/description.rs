@@ -52,17 +52,16 @@ pub struct TableDescription {
     pub validator: Option<ModuleDescription>,
     /// The source's own replications into this table.
     pub inbound: Vec<InboundReplication>,
-    /// Changes with a strict table's `read_only` or successor. `None` if a node runs release 0.4.
+    /// Changes with a strict table's `read_only` or successor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only_version: Option<u64>,
     /// The cluster whose standby has taken over the table, or is doing so.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub successor: Option<String>,
-    /// The number of nodes. `None` from release 0.4.
+    /// The number of nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nodes: Option<u32>,
-    /// The newest data format that all of the source's nodes support. Releases before 0.8 omit it, so
-    /// the destination finds out from the encoding of their items.
+    /// The newest data format that all of the source's nodes support. A source that omits it is too old.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_format: Option<u32>,
 }
@@ -95,7 +94,7 @@ fn write_definition<S: Serializer>(
 /// Decodes a definition. Ignores the settings of later releases, so sites can upgrade separately.
 fn read_definition<'de, D: Deserializer<'de>>(input: D) -> Result<TableDefinition, D::Error> {
     let mut settings = Map::<String, Value>::deserialize(input)?;
-    settings.retain(|name, _| table_spec::setting_format_version(name).is_some());
+    settings.retain(|name, _| table_spec::introduction_of(name).is_some());
     TableDefinition::from_json(settings).map_err(serde::de::Error::custom)
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_node::strict_client::{SystemRecord, SystemTable};
 use kinfold_node::{AdminError, Node};
-use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 use kinfold_strict::request::{Condition, Version};
 use tokio::time::{Instant, sleep};
 
@@ -152,13 +151,11 @@ impl Replicator {
                 let cache = self.cache();
                 cache.is_outdated || cache.version > 0
             };
-            let has_format = node.catalog().min_format_version() >= REPLICATION_FORMAT_VERSION;
-            if is_known || has_format && node.cluster.has_strict_groups() {
+            if is_known || node.cluster.has_strict_groups() {
                 return true;
             }
             // A rebuilt node has no Raft groups yet, but a peer reports any definitions soon.
-            if !has_format
-                || listening_since.elapsed() >= FIRST_REPORT_TIMEOUT
+            if listening_since.elapsed() >= FIRST_REPORT_TIMEOUT
                 || node.cluster.serving_members().values().all(|name| &**name == node.name())
             {
                 return false;

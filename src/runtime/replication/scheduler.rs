@@ -222,9 +222,6 @@ impl Replicator {
         has_definitions: bool,
     ) -> Result<(), Error> {
         let definitions = if has_definitions { self.load(node).await?.0 } else { Arc::default() };
-        if !definitions.is_empty() {
-            node.replication.require_format().await?;
-        }
         let specs = self.worker_specs(node, &definitions, |entry| entry.mode == Mode::Active);
         let workers: Vec<Worker> =
             specs.into_values().map(|spec| Worker::new(self, node, spec)).collect();

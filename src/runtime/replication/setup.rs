@@ -84,7 +84,6 @@ pub async fn put(
         plan.install_modules(node).await?;
     }
     let result = async {
-        node.replication.require_format().await?;
         for (index, plan) in &plans {
             new.tables[*index].generation = plan.apply(node, requester, name).await?;
             new.tables[*index].timeline = node.cluster.timeline().id;
@@ -159,9 +158,7 @@ fn unusable_source(table: &str, error: &SourceError) -> Error {
         SourceError::Rejected { status: 401 | 403, .. } => {
             format!("; `key` must be a key of the source that allows read,observe:{table}")
         }
-        _ if error.code() == "no_such_path" => {
-            "; the source must run kinfold 0.4 or later".to_owned()
-        }
+        _ if error.code() == "no_such_path" => "; check the URL, and upgrade the source".to_owned(),
         _ => String::new(),
     };
     invalid(format_args!("table {table}: {error}{advice}"))

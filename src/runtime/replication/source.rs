@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_cluster::access::Token;
 use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::format::{OLDEST_PEER, release_name};
 use kinfold_protocol::replication::{SourceRequest, SourceResponse};
 use kinfold_strict::standby::messages::{PullRequest, PullResponse};
 use serde::Deserialize;
@@ -88,6 +89,11 @@ pub enum SourceError {
     Rejected { status: u16, code: String, detail: String },
     #[error("the source sent an invalid response: {0}")]
     Invalid(String),
+    #[error(
+        "replication needs release {} or later on every node of the source; upgrade that cluster",
+        release_name(OLDEST_PEER)
+    )]
+    TooOld,
 }
 
 impl SourceError {

@@ -3,7 +3,6 @@
 use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::catalog::settings::READ_ONLY_SETTING;
 use kinfold_node::Node;
-use kinfold_strict::standby::TIMELINE_FORMAT_VERSION;
 use kinfold_strict::standby::promotion::ReadOnly;
 use kinfold_strict::standby::successor::{AcquireError, SuccessorRecord, combined_version};
 
@@ -42,12 +41,10 @@ fn outdated() -> Error {
 }
 
 impl Successor {
-    /// Reads the record. Returns `None` unless the table is strict, and all nodes respect the record.
+    /// Reads the record. Returns `None` unless the table is strict.
     pub async fn load(node: &Node, table: &str) -> Result<Option<Self>, Error> {
         let catalog = node.catalog();
-        if !catalog.table(table).is_some_and(|table| table.is_strict())
-            || !node.cluster.all_members_support(TIMELINE_FORMAT_VERSION)
-        {
+        if !catalog.table(table).is_some_and(|table| table.is_strict()) {
             return Ok(None);
         }
         let (table, generation) = (table.to_owned(), catalog.generation(table));

@@ -246,8 +246,6 @@ async fn check_tables(worker: &Worker, tables: &[ReplicatedTable]) -> Result<(),
             check_eventual_table(worker, table, &description)?;
         }
         worker.report(&table.local.name, |progress| {
-            // Only workers of release 0.4 set this.
-            progress.warning = None;
             if std::mem::take(&mut progress.is_paused) {
                 progress.error = None;
             }

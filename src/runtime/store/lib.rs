@@ -83,11 +83,6 @@ pub trait Store: Send + Sync + 'static {
         0
     }
 
-    /// Returns the oldest format version that can decode every row that was ever stored.
-    fn row_format(&self) -> u32 {
-        kinfold_causality::format::FIRST_VERSION
-    }
-
     /// Returns a random id that changes whenever the store may have lost data. It is chosen at
     /// creation, and again after an unclean shutdown if the durability setting can lose commits.
     fn incarnation(&self) -> u64;

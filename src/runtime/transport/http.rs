@@ -105,7 +105,7 @@ impl TransportIdentity {
             node: NodeId::from_name(name),
             address: Arc::from(address),
             cluster: Arc::default(),
-            min_format_version: Arc::new(AtomicU32::new(format::FIRST_VERSION)),
+            min_format_version: Arc::new(AtomicU32::new(format::OLDEST_PEER)),
             peer_auth: PeerAuthenticator::default(),
             tls: None,
         }

@@ -234,24 +234,17 @@ impl ClusterClient {
 
     /// Fetches the cluster's id, node count and partition count. Requires no specific permission.
     pub fn fetch_cluster_info(&self) -> Result<ClusterInfo, BackupError> {
-        let old_release_error = || {
-            BackupError::Unsupported(
-                "the node runs release 0.1 and does not report its cluster id; upgrade all nodes \
-                 first"
-                    .to_owned(),
-            )
-        };
-        let reply = match self.send("querying the cluster", Request::get("/v1/cluster/ring")) {
-            Err(BackupError::Rejected { problem, .. }) if problem.status == 404 => {
-                return Err(old_release_error());
-            }
-            reply => reply?,
-        };
+        let reply = self.send("querying the cluster", Request::get("/v1/cluster/ring"))?;
         let ring: Value = reply.json()?;
         let node_count = ring["nodes"].as_array().map_or(0, Vec::len);
         let partitions = ring["partitions"].as_u64().unwrap_or_default();
+        let id = ring["cluster"].as_str().ok_or_else(|| {
+            BackupError::Unsupported(
+                "the node reports no cluster id; check the endpoint".to_owned(),
+            )
+        })?;
         Ok(ClusterInfo {
-            id: ring["cluster"].as_str().ok_or_else(old_release_error)?.to_owned(),
+            id: id.to_owned(),
             partitions: u32::try_from(partitions).unwrap_or_default().max(1),
             node_count: u32::try_from(node_count).unwrap_or(u32::MAX).max(1),
             clock_skew_us: reply.header("date").and_then(offset_from_date_header),
@@ -355,7 +348,9 @@ impl ClusterClient {
     /// Returns, for each Raft group, a position in the table's change history at or after every
     /// completed write.
     pub fn fetch_history_watermark(&self, table: &str) -> Result<HistoryWatermark, BackupError> {
-        self.request_history(table, String::new(), HistoryWatermark::decode)
+        self.request_history(table, String::new(), |bytes| {
+            format::decode(bytes, RECORDS_FORMAT_VERSION).ok()
+        })
     }
 
     /// Fetches the table's history records after the given cursors, one per Raft group. Groups with
@@ -370,50 +365,31 @@ impl ClusterClient {
         })
     }
 
-    /// Fetches the recent changes of a table's settings. Returns `None` from a node of release 0.3.
-    pub fn settings_log(&self, table: &str) -> Result<Option<SettingsLog>, BackupError> {
+    /// Fetches the recent changes of a table's settings.
+    pub fn settings_log(&self, table: &str) -> Result<SettingsLog, BackupError> {
         let request = Request::get(format!("{}/settings-log", table_path(table)));
         let operation = format!("reading the settings log of {table}");
-        match self.send_with_retries(&operation, request, BackupError::is_unavailable) {
-            Err(BackupError::Rejected { problem, .. }) if problem.status == 404 => Ok(None),
-            reply => Ok(serde_json::from_value(reply?.json()?).ok()),
-        }
+        Ok(self.send_with_retries(&operation, request, BackupError::is_unavailable)?.json()?)
     }
 
-    /// Sends a request to a route that older releases lack. Returns `null` from such a node.
-    fn send_if_supported(&self, operation: &str, request: Request) -> Result<Value, BackupError> {
-        match self.send_for_json(operation, request) {
-            Err(BackupError::Rejected { problem, .. })
-                if problem.status == 404 && problem.code != "no_such_table"
-                    || problem.code == "nodes_too_old" =>
-            {
-                Ok(Value::Null)
-            }
-            response => response,
-        }
-    }
-
-    /// Makes a standby apply the rest of its last cut. Returns false if it has no cut, or if the
-    /// node runs release 0.4.
+    /// Makes a standby apply the rest of its last cut. Returns false if it has no cut.
     pub fn apply_last_cut(&self, table: &str) -> Result<bool, BackupError> {
         let request = Request::post(format!("{}/standby-barrier", table_path(table)), "");
-        Ok(self.send_if_supported(&format!("waiting for the standby {table}"), request)? == true)
+        Ok(self.send_for_json(&format!("waiting for the standby {table}"), request)? == true)
     }
 
-    /// Returns an upper bound of all versions that strict tables have issued, or `None` from a node
-    /// before release 0.5.
-    pub fn highest_version(&self, table: &str) -> Result<Option<u64>, BackupError> {
+    /// Returns an upper bound of all versions that strict tables have issued.
+    pub fn highest_version(&self, table: &str) -> Result<u64, BackupError> {
         let request = Request::get(format!("{}/version-counter", table_path(table)));
-        Ok(self.send_if_supported(&format!("reading the versions of {table}"), request)?.as_u64())
+        Ok(self.send(&format!("reading the versions of {table}"), request)?.json()?)
     }
 
-    /// Makes later writes to a strict table get versions above `version`. Has no effect on a node
-    /// before release 0.5.
+    /// Makes later writes to a strict table get versions above `version`.
     pub fn raise_versions(&self, table: &str, version: u64) -> Result<(), BackupError> {
         let path = format!("{}/version-counter", table_path(table));
         let request =
             Request::new(kinfold_client::http::Method::PUT, path).body(version.to_string());
-        self.send_if_supported(&format!("raising the versions of {table}"), request).map(drop)
+        self.send_for_json(&format!("raising the versions of {table}"), request).map(drop)
     }
 
     /// Returns whether this cluster replicates the table from another one. Unlike the list of
@@ -422,7 +398,7 @@ impl ClusterClient {
         let request =
             Request::get(format!("{}/replication", table_path(table))).query("format", "1");
         let operation = format!("checking whether {table} is replicated");
-        let description = self.send_if_supported(&operation, request)?;
+        let description = self.send_for_json(&operation, request)?;
         Ok(description["inbound"].as_array().is_some_and(|inbound| !inbound.is_empty()))
     }
 
@@ -584,17 +560,10 @@ impl ClusterClient {
         body.extend(key.get("signing").map(|signing| ("signing".into(), signing.clone())));
         let path = format!("/v1/access/keys/{}", segment(id.as_bytes()));
         let operation = format!("restoring the access key {}", key["name"]);
-        loop {
-            let request = Request::put(path.clone(), Value::Object(body.clone()).to_string());
-            match self.send(&operation, request.content_type("application/json")?) {
-                Err(BackupError::Rejected { problem, .. }) if problem.code == "key_exists" => {
-                    return Ok(false);
-                }
-                // Releases before 0.8 reject this field.
-                Err(BackupError::Rejected { problem, .. })
-                    if problem.code == "bad_request" && body.remove("made_by").is_some() => {}
-                result => return result.map(|_| true),
-            }
+        let request = Request::put(path, Value::Object(body).to_string());
+        match self.send(&operation, request.content_type("application/json")?) {
+            Err(BackupError::Rejected { problem, .. }) if problem.code == "key_exists" => Ok(false),
+            result => result.map(|_| true),
         }
     }
 

@@ -87,9 +87,9 @@ pub fn fetch_history(
         |window| window.cursors.clone(),
     );
     let settings_log = cluster_client.settings_log(name)?;
-    let standby_log = settings_log.as_ref().filter(|log| log.mentions("standby"));
+    let standby_log = Some(&settings_log).filter(|log| log.mentions("standby"));
     let mut consistent_since_us = initial_consistent_since_us(file, table, run, previous)?;
-    let (mut first_record_us, mut restarts) = (run.started_us, 0);
+    let mut restarts = 0;
     loop {
         let pending_cursors = cursors
             .iter()
@@ -114,14 +114,12 @@ pub fn fetch_history(
             }
             batches => batches?,
         };
-        let changes = batches.iter().flat_map(|(_, batch)| &batch.changes);
         if let Some(log) = standby_log {
-            let unknown = changes.clone().filter(|row| standby::lacks_origin(row, log));
+            let changes = batches.iter().flat_map(|(_, batch)| &batch.changes);
+            let unknown = changes.filter(|row| standby::lacks_origin(row, log));
             consistent_since_us =
                 unknown.map(|row| row.changed_at_us).fold(consistent_since_us, u64::max);
         }
-        first_record_us =
-            changes.map(|change| change.changed_at_us).fold(first_record_us, u64::min);
         insert_records(file, name, batches, &mut cursors)?;
     }
     standby::raise_consistent_since(file, name, key_prefix, consistent_since_us)?;
@@ -134,23 +132,14 @@ pub fn fetch_history(
     }
     let now_us = run.clock.now_us();
     let trimmed_until_us = now_us.saturating_sub(retention_us);
-    // Nodes of release 0.3 do not report completeness. Assume that the shorter of the previous and
-    // the current retention has applied since the previous run.
-    let reported_us = Some(watermark.complete_since_us).filter(|since_us| *since_us != u64::MAX);
-    let complete_since_us = reported_us.unwrap_or_else(|| {
-        let retained_since_us = previous.map_or(u64::MAX, |window| {
-            now_us.saturating_sub(window.retention_us).max(window.since_us)
-        });
-        first_record_us.min(retained_since_us).max(trimmed_until_us)
-    });
     let window = RecoveryWindow {
         run_number: run.run_number,
-        since_us: windows::window_start_us(previous, complete_since_us, trimmed_until_us),
+        since_us: windows::window_start_us(previous, watermark.complete_since_us, trimmed_until_us),
         until_us: run.started_us,
         key_prefix,
         cursors,
         retention_us,
-        settings_log,
+        settings_log: Some(settings_log),
         is_legacy: false,
     };
     let transaction = file.with_path_context(file.connection.unchecked_transaction())?;

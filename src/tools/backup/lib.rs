@@ -194,7 +194,7 @@ impl BackupError {
     pub fn is_unavailable(&self) -> bool {
         match self {
             BackupError::Client(error) => error.is_unavailable(),
-            BackupError::Rejected { problem, .. } => problem.may_pass(),
+            BackupError::Rejected { problem, .. } => problem.is_retryable(),
             BackupError::SwitchoverFailed { source, .. } => source.is_unavailable(),
             BackupError::QuorumUnavailable { .. }
             | BackupError::Busy(_)

@@ -138,7 +138,7 @@ pub fn run_backup(
 fn may_be_caused_by_stale_staging(error: &BackupError) -> bool {
     match error {
         BackupError::Rejected { problem, .. } => {
-            !problem.may_pass() && !matches!(problem.status, 401 | 403)
+            !problem.is_retryable() && !matches!(problem.status, 401 | 403)
         }
         BackupError::Sqlite { source: sqlite_error, .. } => {
             sqlite_error.sqlite_error_code() != Some(rusqlite::ErrorCode::DiskFull)

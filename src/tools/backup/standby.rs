@@ -36,7 +36,7 @@ pub fn apply_last_cuts<'t>(
                 complete.push(table);
                 continue;
             }
-            Ok(false) => "it is still copying or has lost changes, or the node runs 0.4".to_owned(),
+            Ok(false) => "it is still copying or has lost changes".to_owned(),
             Err(error) => error.to_string(),
         };
         logging::print_to_stderr(&format!(

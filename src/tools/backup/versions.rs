@@ -20,10 +20,8 @@ pub fn save_highest(
     cluster_client: &ClusterClient,
     table: &str,
 ) -> Result<(), BackupError> {
-    match cluster_client.highest_version(table)?.max(load_highest(file)?) {
-        Some(version) => file.set_metadata(HIGHEST_VERSION_KEY, &version.to_string()),
-        None => Ok(()),
-    }
+    let version = cluster_client.highest_version(table)?.max(load_highest(file)?.unwrap_or(0));
+    file.set_metadata(HIGHEST_VERSION_KEY, &version.to_string())
 }
 
 /// Returns the highest recorded version, if any. Releases before 0.5 record only history cursors.

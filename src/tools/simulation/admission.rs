@@ -56,8 +56,8 @@ impl Simulation {
         if is_link_cut || sim_node.paused_events.is_some() {
             return QueryOutcome::NoResponse;
         }
-        let mut report = machine.peer_report(&self.nodes[from].identity.name);
-        report.life = Some(self.process_instance(target));
+        let report =
+            machine.peer_report(&self.nodes[from].identity.name, self.process_instance(target));
         QueryOutcome::Report(Box::new(report))
     }
 
@@ -328,11 +328,7 @@ mod tests {
     /// Returns a cluster in which only node n0 stores an acknowledged write. Disk reads on n0 fail,
     /// so that n0 cannot replicate the write.
     fn cluster_with_unreplicated_write() -> Simulation {
-        let settings = SimSettings {
-            repair: FAST_REPAIR,
-            mixed_versions: false,
-            ..SimSettings::fault_free(3)
-        };
+        let settings = SimSettings { repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
         let mut sim = Simulation::new(1, settings);
         assert!(sim.run_until(60_000, Simulation::is_stable));
         sim.cut_link(0, 1);
@@ -377,7 +373,7 @@ mod tests {
     /// table with two replicas.
     fn cluster_with_two_outdated_nodes() -> Simulation {
         let repair = RepairSettings { tombstone_grace_ms: 20_000, ..FAST_REPAIR };
-        let settings = SimSettings { repair, mixed_versions: false, ..SimSettings::fault_free(3) };
+        let settings = SimSettings { repair, ..SimSettings::fault_free(3) };
         let mut sim = Simulation::new(1, settings);
         assert!(sim.run_until(60_000, Simulation::is_stable));
         for (node, duration_ms) in [(1, 30_000), (0, 5_000)] {

@@ -198,7 +198,6 @@ mod tests {
             plan.runs_backups = true;
             // Disable mixed versions and TTLs: version 0.1 nodes do not support scans, and other
             // tests cover expiry during a backup.
-            plan.settings.mixed_versions = false;
             plan.uses_ttl = false;
             // Disable delayed client retries: the checker could not tell which attempt of a write a
             // backup should contain.

@@ -226,7 +226,6 @@ mod tests {
             tick_ms: 500,
             gossip_interval_ms: 1_000,
             partitions: 8,
-            mixed_versions: false,
             repair: RepairSettings {
                 anti_entropy_interval_ms: MINUTE_MS,
                 tombstone_grace_ms: 30 * MINUTE_MS,

@@ -434,14 +434,6 @@ impl Simulation {
         let sim_node = &mut self.nodes[node];
         sim_node.incarnation += 1;
         sim_node.started_ms = self.now_ms;
-        // In a mixed-version simulation, use the wire protocol of release 0.1 on every third start
-        // of a node, so that restarts exercise upgrades and downgrades.
-        let runs_old_version = (node as u64 + sim_node.incarnation).is_multiple_of(3);
-        sim_node.identity.wire_version = if self.settings.mixed_versions && runs_old_version {
-            kinfold_protocol::format::FIRST_VERSION
-        } else {
-            kinfold_protocol::format::NEWEST
-        };
         let startup = Startup {
             identity: sim_node.identity.clone(),
             timing: gossip_timing,
@@ -457,6 +449,10 @@ impl Simulation {
             let define_tables = self.scenario.define_tables.clone();
             effects.extend(machine.change_catalog(now, |catalog| define_tables(catalog)).1);
             self.register_tables = tables::register_table_ids(machine.tables());
+        }
+        if self.settings.change_feeds && self.settings.site_count <= 1 {
+            // The server reports this once it has found that the cluster has no replications.
+            machine.set_tombstone_holds(BTreeMap::new());
         }
         self.nodes[node].machine = Some(machine);
         self.persist_incarnation(node)?;

@@ -149,10 +149,9 @@ impl SimulationPlan {
         }
     }
 
-    /// Makes clients send some writes twice. Disables version 0.1 nodes, which do not deduplicate.
+    /// Makes clients send some writes twice.
     pub fn with_duplicate_writes(mut self) -> Self {
         self.duplicate_writes = true;
-        self.settings.mixed_versions = false;
         self
     }
 
@@ -162,36 +161,30 @@ impl SimulationPlan {
         self.with_duplicate_writes()
     }
 
-    /// Adds a scanning client and uses only two partitions, so that each has many items. Disables
-    /// version 0.1 nodes, which do not support scans.
+    /// Adds a scanning client and uses only two partitions, so that each has many items.
     pub fn with_scans(mut self) -> Self {
         self.runs_scans = true;
         self.settings.partitions = 2;
-        self.settings.mixed_versions = false;
         self
     }
 
-    /// Gives writes random TTLs and limits clock offset faults to one node. Excludes nodes of
-    /// release 0.1, which ignore TTLs.
+    /// Gives writes random TTLs and limits clock offset faults to one node.
     pub fn with_ttl(mut self) -> Self {
         self.uses_ttl = true;
         self.settings.max_wrong_clocks = 1;
-        self.settings.mixed_versions = false;
         self
     }
 
-    /// Adds a change feed consumer. Disables version 0.1 nodes, which have no change log.
+    /// Adds a change feed consumer.
     pub fn with_change_feed(mut self) -> Self {
         self.reads_change_feed = true;
         self.settings.change_feeds = true;
-        self.settings.mixed_versions = false;
         self
     }
 
-    /// Adds a strict table. Disables version 0.1 nodes, which do not support strict tables.
+    /// Adds a strict table.
     pub fn with_strict_table(mut self) -> Self {
         self.has_strict_table = true;
-        self.settings.mixed_versions = false;
         self
     }
 
@@ -203,7 +196,6 @@ impl SimulationPlan {
             self.settings.repair = SimulationPlan::new(self.tempo, 1).settings.repair;
         }
         self.settings.site_count = site_count;
-        self.settings.mixed_versions = false;
         SimulationPlan {
             runs_scans: false,
             reads_change_feed: false,
@@ -220,8 +212,6 @@ impl SimulationPlan {
         self.settings.partitions = rng.choose(&[4, 8, 16, 32]);
         if rng.choose(&[false, true, true]) {
             self.limits = random_limits(&mut rng);
-            // Release 0.1 cannot repair a bucket that exceeds the limits.
-            self.settings.mixed_versions = false;
         }
         self
     }
@@ -236,7 +226,6 @@ impl SimulationPlan {
             partitions: rng.choose(&[2, 4, 16]),
             delay_max_ms: rng.choose(&[1, 5, 20, 60]),
             repair: rng.choose(&[NO_REPAIR, NORMAL_REPAIR]),
-            mixed_versions: false,
             ..SimulationPlan::new(Tempo::Calm, self.settings.node_count).settings
         };
         SimulationPlan { settings, has_operator: true, faults: FaultSet::NONE, ..self }

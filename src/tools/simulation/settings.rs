@@ -50,9 +50,6 @@ pub struct SimSettings {
     pub repair: RepairSettings,
     /// Number of nodes, counting from node 0, whose wall clock may be wrong.
     pub max_wrong_clocks: usize,
-    /// Whether nodes sometimes start with the wire protocol of release 0.1, to simulate a
-    /// mixed-version cluster.
-    pub mixed_versions: bool,
     pub setup: Setup,
     /// Whether some tables have a change feed.
     pub change_feeds: bool,
@@ -78,7 +75,6 @@ impl Default for SimSettings {
             durability: Durability::Synced,
             repair: FAST_REPAIR,
             max_wrong_clocks: usize::MAX,
-            mixed_versions: true,
             setup: Setup::default(),
             change_feeds: false,
             site_count: 1,

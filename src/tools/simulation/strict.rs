@@ -335,12 +335,7 @@ mod tests {
         for remover_offset in 1..5 {
             // Use one partition. Otherwise the followers would detect the failure through another
             // Raft group.
-            let settings = SimSettings {
-                node_count: 5,
-                partitions: 1,
-                mixed_versions: false,
-                ..SimSettings::default()
-            };
+            let settings = SimSettings { node_count: 5, partitions: 1, ..SimSettings::default() };
             let mut sim = Simulation::new(1, settings);
             assert!(sim.run_until(60_000, Simulation::is_stable));
             sim.create_strict_table().expect("a table");

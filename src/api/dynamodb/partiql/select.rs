@@ -26,8 +26,6 @@ const MAX_QUERIES: usize = 4_096;
 const MAX_NARROWED_QUERIES: usize = 512;
 /// Maximum length of an `IN` list on a partition key attribute. Matches the AWS limit.
 const MAX_PARTITION_KEY_VALUES: usize = 50;
-/// The first format version whose nodes accept a `NextToken` that names its statement.
-const TOKEN_SUFFIX_FORMAT_VERSION: u32 = 7;
 
 /// Applies a `SELECT` list to an item and returns its JSON. Each path becomes a top-level
 /// attribute, named after the path's last map key and any list indexes that follow it.
@@ -221,7 +219,7 @@ fn is_reverse_order(
 
 /// Converts between a `NextToken` and the exclusive start key of the next page.
 pub struct PageTokens {
-    /// Ends a token, and identifies its statement. The tokens of release 0.4 have no suffix.
+    /// Ends a token, and identifies its statement.
     suffix: String,
 }
 
@@ -233,14 +231,13 @@ impl PageTokens {
         PageTokens { suffix: format!(".{}", STANDARD.encode(&hash[..9])) }
     }
 
-    fn encode(&self, context: &RequestContext<'_>, key: &Attributes) -> String {
-        let has_suffix = context.node.cluster.all_members_support(TOKEN_SUFFIX_FORMAT_VERSION);
-        STANDARD.encode(json::serialize_item(key)) + if has_suffix { &self.suffix } else { "" }
+    fn encode(&self, key: &Attributes) -> String {
+        STANDARD.encode(json::serialize_item(key)) + &self.suffix
     }
 
     /// Fails if the token is malformed, or belongs to another statement.
     pub fn decode(&self, token: &str) -> Result<Attributes> {
-        let bytes = STANDARD.decode(token.strip_suffix(&self.suffix).unwrap_or(token)).ok();
+        let bytes = token.strip_suffix(&self.suffix).and_then(|key| STANDARD.decode(key).ok());
         bytes.and_then(|bytes| json::parse_item(&bytes).ok()).ok_or_else(error::bad_next_token)
     }
 }
@@ -291,7 +288,7 @@ pub async fn select(
                     parts.reverse();
                 }
                 let Some(start) = start.take() else { return parts };
-                // A token of release 0.4 can point between the parts.
+                // A forged token can point between the parts.
                 let position = parts.iter().position(|part| part.matches_sort_key(&start, keys));
                 position.map_or_else(|| vec![query.clone()], |position| parts.split_off(position))
             });
@@ -317,8 +314,7 @@ pub async fn select(
     let items =
         scan_params.filtered_items(&combined_page).map(|item| project_selection(paths, item));
     let last_key = combined_page.last_key.as_ref().filter(|_| combined_page.has_more);
-    let reply =
-        JsonObject::from_field("NextToken", last_key.map(|key| tokens.encode(context, key)));
+    let reply = JsonObject::from_field("NextToken", last_key.map(|key| tokens.encode(key)));
     Ok(scan_params
         .capacity
         .add_to_response(reply.with_list("Items", items).with_item("LastEvaluatedKey", last_key)))

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -20,7 +21,7 @@ use kinfold_strict::request::Version;
 
 use super::log::Head;
 use super::log_writer::Log;
-use super::poll_job::{PollQueue, StreamPollJob};
+use super::poll_job::StreamPollJob;
 use super::{Stream, stream_label};
 use crate::context::DynamoTable;
 use crate::error::Result;
@@ -32,14 +33,14 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// Starts the jobs that streams need.
 pub fn start(node: &Arc<Node>, runner: &mut Runner) {
-    let polls = Arc::new(PollQueue::default());
-    runner.add(StreamLogJob { node: node.clone(), polls: polls.clone() });
-    runner.add(StreamPollJob { node: node.clone(), polls });
+    let is_poll_requested = Arc::new(AtomicBool::new(false));
+    runner.add(StreamLogJob { node: node.clone(), is_poll_requested: is_poll_requested.clone() });
+    runner.add(StreamPollJob { node: node.clone(), is_poll_requested });
 }
 
 struct StreamLogJob {
     node: Arc<Node>,
-    polls: Arc<PollQueue>,
+    is_poll_requested: Arc<AtomicBool>,
 }
 
 /// One stream. Its task starts again when the table's settings change, and after a recovery.
@@ -51,11 +52,6 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns whether both targets name one stream, whatever its settings.
-    pub fn is_same_stream(&self, other: &Target) -> bool {
-        self.table.id == other.table.id && self.begun_us == other.begun_us
-    }
-
     /// Returns the stream with its current settings, or `None` if it no longer exists.
     pub fn stream<'a>(&self, node: &'a Node) -> Option<Stream<'a>> {
         let table = DynamoTable::from_table(node.tables().get(&self.table.name)?)?;
@@ -107,7 +103,7 @@ impl Job for StreamLogJob {
         let Some(stream) = target.stream(&self.node) else {
             return Ok(Step::Blocked("the table has changed".to_owned()));
         };
-        self.update_log(&stream, target, state).await.map_err(|error| anyhow!(error.message))
+        self.update_log(&stream, state).await.map_err(|error| anyhow!(error.message))
     }
 
     async fn wait_for_work(&self, state: &mut State) {
@@ -119,16 +115,11 @@ impl Job for StreamLogJob {
 }
 
 impl StreamLogJob {
-    async fn update_log(
-        &self,
-        stream: &Stream<'_>,
-        target: &Target,
-        state: &mut State,
-    ) -> Result<Step> {
+    async fn update_log(&self, stream: &Stream<'_>, state: &mut State) -> Result<Step> {
         let log = Log::new(stream)?;
         if state.tail.replace(log.tail.clone()).is_none() {
             // The tail lacks the rows that were committed before it existed.
-            self.polls.request(target);
+            self.is_poll_requested.store(true, Ordering::Release);
         }
         if let Some(head) = &state.head
             && log.tail.pending().is_empty()
@@ -147,7 +138,7 @@ impl StreamLogJob {
             && state.generation.replace(generation).is_some_and(|old| old != generation)
         {
             // The log was lost, and its replacement starts empty.
-            self.polls.request(target);
+            self.is_poll_requested.store(true, Ordering::Release);
         }
         Ok(Step::Idle(idle_time(&log, head)))
     }

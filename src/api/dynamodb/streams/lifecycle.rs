@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use kinfold_attributes::schema::{Schema, StreamSettings};
-use kinfold_cluster::catalog::{STREAM_LOG_FORMAT_VERSION, Table};
+use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::derivations;
 
@@ -14,11 +14,6 @@ use kinfold_protocol::strict_tables::derivations;
 const MAX_CLOSED_STREAMS: usize = 32;
 /// The expected maximum difference between the nodes' estimates of the cluster time.
 const CLOCK_UNCERTAINTY: Duration = Duration::from_millis(100);
-
-/// Returns whether every member can read a stream that has a log.
-pub fn supports_logs(node: &Node) -> bool {
-    node.cluster.all_members_support(STREAM_LOG_FORMAT_VERSION)
-}
 
 /// Returns a time at which a stream can start or end. Writes acknowledged before the call have
 /// earlier history records, and writes sent after it have later ones.

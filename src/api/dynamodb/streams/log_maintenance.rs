@@ -9,8 +9,6 @@ use super::log::Head;
 use super::log_writer::{Log, MAX_ATTEMPTS, MAX_CONCURRENT_READS, StoredHead};
 use crate::error::{self, Result};
 
-/// The first format version whose nodes preserve the progress of an extension when they append.
-const PAGE_EXTENSION_FORMAT_VERSION: u32 = 8;
 /// Maximum number of pages that one step extends, because the node's job appends nothing meanwhile.
 /// The busiest log expires about ten pages per second.
 const MAX_PAGES_PER_STEP: u64 = 64;
@@ -24,8 +22,7 @@ impl Log<'_> {
     }
 
     fn has_outdated_retention(&self, head: &Head) -> bool {
-        (head.is_behind(self.history_state()) || !head.pages_to_extend().is_empty())
-            && self.stream.node.cluster.all_members_support(PAGE_EXTENSION_FORMAT_VERSION)
+        head.is_behind(self.history_state()) || !head.pages_to_extend().is_empty()
     }
 
     /// Updates the shards, and extends one batch of pages if the retention period was raised.

@@ -3,7 +3,6 @@
 
 use futures_util::{StreamExt, stream};
 use kinfold_causality::id::Partition;
-use kinfold_strict::derived::history::HISTORY_ENDS_FORMAT_VERSION;
 use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, Version};
 
 use super::history::PartitionHistory;
@@ -58,8 +57,7 @@ impl Log<'_> {
         }
         let is_idle = head.epochs.last().is_some_and(|epoch| epoch.start == head.span_count())
             && self.tail.pending().is_empty();
-        // Without that format, the poll job does not repeat its polls.
-        if !is_idle || !self.stream.node.cluster.all_members_support(HISTORY_ENDS_FORMAT_VERSION) {
+        if !is_idle {
             // The children take the rows of a group that does not respond.
             let _ignored = self.poll_groups(head).await;
         }

@@ -5,11 +5,11 @@
 //! at a long interval.
 //!
 //! Guarantees: a poll costs one request per Raft group for all streams together, and only the groups
-//! that failed are retried. While a member runs release 0.5, streams are polled one at a time instead,
-//! and only for a new tail.
+//! that failed are retried.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -17,12 +17,10 @@ use kinfold_causality::id::{NodeId, Partition};
 use kinfold_jobs::{Job, Policy, Step};
 use kinfold_node::Node;
 use kinfold_node::strict_client::{SystemTable, table_request};
-use kinfold_strict::derived::history::{HISTORY_ENDS_FORMAT_VERSION, HistoryEnd};
+use kinfold_strict::derived::history::HistoryEnd;
 use kinfold_strict::request::{RequestKind, Response};
 use tokio::time::Instant;
 
-use super::job::Target;
-use super::log_writer::Log;
 use super::poll::poll_each;
 use crate::context::response_error;
 use crate::error::Result;
@@ -35,48 +33,11 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of groups per step, so that a step ends in time even if none responds.
 const MAX_GROUPS_PER_STEP: usize = 256;
 
-/// A stream that waits for a poll.
-#[derive(Clone)]
-struct StreamPoll {
-    target: Target,
-    /// The groups that remain, or `None` for all.
-    groups: Option<Vec<Partition>>,
-}
-
-/// The streams that wait for a poll. The first may be in progress, and the others are distinct.
-#[derive(Default)]
-pub struct PollQueue(Mutex<VecDeque<StreamPoll>>);
-
-impl PollQueue {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<StreamPoll>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Schedules a poll of all groups for a stream. It starts after this call.
-    pub fn request(&self, target: &Target) {
-        let mut polls = self.lock();
-        match polls.iter_mut().skip(1).find(|poll| poll.target.is_same_stream(target)) {
-            Some(poll) => poll.groups = None,
-            None => polls.push_back(StreamPoll { target: target.clone(), groups: None }),
-        }
-    }
-
-    /// Removes the first poll. If groups remain, queues it last, so that it does not block the others.
-    fn finish_first(&self, remaining: Vec<Partition>) {
-        let mut polls = self.lock();
-        if let Some(StreamPoll { target, .. }) = polls.pop_front()
-            && !remaining.is_empty()
-            && !polls.iter().any(|poll| poll.target.is_same_stream(&target))
-        {
-            polls.push_back(StreamPoll { target, groups: Some(remaining) });
-        }
-    }
-}
-
 /// The job.
 pub struct StreamPollJob {
     pub node: Arc<Node>,
-    pub polls: Arc<PollQueue>,
+    /// Whether a stream has asked for a poll of all groups since the latest one started.
+    pub is_poll_requested: Arc<AtomicBool>,
 }
 
 /// The progress of the latest poll.
@@ -101,18 +62,13 @@ impl Job for StreamPollJob {
     }
 
     async fn step(&self, (): &(), state: &mut State) -> anyhow::Result<Step> {
-        let result = if self.node.cluster.all_members_support(HISTORY_ENDS_FORMAT_VERSION) {
-            self.poll_all_streams(state).await
-        } else {
-            self.poll_next_stream().await
-        };
-        result.map_err(|error| anyhow!(error.message))
+        self.poll_all_streams(state).await.map_err(|error| anyhow!(error.message))
     }
 }
 
 impl StreamPollJob {
     async fn poll_all_streams(&self, state: &mut State) -> Result<Step> {
-        let is_requested = !std::mem::take(&mut *self.polls.lock()).is_empty();
+        let is_requested = self.is_poll_requested.swap(false, Ordering::AcqRel);
         let members = Vec::from_iter(self.node.cluster.serving_members().into_keys());
         let is_due = state.started_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL);
         if is_requested || is_due || members != state.members {
@@ -138,27 +94,6 @@ impl StreamPollJob {
             Response::HistoryEnds(ends) => Ok(ends),
             other => Err(response_error(other)),
         }
-    }
-
-    async fn poll_next_stream(&self) -> Result<Step> {
-        let Some(StreamPoll { target, groups }) = self.polls.lock().front().cloned() else {
-            return Ok(Step::Idle(CHECK_INTERVAL));
-        };
-        let mut remaining = groups.unwrap_or_else(|| self.node.strict().groups());
-        let result = self.poll_stream(&target, &mut remaining).await;
-        self.polls.finish_first(remaining);
-        result.map(|()| Step::Continue)
-    }
-
-    async fn poll_stream(&self, target: &Target, remaining: &mut Vec<Partition>) -> Result<()> {
-        // A disabled stream is polled when its log is closed.
-        let Some(stream) = target.stream(&self.node).filter(|stream| stream.settings.is_on) else {
-            remaining.clear();
-            return Ok(());
-        };
-        let log = Log::new(&stream)?;
-        let head = log.read_head().await?.head;
-        poll_batch(remaining, |group| log.poll_group(&head, group)).await.map(drop)
     }
 }
 

@@ -47,8 +47,10 @@ impl Harness {
         });
         let (request, now_us) = (request.to_string(), cluster.nodes[0].cluster.cluster_time_us());
         let request = Params::parse(request.as_bytes()).expect("JSON");
-        let (name, schema) =
-            crate::tables::create::parse_request(&request, now_us, has_log).expect("a table");
+        let (name, mut schema) =
+            crate::tables::create::parse_request(&request, now_us).expect("a table");
+        // Stored and restored streams of release 0.4 have no log.
+        schema.stream.as_mut().expect("a stream").has_log = has_log;
         cluster.set_table(&name, TableDefinition::default().with_schema(Arc::new(schema))).await;
         Harness { cluster, clock, written: BTreeMap::new(), write_count: 0 }
     }

@@ -18,14 +18,13 @@ use crate::context::{DynamoTable, RequestContext};
 use crate::error::{self, Result};
 use crate::params::{ParamValidator, Params, parse_table_arn};
 use crate::reply::JsonObject;
-use crate::streams::lifecycle;
 
 /// The request parameters that define secondary indexes, each paired with whether its indexes are
 /// local.
 const INDEX_PARAMS: [(&str, bool); 2] =
     [("LocalSecondaryIndexes", true), ("GlobalSecondaryIndexes", false)];
 
-fn parse_schema(request: &Params<'_>, now_us: u64, has_log: bool) -> Result<Schema> {
+fn parse_schema(request: &Params<'_>, now_us: u64) -> Result<Schema> {
     schema_params::reject_unsupported_params(request)?;
     let mut validator = ParamValidator::default();
     validator.require(request, "AttributeDefinitions");
@@ -60,7 +59,7 @@ fn parse_schema(request: &Params<'_>, now_us: u64, has_log: bool) -> Result<Sche
         throughput,
         is_protected: request.get("DeletionProtectionEnabled")?.unwrap_or(false),
         tags: BTreeMap::new(),
-        stream: stream.map(|view| schema_params::new_stream(view, now_us, false, has_log)),
+        stream: stream.map(|view| schema_params::new_stream(view, now_us, false)),
         closed_streams: Vec::new(),
         expiry_changed_us: 0,
         shown: BTreeMap::new(),
@@ -87,23 +86,21 @@ fn parse_schema(request: &Params<'_>, now_us: u64, has_log: bool) -> Result<Sche
     Ok(schema)
 }
 
-/// Returns the name and the schema of the table that a request creates. `has_log` applies to its
-/// stream.
-pub fn parse_request(request: &Params<'_>, now_us: u64, has_log: bool) -> Result<(String, Schema)> {
+/// Returns the name and the schema of the table that a request creates.
+pub fn parse_request(request: &Params<'_>, now_us: u64) -> Result<(String, Schema)> {
     let name = request.string("TableName")?.ok_or_else(|| error::required("TableName"))?;
     let name = parse_table_arn(&name).unwrap_or(&name);
     let mut validator = ParamValidator::default();
     validator.check_name("tableName", name);
     validator.finish()?;
-    Ok((name.to_owned(), parse_schema(request, now_us, has_log)?))
+    Ok((name.to_owned(), parse_schema(request, now_us)?))
 }
 
 pub async fn create_table(
     context: &RequestContext<'_>,
     request: &Params<'_>,
 ) -> Result<JsonObject> {
-    let has_log = lifecycle::supports_logs(context.node);
-    let (name, schema) = parse_request(request, context.node.cluster.cluster_time_us(), has_log)?;
+    let (name, schema) = parse_request(request, context.node.cluster.cluster_time_us())?;
     let (name, schema) = (name.as_str(), Arc::new(schema));
     context.authorize_table(Action::Define, name)?;
     informational::reject_encryption(context, request)?;

@@ -358,19 +358,14 @@ pub fn parse_stream_specification(
 
 /// Creates a stream that starts at `now_us`. `has_prior_history` is true if the table already had
 /// change history enabled.
-pub fn new_stream(
-    view: &str,
-    now_us: u64,
-    has_prior_history: bool,
-    has_log: bool,
-) -> StreamSettings {
+pub fn new_stream(view: &str, now_us: u64, has_prior_history: bool) -> StreamSettings {
     StreamSettings {
         view: view.to_owned(),
         begun_us: now_us,
         is_on: true,
         is_late: has_prior_history,
         ended_us: None,
-        has_log,
+        has_log: true,
     }
 }
 

@@ -125,19 +125,14 @@ fn update_stream(
     schema: &mut Schema,
     table: &DynamoTable,
     (view, now_us): (Option<&str>, u64),
-    has_log: bool,
 ) -> Result<()> {
     match (schema.stream.as_mut().filter(|stream| stream.is_on), view) {
         (Some(_), Some(_)) => return Err(error::stream_unchanged("an enabled")),
         (None, None) => return Err(error::stream_unchanged("no")),
         (Some(stream), None) => (stream.is_on, stream.ended_us) = (false, Some(now_us)),
         (None, Some(view)) => {
-            let stream = schema_params::new_stream(
-                view,
-                now_us,
-                table.definition.history.is_some(),
-                has_log,
-            );
+            let stream =
+                schema_params::new_stream(view, now_us, table.definition.history.is_some());
             lifecycle::replace_stream(schema, stream);
         }
     }
@@ -208,8 +203,7 @@ pub async fn update_table(
             _ => {}
         }
         schema.is_protected = is_protected.unwrap_or(schema.is_protected);
-        let has_log = lifecycle::supports_logs(context.node);
-        stream_change.map_or(Ok(()), |change| update_stream(schema, table, change, has_log))?;
+        stream_change.map_or(Ok(()), |change| update_stream(schema, table, change))?;
         changes.into_iter().try_for_each(|change| change.apply(schema, &definitions))?;
         check_indexes_provisioned(&table.schema, schema)?;
         informational::record_capacity_changes(&table.schema, schema, now_us);

@@ -9,7 +9,6 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
-use kinfold_protocol::format::NEWEST;
 use kinfold_protocol::format::backup_stream::{self, BackupRecord, strip_table_id};
 use kinfold_protocol::message::{ItemOperation, Response};
 use kinfold_protocol::replica::large_rows::max_row_bytes;
@@ -72,7 +71,7 @@ pub async fn read(
         for (key, set) in chunk.iter().copied().zip(sibling_sets) {
             // Several large items would exceed the client's limit on responses.
             let item_bytes = set.as_ref().map_or(0, SiblingSet::max_encoded_bytes);
-            if count > 0 && document.len() + item_bytes > max_row_bytes(NEWEST) {
+            if count > 0 && document.len() + item_bytes > max_row_bytes() {
                 break 'chunks;
             }
             count += 1;

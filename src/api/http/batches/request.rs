@@ -467,8 +467,8 @@ impl EntryFields<'_> {
         let quorum =
             QuorumOptions::from_params(|name| self.quorum_param(name), 0, &table.definition)?;
         let expiry = self.expires.as_deref();
-        let expiry = expiry.map(|expires| expires::parse_if_supported(node, expires));
-        let (item_op, idempotency) = self.item_operation(node, kind, table, key)?;
+        let expiry = expiry.map(|expires| expires::parse_item_expiry(node, expires));
+        let (item_op, idempotency) = self.item_operation(kind, table, key)?;
         Ok(NodeRequest::Eventual(ItemRequest {
             table: table.id,
             partition,
@@ -511,7 +511,6 @@ impl EntryFields<'_> {
     /// that a write can be retried inside or outside a batch.
     fn item_operation(
         &self,
-        node: &Node,
         kind: EntryKind,
         table: &Table,
         key: &ItemKey,
@@ -539,22 +538,19 @@ impl EntryFields<'_> {
                 let (value, content_type) = self.put_value(table)?;
                 let idempotency = idempotency(&[b"PUT", content_type.as_bytes(), &value]);
                 let put = (value, content_type.into());
-                (
-                    edits::build_put(node, table, put, context.unwrap_or_default(), false),
-                    idempotency,
-                )
+                (edits::build_put(table, put, context.unwrap_or_default(), false), idempotency)
             }
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
                 let idempotency = idempotency(&[b"POST", &operation]);
-                let is_clear = clear::recognize(node, table, &operation)?;
+                let is_clear = clear::recognize(table, &operation);
                 if context.is_some() && !is_clear && !table.has_documents() {
                     return Err(Problem::bad_request(
                         "context cannot be combined with an operation other than clear or a patch",
                     ));
                 }
                 let content_type = text(&self.content_type).unwrap_or_default();
-                let operation = documents::with_number_type(node, table, content_type, operation);
+                let operation = documents::with_number_type(table, content_type, operation);
                 (edits::build_operation(table, operation, context, false), idempotency)
             }
         };

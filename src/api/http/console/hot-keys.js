@@ -11,7 +11,7 @@ import { renderMissingNodes, runOrShowError } from './ui.js';
  * @typedef {{ partition_key?: string, partition_key_base64?: string, dynamodb_key?: object,
  *   reads_per_second: number, writes_per_second: number, partition: number, primaries: string[],
  *   leader?: string | null }} HotKey
- * @typedef {{ keys: HotKey[], unreachable_nodes: string[], outdated_nodes: string[] }} HotKeys
+ * @typedef {{ keys: HotKey[], unreachable_nodes: string[] }} HotKeys
  */
 
 const DESCRIPTION =

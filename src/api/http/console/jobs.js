@@ -32,7 +32,7 @@ function renderProgress({ progress }) {
 
 /** @param {AbortSignal} signal */
 export async function renderJobs(signal) {
-  /** @type {{ jobs: Job[], unreachable_nodes: string[], outdated_nodes: string[] }} */
+  /** @type {{ jobs: Job[], unreachable_nodes: string[] }} */
   const response = await fetchJson('v1/jobs', { signal });
   const active = response.jobs.filter(({ state }) => state !== 'idle' && state !== 'done');
   const rows = active.map((job) => [
@@ -45,7 +45,7 @@ export async function renderJobs(signal) {
     renderText(job.last_error ?? '–'),
   ]);
   const columns = COLUMNS.map((title) => ({ title }));
-  const missing = [...response.unreachable_nodes, ...response.outdated_nodes];
+  const missing = response.unreachable_nodes;
   return section(
     'Background jobs',
     rows.length > 0 ? table('Jobs', columns, rows) : h('p', {}, 'No job reports unfinished work.'),

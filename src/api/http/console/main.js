@@ -60,8 +60,6 @@ function renderRoute() {
   }
   const [pathname = '', query = ''] = hash.split('?');
   const path = pathname.split('/');
-  // `#/playground` is an alias for `#/modules` that keeps existing bookmarks working.
-  if (path[0] === 'playground') path[0] = 'modules';
   controller.abort();
   controller = new AbortController();
   for (const link of document.querySelectorAll('nav a')) {

@@ -9,8 +9,7 @@ import { renderError, renderMissingNodes, section } from './ui.js';
 /**
  * @typedef {{ at: string, node: string, digest: string, kind: string, item: string,
  *   text: string }} LogEntry
- * @typedef {{ entries: LogEntry[], unreachable_nodes: string[],
- *   outdated_nodes: string[] }} ModuleLog
+ * @typedef {{ entries: LogEntry[], unreachable_nodes: string[] }} ModuleLog
  */
 
 const COLUMNS = [

@@ -106,15 +106,13 @@ export function renderError(error, errorTitle, retry) {
 
 /**
  * Renders a warning for each node that did not contribute to a cluster-wide response.
- * @param {{ unreachable_nodes: string[], outdated_nodes: string[] }} response
+ * @param {{ unreachable_nodes: string[] }} response
  * @param {string} consequence
  */
 export function renderMissingNodes(response, consequence) {
-  const reasons = [
-    ...response.unreachable_nodes.map((node) => `Node ${node} is unreachable`),
-    ...response.outdated_nodes.map((node) => `Node ${node} runs a release before 0.4`),
-  ];
-  return reasons.map((reason) => h('p', {}, `${reason}, so ${consequence}.`));
+  return response.unreachable_nodes.map((node) =>
+    h('p', {}, `Node ${node} is unreachable, so ${consequence}.`),
+  );
 }
 
 /**

@@ -6,15 +6,8 @@ use std::collections::BTreeMap;
 use kinfold_causality::context::Context;
 use kinfold_causality::idempotency::is_idempotency_key;
 use kinfold_cluster::catalog::Table;
-use kinfold_node::Node;
 use kinfold_reconcile::built_in_updates::supports_clear;
 
-use crate::problem::Problem;
-
-/// The first format version whose built-in modules have the operation.
-const CLEAR_MIN_VERSION: u32 = 8;
-/// The same for `pn-counter`.
-const COUNTER_CLEAR_MIN_VERSION: u32 = 9;
 /// The number of each actor's latest additions of a product that an `or-cart` keeps separate.
 const CART_SEPARATE_ADDITIONS: u64 = 8;
 
@@ -27,18 +20,9 @@ pub fn is_supported(table: &Table) -> bool {
     table.module.as_ref().is_some_and(|module| supports_clear(module.digest))
 }
 
-/// Returns whether `operation` is a clear. Fails if it is one, and a node could not coordinate it.
-pub fn recognize(node: &Node, table: &Table, operation: &[u8]) -> Result<bool, Problem> {
-    let is_clear = is_supported(table) && is_clear(operation);
-    if is_clear {
-        let version = if has_type(table, "pn-counter") {
-            COUNTER_CLEAR_MIN_VERSION
-        } else {
-            CLEAR_MIN_VERSION
-        };
-        node.cluster.require_format(version, "clear operations")?;
-    }
-    Ok(is_clear)
+/// Returns whether `operation` is a clear of the table's data type.
+pub fn recognize(table: &Table, operation: &[u8]) -> bool {
+    is_supported(table) && is_clear(operation)
 }
 
 /// Returns whether the table's type is a cart, which sums an actor's older additions so that its

@@ -60,12 +60,8 @@ pub fn to_operation(format: Option<BodyFormat>, body: Bytes) -> Bytes {
 }
 
 /// Adds the parameter `numbers=decimal` of a write's `content_type` to its operation on a document.
-/// Ignores the parameter while a member or a linked site runs an earlier release.
-pub fn with_number_type(node: &Node, table: &Table, content_type: &str, operation: Bytes) -> Bytes {
-    let has_decimals = table.has_documents()
-        && decimals::is_declared_in(content_type)
-        && node.cluster.all_members_support(decimals::MIN_VERSION)
-        && table.linked_format.is_none_or(|version| version >= decimals::MIN_VERSION);
+pub fn with_number_type(table: &Table, content_type: &str, operation: Bytes) -> Bytes {
+    let has_decimals = table.has_documents() && decimals::is_declared_in(content_type);
     if has_decimals { decimals::add_prefix(&operation) } else { operation }
 }
 

@@ -14,7 +14,6 @@ use kinfold_causality::id::ItemKey;
 use kinfold_causality::incarnation::is_absent_context;
 use kinfold_causality::planted_bugs::is_planted;
 use kinfold_cluster::catalog::Table;
-use kinfold_node::Node;
 use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::editing::documents::lost_context;
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
@@ -29,7 +28,6 @@ use crate::{ApiResult, context_token, headers};
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
 /// put.
 pub fn build_put(
-    node: &Node,
     table: &Table,
     (value, content_type): (Bytes, Arc<str>),
     client_context: Context,
@@ -38,7 +36,7 @@ pub fn build_put(
     if table.is_editable() {
         let body = if table.has_documents() { documents::to_operation(None, value) } else { value };
         ItemOperation::Edit(DocumentEdit {
-            body: documents::with_number_type(node, table, &content_type, body),
+            body: documents::with_number_type(table, &content_type, body),
             is_full_document: true,
             client_context,
             minimal_response: !return_representation,

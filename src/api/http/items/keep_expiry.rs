@@ -1,11 +1,10 @@
 //! Prepares a write to an eventual table that has `expires=keep`.
 //!
 //! The coordinator of an operation reads the item, and keeps its expiry itself. That of a put does not,
-//! and may lack the item, so the expiry comes from a read quorum before the put. So does that of an
-//! operation while a member runs an earlier release.
+//! and may lack the item, so the expiry comes from a read quorum before the put.
 
 use kinfold_base::clock::Stopwatch;
-use kinfold_causality::expiry::{KEEP_EXPIRY_FORMAT_VERSION, KEEP_EXPIRY_US, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::{KEEP_EXPIRY_US, NEVER_EXPIRES_US};
 use kinfold_causality::idempotency::IdempotencyStatus;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
@@ -13,10 +12,8 @@ use kinfold_protocol::KeptExpiry;
 use kinfold_protocol::message::{ItemRequest, Rejection, Response};
 
 /// Returns whether a write needs [`read_and_write`].
-pub fn needs_read(node: &Node, write: &ItemRequest) -> bool {
-    write.expires_at_us == Some(KEEP_EXPIRY_US)
-        && !(write.operation.is_operation()
-            && node.cluster.all_members_support(KEEP_EXPIRY_FORMAT_VERSION))
+pub fn needs_read(write: &ItemRequest) -> bool {
+    write.expires_at_us == Some(KEEP_EXPIRY_US) && !write.operation.is_operation()
 }
 
 /// Reads the item's expiry time, and executes the write with it. Both share the write's timeout.

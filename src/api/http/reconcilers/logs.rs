@@ -67,7 +67,7 @@ impl Endpoint {
         },
         "outdated_nodes": {
           "type": "array", "items": {"type": "string"},
-          "description": "Nodes that run a release before 0.4, which keeps no module logs."
+          "description": "Always empty."
         }
       },
       "required": ["entries", "unreachable_nodes", "outdated_nodes"]
@@ -112,7 +112,7 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
     let document = json!({
         "entries": entries,
         "unreachable_nodes": log.missing_nodes.unreachable,
-        "outdated_nodes": log.missing_nodes.outdated,
+        "outdated_nodes": [],
     });
     Ok(crate::json_response(StatusCode::OK, &document))
 }

@@ -3,8 +3,8 @@
 
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use kinfold_cluster::catalog::release_of_format;
 use kinfold_node::Node;
+use kinfold_protocol::format::{NEWEST, OLDEST_PEER, release_name};
 use kinfold_protocol::replication::wire;
 use kinfold_replication::Error;
 use kinfold_replication::description::{
@@ -19,9 +19,6 @@ use crate::lookup_errors::no_such_table;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{Api, ApiRequest, ApiResult, path};
-
-/// The format that is assumed for a destination which sends no format header: that of release 0.7.
-const ASSUMED_DESTINATION_FORMAT: u32 = 9;
 
 impl Endpoint {
     /// Describes a table to a destination cluster, or returns one of its modules (`?module=DIGEST`).
@@ -45,22 +42,16 @@ async fn describe(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResult 
     node.replication.cluster_id()?;
     let name = path::decode_string(name)?.unwrap_or_default();
     let table = node.tables().get(name.as_str()).cloned().ok_or_else(|| no_such_table(node))?;
-    let stated_format = stated_format(request.parts);
-    if let Some((setting, version)) = table.definition.required_format()
-        && version > stated_format.unwrap_or(ASSUMED_DESTINATION_FORMAT)
-    {
-        let feature = format!("the table's {setting}");
-        return Err(outdated_destination(&feature, &release_of_format(version)));
+    // `kinfold backup` reads the description too, and states no format.
+    if let Some(version) = stated_format(request.parts) {
+        require_destination(version, OLDEST_PEER, "replication")?;
+        if let Some(setting) = table.definition.new_setting() {
+            require_destination(version, NEWEST, &format!("the table's {setting}"))?;
+        }
     }
     if let Some(digest) = query.get("module") {
         let mut modules = table.module.iter().chain(&table.validator);
         let module = modules.find(|module| digest.parse() == Ok(module.digest));
-        // Only a release without this built-in module needs to fetch it.
-        if module.is_some_and(|module| module.built_in && module.interfaces.document)
-            && stated_format.is_none()
-        {
-            return Err(outdated_destination("a json table", "0.7"));
-        }
         let bytes =
             module.and_then(|module| node.modules.bytes(module.digest)).ok_or_else(|| {
                 Problem::new(
@@ -78,15 +69,22 @@ pub(super) fn stated_format(parts: &Parts) -> Option<u32> {
     parts.headers.get(wire::FORMAT_HEADER)?.to_str().ok()?.parse().ok()
 }
 
-fn outdated_destination(feature: &str, release: &str) -> Problem {
-    Problem::bad_request(format_args!(
-        "{feature} needs release {release} or later at the destination; upgrade that cluster"
-    ))
+/// Rejects a destination whose format is older than the one that `feature` needs.
+fn require_destination(format: u32, needed: u32, feature: &str) -> Result<(), Problem> {
+    if format >= needed {
+        return Ok(());
+    }
+    Err(Problem::bad_request(format_args!(
+        "{feature} needs release {} or later at the destination; upgrade that cluster",
+        release_name(needed)
+    )))
 }
 
-/// Rejects a request whose [`IDENTITY_HEADER`] does not match the table in its path.
+/// Rejects a request whose [`IDENTITY_HEADER`] does not match the table in its path, or whose
+/// sender is older than the previous release.
 pub fn check_identity(node: &Node, parts: &Parts) -> Result<(), Problem> {
     let Some(header) = parts.headers.get(IDENTITY_HEADER) else { return Ok(()) };
+    require_destination(stated_format(parts).unwrap_or(0), OLDEST_PEER, "replication")?;
     let ["v1", "tables", name, ..] = *path::segments(parts.uri.path()) else { return Ok(()) };
     Ok(description::check_identity(node, name, header.to_str().unwrap_or_default())?)
 }

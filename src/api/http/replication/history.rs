@@ -36,7 +36,7 @@ async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResul
     let pull = pull.ok_or_else(|| {
         Problem::bad_request("the body is not a standby's request for this cluster")
     })?;
-    // Leaders of release 0.3 would write history records without the fields that a standby needs.
+    // A node that is not ready must not serve a standby.
     node.replication.cluster_id()?;
     let rate_limits = RateLimitScope::for_background_work(request.caller, &table);
     rate_limits.admit(node, usage::SINGLE_READ)?;

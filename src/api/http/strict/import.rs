@@ -14,7 +14,6 @@ use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
 use kinfold_replication::standby::broadcast_batch;
 use kinfold_strict::evaluate::MAX_VERSION_LEAD_US;
 use kinfold_strict::request::{Condition, Item, RequestKind, Response, Version, WriteOutcome};
-use kinfold_strict::standby::STANDBY_FORMAT_VERSION;
 use kinfold_strict::standby::batch::GroupBatch;
 
 use crate::problem::{ErrorCode, Problem};
@@ -77,7 +76,7 @@ pub async fn restore(
     Ok(())
 }
 
-/// Makes later writes get versions above `min_version`. Does nothing while a node runs release 0.3.
+/// Makes later writes get versions above `min_version`.
 pub(super) async fn raise_versions(
     node: &Node,
     table: &Table,
@@ -89,10 +88,8 @@ pub(super) async fn raise_versions(
             min_version.0
         )));
     }
-    if node.cluster.all_members_support(STANDBY_FORMAT_VERSION) {
-        // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
-        broadcast_batch(node, table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
-    }
+    // Raise all groups, as a promotion does: a forced reconfiguration relies on that.
+    broadcast_batch(node, table, GroupBatch { min_version, ..GroupBatch::default() }).await?;
     Ok(())
 }
 

@@ -296,7 +296,7 @@ async fn put(
         (returns_item && !is_document).then(|| (value.clone(), content_type.clone()));
     let mut warning =
         index_warnings::for_put(&target.table, &value, &content_type).map(Warning::from);
-    let write = options.put(node, &target.table, &target.key, value, content_type)?;
+    let write = options.put(&target.table, &target.key, value, content_type)?;
     let mut result = submit(node, target, write.kind.clone(), write.attempt, timeout_ms).await;
     if is_document {
         warning = operation_warning(&target.table, &write.kind, &result);
@@ -322,8 +322,7 @@ async fn apply_operation(
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
     let content_type = headers::content_type_or_empty(&request.parts.headers);
-    let write =
-        options.apply_operation(node, &target.table, &target.key, operation, content_type)?;
+    let write = options.apply_operation(&target.table, &target.key, operation, content_type)?;
     let result = submit(node, target, write.kind.clone(), write.attempt, timeout_ms).await;
     let warning = operation_warning(&target.table, &write.kind, &result);
     response::for_operation(target, request, &write.precondition, result)

@@ -61,7 +61,6 @@ impl<'a> WriteOptions<'a> {
     /// Builds a put of `value`. A document passes through its table's module.
     pub fn put(
         self,
-        node: &Node,
         table: &Table,
         item_key: &ItemKey,
         value: Bytes,
@@ -71,7 +70,7 @@ impl<'a> WriteOptions<'a> {
         let (expiry, condition) = (self.expiry(table)?, self.precondition.condition.clone());
         let kind = if table.has_documents() {
             let operation = documents::to_operation(Some(BodyFormat::Whole), value);
-            let operation = documents::with_number_type(node, table, &content_type, operation);
+            let operation = documents::with_number_type(table, &content_type, operation);
             RequestKind::ApplyOperation { operation, expiry, condition }
         } else {
             RequestKind::Put { value, content_type, expiry, condition }
@@ -82,7 +81,6 @@ impl<'a> WriteOptions<'a> {
     /// Builds a data type operation.
     pub fn apply_operation(
         self,
-        node: &Node,
         table: &Table,
         item_key: &ItemKey,
         operation: Bytes,
@@ -94,7 +92,7 @@ impl<'a> WriteOptions<'a> {
             expiry => expiry,
         };
         let kind = RequestKind::ApplyOperation {
-            operation: documents::with_number_type(node, table, content_type, operation),
+            operation: documents::with_number_type(table, content_type, operation),
             expiry,
             condition: self.precondition.condition.clone(),
         };

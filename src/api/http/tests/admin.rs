@@ -266,7 +266,7 @@ async fn risky_table_changes_return_warnings() {
     server.put_text("/v1/tables/raw/items/k", "x").await;
     let second = patch(r#"{"n": 3}"#).await;
     let text = warnings(&second)[0].to_string();
-    assert!(text.contains("n goes from 2 to 3") && text.contains("reads may miss"), "{text}");
+    assert!(text.contains("n goes from 2 to 3") && text.contains("keep all nodes up"), "{text}");
     assert!(warnings(&second)[1].to_string().contains("r = 2 and w = 1 with n = 3"), "{second:?}");
     let all = server.put("/v1/tables/t", &[], r#"{"n": 3, "r": 3}"#).await;
     let text = json!(warnings(&all)).to_string();

@@ -13,8 +13,6 @@ mod memory;
 mod openapi;
 mod rejections;
 mod response_headers;
-// Skipped in `next-release` builds, which have an extra, undocumented setting.
-#[cfg(not(feature = "next-release"))]
 mod settings;
 mod strict;
 mod table_definitions;

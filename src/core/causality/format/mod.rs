@@ -17,10 +17,11 @@
 //!
 //! Guarantees:
 //!
-//! - Every release decodes all released versions. The protocol crate has golden samples of each in
-//!   `pinned/`.
-//! - Data is stored in the oldest version that can represent it, which allows a downgrade.
-//! - A node sends a peer only messages that the peer's version can represent.
+//! - Every release decodes the stored data of all versions. The protocol crate has golden samples of
+//!   each in `pinned/`.
+//! - Peers speak [`OLDEST_PEER`] or [`NEWEST`]. A node sends a peer only messages that the peer's
+//!   version can represent.
+//! - Until the cluster's upgrade is complete, a node stores nothing that needs [`NEWEST`].
 //!
 //! # Changing a type
 //!
@@ -29,8 +30,8 @@
 //! ```ignore
 //! /// When the value expires.
 //! #[serde(
-//!     skip_serializing_if = "format::needs::<6, _>",
-//!     deserialize_with = "format::since::<6, _, _>"
+//!     skip_serializing_if = "format::needs::<11, _>",
+//!     deserialize_with = "format::since::<11, _, _>"
 //! )]
 //! pub expires_us: Option<u64>,
 //! ```
@@ -39,10 +40,10 @@
 //! not be lost: encoding a non-default value in an older version fails with
 //! [`RequiresNewerFormat`]. Use `before` for a field that older releases can ignore. Add a new
 //! variant at the end of its enum, with an id as its first field and `serialize_with =
-//! "format::only_since::<6, _, _>"` on that id. The cluster crate has separate wire types where the
+//! "format::only_since::<11, _, _>"` on that id. The cluster crate has separate wire types where the
 //! encoding differs from the in-memory type. The protocol crate defines the frames.
 //!
-//! Increment [`NEWEST`] once per release, because peers derive a node's release from it. A test
+//! Increment both constants once per release, because peers derive a node's release from it. A test
 //! compares all encodings with the golden samples and fails with this advice.
 
 pub mod row;
@@ -56,9 +57,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The format version of kinfold 0.1, the first release.
 pub const FIRST_VERSION: u32 = 3;
-/// The latest format version that this release supports. The `next-release` feature adds one for
-/// upgrade tests.
-pub const NEWEST: u32 = if cfg!(feature = "next-release") { 12 } else { 11 };
+/// The format version of the previous release: the oldest that a peer or a linked site may have.
+pub const OLDEST_PEER: u32 = 10;
+/// The format version of this release.
+pub const NEWEST: u32 = 11;
 
 /// Returns the name of the release that introduced a format version.
 pub fn release_name(version: u32) -> &'static str {

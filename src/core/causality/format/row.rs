@@ -113,7 +113,7 @@ fn checksum(key: &ItemKey, version: u8, hash_and_body: &[u8]) -> u32 {
 pub fn encode(key: &ItemKey, row: &Row, state_hash: StateHash, buffer: &mut Vec<u8>) {
     debug_assert!(row.set.is_well_formed(), "only well-formed rows are stored");
     debug_assert_eq!(row.set.hash(), state_hash, "Merkle trees rely on the header's hash");
-    // An older format would omit the changes, which only a message to an older node may do.
+    // An older format would omit the changes.
     let has_expiry_changes = row.set.has_expiry_changes();
     let mut version =
         if has_expiry_changes { EXPIRY_CHANGE_FORMAT_VERSION } else { super::FIRST_VERSION };

@@ -18,13 +18,8 @@ use super::{Consistency, IndexDefinition, Indexes, MAX_INDEXES, TableDefinition}
 /// Retention of DynamoDB stream records: 24 hours, as in DynamoDB.
 pub const STREAM_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 
-/// The first format version that supports streams with a log, and their settings.
-pub const STREAM_LOG_FORMAT_VERSION: u32 = 7;
 /// Maximum number of open shards of a stream. One record lists all shards.
 pub const MAX_STREAM_SHARDS: u32 = 32;
-
-/// The first format version that supports indexes with multi-attribute keys.
-const MULTI_ATTRIBUTE_KEYS_FORMAT_VERSION: u32 = 6;
 
 /// The API through which a table is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -74,21 +69,6 @@ impl TableDefinition {
             schema: Some(schema),
             ..self
         }
-    }
-
-    /// Returns a feature of the schema that release 0.3 does not support, and the format version
-    /// that it requires. Returns `None` if the schema uses no such feature.
-    pub(super) fn gated_schema_feature(&self) -> Option<(Arc<str>, u32)> {
-        if self.schema.as_ref()?.streams().any(|stream| stream.has_log) {
-            return Some((
-                "a stream that release 0.5 has enabled".into(),
-                STREAM_LOG_FORMAT_VERSION,
-            ));
-        }
-        let mut indexes = self.schema.as_ref()?.shape.indexes.iter();
-        let index = indexes.find(|index| index.keys.is_multi_attribute())?;
-        let feature = format!("the multi-attribute key of the index {}", index.name);
-        Some((feature.into(), MULTI_ATTRIBUTE_KEYS_FORMAT_VERSION))
     }
 
     /// Replaces the streams that a restored table inherited from its source. An enabled stream gets

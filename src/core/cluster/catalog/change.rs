@@ -12,9 +12,9 @@ use std::sync::Arc;
 use super::history::DeployAction;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
 use super::{FileEdit, LawCheckResult, MAX_MODULE_VERSIONS};
-use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
+use super::{MAX_KEYS, MAX_REVOKED_KEYS};
 use crate::access::{AccessKey, KeyId};
-use crate::format::release_name;
+use crate::format::{NEWEST, release_name};
 
 /// A catalog change requested by an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -117,17 +117,15 @@ pub enum CatalogChangeError {
         tables: Vec<Arc<str>>,
     },
     #[error(
-        "{feature} requires kinfold {}, and {} of an older release: upgrade {}, then retry",
-        release_name(*min_version),
-        if nodes.len() == 1 { format!("node {} is", nodes[0]) } else { format!("nodes {} are", nodes.join(", ")) },
-        if nodes.len() == 1 { "it" } else { "them" }
+        "{feature} requires kinfold {} on every node, and the upgrade waits for {}: upgrade, start \
+         or remove these nodes, then retry",
+        release_name(NEWEST),
+        nodes.join(", ")
     )]
     NodesTooOld {
         /// Human-readable name of the feature that the change uses.
         feature: Arc<str>,
-        /// The first format version that supports the feature.
-        min_version: u32,
-        /// Names of the members that do not support format version `min_version`. Never empty.
+        /// Names of the members that the upgrade waits for.
         nodes: Vec<Arc<str>>,
     },
     #[error(
@@ -174,32 +172,14 @@ fn too_many_versions_error(name: &str) -> CatalogChangeError {
 }
 
 impl CatalogChange {
-    /// Returns the newest feature that the change uses and the format version that introduced it,
-    /// or `None` if all releases support the change.
-    pub fn required_format(&self) -> Option<(Arc<str>, u32)> {
+    /// Names a feature of the change that the previous release lacks.
+    pub fn new_feature(&self) -> Option<Arc<str>> {
         match self {
             CatalogChange::SetTable { definition, .. } => {
-                let (setting, min_version) = definition.required_format()?;
-                definition
-                    .gated_schema_feature()
-                    .filter(|(_, version)| *version > min_version)
-                    .or_else(|| Some((format!("the setting {setting:?}").into(), min_version)))
+                Some(format!("the setting {:?}", definition.new_setting()?).into())
             }
-            CatalogChange::SetTables(changes) => {
-                changes.iter().filter_map(Self::required_format).max_by_key(|(_, version)| *version)
-            }
-            CatalogChange::SetKey { .. } => {
-                Some(("access key support".into(), keys::KEYS_FORMAT_VERSION))
-            }
-            CatalogChange::SetReconciler { module, .. }
-            | CatalogChange::InitReconciler { module, .. }
-            | CatalogChange::AddModule { module, .. } => {
-                module.required_format().map(|(feature, version)| (feature.into(), version))
-            }
-            CatalogChange::DeleteTable { .. }
-            | CatalogChange::RollBack { .. }
-            | CatalogChange::DeleteReconciler { .. }
-            | CatalogChange::RevokeKeys { .. } => None,
+            CatalogChange::SetTables(changes) => changes.iter().find_map(Self::new_feature),
+            _ => None,
         }
     }
 
@@ -400,9 +380,6 @@ impl Catalog {
                 outcome.was_created = self.table(name).is_none();
                 let previous_definition = self.table(name).cloned();
                 if previous_definition.as_ref() != Some(definition) || file_edit.is_some() {
-                    if let Some((_, version)) = self.gated_json_schema_feature(name, definition) {
-                        self.require_format_version(version);
-                    }
                     let mut definition = definition.clone();
                     let is_being_restored =
                         self.tables.get(name).is_some_and(|table| table.is_being_restored());
@@ -503,7 +480,6 @@ impl Catalog {
         let was_created = previous_digest.is_none();
         if was_created {
             self.propose_reconciler(name, module.clone());
-            self.require_format_version(module.required_format().map_or(0, |(_, version)| version));
             self.record_deployment(name, origin.at_us, &origin.node_name, DeployAction::Uploaded);
         }
         let current_digest = previous_digest.or(Some(module.digest));

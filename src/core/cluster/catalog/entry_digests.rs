@@ -8,9 +8,6 @@ use super::{Catalog, CatalogEntry, Digest};
 use crate::access::KeyId;
 use crate::format;
 
-/// The format version that introduced sending individual catalog entries.
-const DELTA_FORMAT_VERSION: u32 = 4;
-
 /// A catalog entry's id (a hash of its kind and name) and a hash of its content.
 pub type EntryDigest = (u64, u64);
 
@@ -31,32 +28,26 @@ fn entry_id(kind: &str, name: &str) -> u64 {
 
 /// Computes the digest of an access key's catalog entry.
 pub(super) fn key_entry_digest(key: KeyId, entry: &CatalogEntry) -> EntryDigest {
-    let bytes = format::encode(entry, DELTA_FORMAT_VERSION).unwrap_or_default();
+    let bytes = format::encode(entry, format::OLDEST_PEER).unwrap_or_default();
     (entry_id(KEY_KIND, &key.to_string()), short_hash(&bytes))
 }
 
 impl Catalog {
-    /// Returns the catalog hash as kinfold 0.1 computes it, for comparison with 0.1 nodes. Returns
-    /// 0 once the minimum format version excludes 0.1.
-    pub fn legacy_digest(&self) -> u64 {
-        format::encode(self, format::FIRST_VERSION).map_or(0, |bytes| short_hash(&bytes))
-    }
-
     /// Returns the digests of all entries, sorted.
     pub fn entry_digests(&self) -> Vec<EntryDigest> {
         // Encode entries in a format version that all members support, so that every member
         // computes the same digests.
-        let version = self.min_format_version.max(DELTA_FORMAT_VERSION);
+        let version = self.min_format_version;
         let tables = self.tables.iter().map(|(name, entry)| {
             entry.digest(version, || {
                 let bytes = format::encode(entry.entry(), version).unwrap_or_default();
                 (entry_id(TABLE_KIND, name), short_hash(&bytes))
             })
         });
-        let reconcilers = self.reconcilers.iter().filter_map(|(name, register)| {
-            let content = (register.for_format_version(version)?, self.histories.get(name));
+        let reconcilers = self.reconcilers.iter().map(|(name, register)| {
+            let content = (register, self.histories.get(name));
             let bytes = format::encode(&content, version).unwrap_or_default();
-            Some((entry_id(RECONCILER_KIND, name), short_hash(&bytes)))
+            (entry_id(RECONCILER_KIND, name), short_hash(&bytes))
         });
         let mut entries: Vec<EntryDigest> =
             tables.chain(reconcilers).chain(self.keys.digests()).collect();
@@ -64,7 +55,7 @@ impl Catalog {
         entries
     }
 
-    /// Returns the hash of the entire catalog. Nodes running release 0.2 or later compare this hash
+    /// Returns the hash of the entire catalog. Nodes compare this hash
     /// to detect differences.
     pub fn root_digest(&self) -> u64 {
         let content = (self.min_format_version, self.entry_digests());

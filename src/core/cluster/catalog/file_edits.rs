@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::settings::SETTINGS;
-use super::{Catalog, Digest, HIDDEN_SETTINGS_FORMAT_VERSION};
+use super::{Catalog, Digest};
 
 /// The hidden setting of a table that a config file has created or edited.
 pub(super) const DECLARED_SETTING: &str = "config file";
@@ -113,8 +113,8 @@ pub struct FileEdit {
     /// The table's generation and version when the edit was planned. If they have changed since,
     /// an edit without a base does nothing, and must be planned again.
     pub(crate) planned_at: Option<(u64, u64)>,
-    /// The new logs by setting, or `None` if a member's release would discard them.
-    pub(crate) logs: Option<BTreeMap<String, EditLog>>,
+    /// The new logs by setting.
+    pub(crate) logs: BTreeMap<String, EditLog>,
 }
 
 fn log_setting(setting: &str) -> String {
@@ -154,7 +154,6 @@ impl Catalog {
         &self,
         table: &str,
         changes: BTreeMap<String, (Fingerprint, Fingerprint)>,
-        logs_edits: bool,
     ) -> Box<FileEdit> {
         let mut logs = self.edit_logs(table);
         for (_, log) in logs.iter_mut().filter(|(setting, _)| !changes.contains_key(*setting)) {
@@ -166,23 +165,17 @@ impl Catalog {
             log.push(old, new);
             log.file = None;
         }
-        Box::new(FileEdit {
-            planned_at: self.table_revision(table),
-            logs: logs_edits.then_some(logs),
-        })
+        Box::new(FileEdit { planned_at: self.table_revision(table), logs })
     }
 
     /// Stores the logs of an edit that has just been applied to the table.
     pub(super) fn record_file_edit(&mut self, table: &str, edit: &FileEdit) {
-        let Some((table, logs)) = self.tables.get_mut(table).zip(edit.logs.as_ref()) else {
-            return;
-        };
+        let Some(table) = self.tables.get_mut(table) else { return };
         let version = table.entry().version;
         table.set_hidden_setting(DECLARED_SETTING, version, "true".into());
-        for (setting, log) in logs {
+        for (setting, log) in &edit.logs {
             let json = serde_json::to_string(log).expect("a log encodes as JSON");
             table.set_hidden_setting(&log_setting(setting), version, json.into());
         }
-        self.require_format_version(HIDDEN_SETTINGS_FORMAT_VERSION);
     }
 }

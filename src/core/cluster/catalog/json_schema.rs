@@ -82,12 +82,6 @@ impl JsonSchema {
         }
     }
 
-    /// Names the newest feature of the schema that an earlier release lacks, with its format version.
-    pub(super) fn newest_feature(&self) -> Option<(&'static str, u32)> {
-        let (feature, release) = self.compiled().as_ref().ok()?.newest_feature?;
-        Some((feature, release as u32))
-    }
-
     /// Returns whether the schema has been compiled, which can take much longer than a validation.
     pub(super) fn is_compiled(&self) -> bool {
         self.0.compiled.get().is_some()

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::entry_digests::{EntryDigest, key_entry_digest};
 use super::{Catalog, CatalogChangeError, CatalogEntry, ChangeOutcome};
 use crate::access::{AccessKey, KeyCreator, KeyId};
-use crate::format;
 
 /// Maximum number of active access keys. Each takes about 400 bytes on every node and in each
 /// membership record.
@@ -24,8 +23,6 @@ pub const MAX_REVOKED_KEYS: usize = 100_000;
 /// Maximum length of a chain of access keys, each created with the previous one. Nodes walk the
 /// chain on every request.
 pub const MAX_DELEGATION_DEPTH: usize = 32;
-/// The format version that introduced access keys.
-pub(super) const KEYS_FORMAT_VERSION: u32 = 4;
 
 /// An access key's catalog entry, with the entry's decoded form and digest cached.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -214,7 +211,6 @@ impl Catalog {
         let was_created = current_key.is_none();
         let was_changed = current_key != Some(&key);
         if was_changed {
-            self.require_format_version(KEYS_FORMAT_VERSION);
             self.keys.set(id, &key);
         }
         ChangeOutcome { was_created, was_changed, ..ChangeOutcome::default() }
@@ -238,20 +234,11 @@ impl Catalog {
         outcome
     }
 
-    /// Revokes an access key and clears its name, as release 0.2 did. Needed to reproduce that
-    /// release's encodings in golden tests.
-    pub fn revoke_in_legacy_format(&mut self, id: KeyId, now_us: u64) {
-        if let Some(key) = self.key(id) {
-            let revoked_key = AccessKey { name: "".into(), ..key.to_revoked(false, now_us) };
-            self.keys.set(id, &revoked_key);
-        }
-    }
-
     /// Returns a catalog that contains only the given access keys.
     pub(super) fn delta_for_keys(&self, ids: impl IntoIterator<Item = KeyId>) -> Catalog {
         let entry_for_id = |id| Some((id, self.keys.0.get(&id)?.clone()));
         Catalog {
-            min_format_version: self.min_format_version.max(format::FIRST_VERSION),
+            min_format_version: self.min_format_version,
             keys: AccessKeys(ids.into_iter().filter_map(entry_for_id).collect()),
             ..Catalog::default()
         }
@@ -443,10 +430,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_replicate_as_deltas_and_raise_min_format_version() {
+    fn keys_replicate_as_deltas() {
         let catalog = catalog_with_key();
-        assert_eq!(catalog.min_format_version(), KEYS_FORMAT_VERSION);
-        assert!(format::encode(&catalog, format::FIRST_VERSION).is_err());
         let delta = catalog.delta_for_keys([SHOP_KEY_ID]);
         let mut peer_catalog = Catalog::default();
         assert!(peer_catalog.merge(&delta) && !peer_catalog.merge(&delta));

@@ -7,8 +7,6 @@ use serde_json::Value;
 
 /// Maximum size of the options as compact JSON. A module receives them in every call.
 pub const MAX_OPTIONS_BYTES: usize = 16 << 10;
-/// The format version that introduced the policy `key` of the type `json`.
-pub(super) const KEY_POLICY_FORMAT_VERSION: u32 = 10;
 
 /// A module's options, as compact JSON with sorted keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -18,14 +16,6 @@ impl ModuleOptions {
     /// Returns the JSON that the module receives.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
-    }
-
-    /// Returns whether these options of the type `json` have the policy `key`, which release 0.7 rejects.
-    pub(super) fn has_key_policy(&self) -> bool {
-        let options = serde_json::from_str::<Value>(&self.0).unwrap_or_default();
-        let mut policies =
-            options["fields"].as_object().into_iter().flat_map(|fields| fields.values());
-        policies.any(|policy| policy.get("key").is_some())
     }
 
     /// Returns whether these options of a document type let a delete win over a concurrent write.
@@ -89,7 +79,6 @@ mod tests {
         let from_toml: TableDefinition = toml::from_str(toml).unwrap();
         let json = r#"{"reconciler_options": {"a": {"/x": ["y"]}, "b": 1}}"#;
         assert_eq!(from_toml, serde_json::from_str(json).unwrap());
-        assert_eq!(from_toml.min_format_version(), 9);
     }
 
     #[test]

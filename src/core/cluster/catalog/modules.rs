@@ -1,25 +1,18 @@
 //! Catalog metadata for reconcilers and their module versions.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use kinfold_causality::format;
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Digest, Register, Table, TableDefinition};
+use super::{Digest, Table, TableDefinition};
 
-/// The format version that introduced the module kinds [`ModuleKind::StrictType`] and
-/// [`ModuleKind::EditableType`].
-pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
 /// The format version that introduced [`ModuleInterfaces`] and [`ModuleKind::Validator`].
 const INTERFACES_FORMAT_VERSION: u32 = 6;
 /// The format version that introduced `reconciler_options` and document types.
-pub(super) const OPTIONS_FORMAT_VERSION: u32 = 9;
-const DOCUMENT_FEATURE: (&str, u32) = ("a data type of JSON documents", OPTIONS_FORMAT_VERSION);
-/// The size above which a built-in module is large. Those of releases before 0.5 are smaller.
+const OPTIONS_FORMAT_VERSION: u32 = 9;
+/// The size above which a built-in module is large.
 const MAX_SMALL_BUILT_IN_BYTES: u64 = 256 << 10;
-/// The feature of a large built-in module, and the format version that introduced it.
-const LARGE_BUILT_IN_FEATURE: (&str, u32) = ("this built-in data type", 7);
 
 /// The role that a WASM module declares: merging values, applying operations to a data type, or
 /// validating writes. See `wit/reconciler.wit`.
@@ -30,13 +23,12 @@ pub enum ModuleKind {
     /// A CRDT module: merges replica states and applies client operations. Clients never write
     /// values directly.
     DataType,
-    /// Applies operations in strict tables only, because its states cannot be merged. Introduced in
-    /// format version 5; see [`ReconcilerDefinition::for_format_version`].
+    /// Applies operations in strict tables only, because its states cannot be merged.
     StrictType,
     /// A data type that also lets clients write back an edited copy of the value they read, along
-    /// with the item version of that read. Introduced in format version 5.
+    /// with the item version of that read.
     EditableType,
-    /// Only validates writes, so it cannot be a table's reconciler. Introduced in format version 6.
+    /// Only validates writes, so it cannot be a table's reconciler.
     Validator,
 }
 
@@ -65,17 +57,6 @@ impl ModuleKind {
     /// Returns whether clients send operations instead of values.
     pub fn takes_operations(self) -> bool {
         !matches!(self, ModuleKind::Reconciler | ModuleKind::Validator)
-    }
-
-    /// Returns the feature name to show in the error when some nodes run a release without this
-    /// module kind. Returns `None` if all releases support the kind.
-    pub(crate) fn gated_feature(self) -> Option<&'static str> {
-        match self {
-            ModuleKind::Reconciler | ModuleKind::DataType => None,
-            ModuleKind::StrictType => Some("a module for strict tables"),
-            ModuleKind::EditableType => Some("an editable data type"),
-            ModuleKind::Validator => Some("a validator"),
-        }
     }
 
     /// Returns the module kind's human-readable name.
@@ -134,9 +115,6 @@ pub struct ModuleInfo {
 }
 
 impl ModuleInfo {
-    /// The format version that introduced [`Self::is_law_check_cut_short`].
-    pub const CUT_SHORT_FORMAT_VERSION: u32 = 8;
-
     /// Describes a user's module that is unchecked and has no summary or optional feature.
     pub fn new(digest: Digest, size_bytes: u64, kind: ModuleKind, version: &str) -> Self {
         ModuleInfo {
@@ -156,26 +134,6 @@ impl ModuleInfo {
     /// Returns whether this is a built-in module that takes several seconds to compile.
     pub fn is_large_built_in(&self) -> bool {
         self.built_in && self.size_bytes > MAX_SMALL_BUILT_IN_BYTES
-    }
-
-    /// Returns the newest feature that the module uses and the format version that introduced it,
-    /// or `None` if all releases support the module.
-    pub(crate) fn required_format(&self) -> Option<(&'static str, u32)> {
-        if self.interfaces.document {
-            Some(DOCUMENT_FEATURE)
-        } else if self.interfaces.options {
-            Some(("a module that exports `options`", OPTIONS_FORMAT_VERSION))
-        } else if self.is_law_check_cut_short {
-            Some(("a module whose law check was cut short", Self::CUT_SHORT_FORMAT_VERSION))
-        } else if self.is_large_built_in() {
-            Some(LARGE_BUILT_IN_FEATURE)
-        } else if self.interfaces.validate {
-            Some(("a module that exports `validate`", INTERFACES_FORMAT_VERSION))
-        } else if self.interfaces.migration {
-            Some(("a module that exports `migration`", INTERFACES_FORMAT_VERSION))
-        } else {
-            Some((self.kind.gated_feature()?, STRICT_TYPES_FORMAT_VERSION))
-        }
     }
 
     /// Returns whether the module declares eager merging and is not known to violate a merge law.
@@ -237,46 +195,6 @@ impl ReconcilerDefinition {
     pub fn module(&self, digest: Digest) -> Option<&ModuleInfo> {
         self.modules.iter().find(|module| module.digest == digest)
     }
-
-    /// Returns the definition without the modules that format `version` cannot represent, or `None`
-    /// if that would remove the current module. Omitting such modules is safe: while older releases
-    /// are in the cluster, only built-in modules are affected, and each node registers its built-in
-    /// modules locally.
-    pub fn for_format_version(&self, version: u32) -> Option<Cow<'_, Self>> {
-        let is_supported = |module: &ModuleInfo| {
-            module.required_format().is_none_or(|(_, since)| version >= since)
-        };
-        if self.modules.iter().all(is_supported) {
-            return Some(Cow::Borrowed(self));
-        }
-        let mut filtered_definition = self.clone();
-        filtered_definition.modules.retain(is_supported);
-        filtered_definition.module(self.current)?;
-        Some(Cow::Owned(filtered_definition))
-    }
-}
-
-impl Catalog {
-    /// Returns a module feature that the table's reconciler needs but older releases do not support,
-    /// and its format version. Returns `None` if there is no such feature.
-    pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<(&'static str, u32)> {
-        let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
-        let modules = &reconciler.value.as_ref()?.modules;
-        if modules.iter().any(|module| module.interfaces.document) {
-            return Some(DOCUMENT_FEATURE);
-        }
-        if modules.iter().any(ModuleInfo::is_large_built_in) {
-            return Some(LARGE_BUILT_IN_FEATURE);
-        }
-        let feature = modules.iter().find_map(|module| module.kind.gated_feature())?;
-        Some((feature, STRICT_TYPES_FORMAT_VERSION))
-    }
-
-    /// Raises the minimum format version to the one that `table` and its reconciler require.
-    pub(super) fn require_format_version_for(&mut self, table: &TableDefinition) {
-        let module_format_version = self.gated_feature_of(table).map_or(0, |(_, version)| version);
-        self.require_format_version(table.min_format_version().max(module_format_version));
-    }
 }
 
 impl Table {
@@ -297,20 +215,5 @@ impl Table {
         // The catalog entry of `yjs` is from a release without the interface `document`.
         let is_built_in = self.module.as_ref().is_some_and(|module| module.built_in);
         self.has_documents() || is_built_in && self.definition.reconciler.as_deref() == Some("yjs")
-    }
-}
-
-impl Register<ReconcilerDefinition> {
-    /// Returns this reconciler entry without the modules that format `version` cannot encode.
-    /// Returns `None` if the current module is one of those.
-    pub(crate) fn for_format_version(
-        &self,
-        version: u32,
-    ) -> Option<Register<Cow<'_, ReconcilerDefinition>>> {
-        let value = match &self.value {
-            Some(definition) => Some(definition.for_format_version(version)?),
-            None => None,
-        };
-        Some(Register { generation: self.generation, version: self.version, value })
     }
 }

@@ -20,10 +20,6 @@ use serde::{Deserialize, Serialize};
 use super::{Catalog, TableEntry};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
-/// The first format version whose nodes follow the stages.
-pub(crate) const STAGED_CHANGE_FORMAT_VERSION: u32 = 7;
-/// The first format version that stores hidden settings.
-pub const HIDDEN_SETTINGS_FORMAT_VERSION: u32 = 4;
 const STAGE_SETTING: &str = "change of n";
 /// The highest replication factor: the length of the ring's preference lists.
 pub const MAX_REPLICATION_FACTOR: u32 = 16;
@@ -168,8 +164,6 @@ impl Catalog {
                 && previous.n != definition.n
             {
                 table.set_stage(&previous.changed_to(definition.n), table.entry().version);
-                self.min_format_version =
-                    self.min_format_version.max(HIDDEN_SETTINGS_FORMAT_VERSION);
             }
         }
     }

@@ -16,16 +16,10 @@ use std::sync::Arc;
 use kinfold_attributes::schema::Schema;
 use serde::{Deserialize, Serialize};
 
-use super::api::{MAX_STREAM_SHARDS, STREAM_LOG_FORMAT_VERSION};
+use super::api::MAX_STREAM_SHARDS;
 use super::consistency::{self, Consistency};
-use super::module_options::KEY_POLICY_FORMAT_VERSION;
-use super::modules::OPTIONS_FORMAT_VERSION;
-use super::validation::VALIDATION_FORMAT_VERSION;
-use super::{
-    Digest, Indexes, JsonSchema, ModuleOptions, QuorumSize, TableApi, setting_serde, table_spec,
-};
+use super::{Digest, Indexes, JsonSchema, ModuleOptions, QuorumSize, TableApi, setting_serde};
 use crate::access::RateLimits;
-use crate::format::{self, FIRST_VERSION};
 
 /// Prefix of the `restoring` setting while `kinfold table copy` populates the table. The source
 /// table's name and a comma follow the prefix.
@@ -33,8 +27,6 @@ pub const COPY_SOURCE_PREFIX: &str = "copy of ";
 
 /// Name of the table setting that prevents the table's deletion.
 pub const DELETION_PROTECTION_SETTING: &str = "deletion_protection";
-/// The first format version that has the `deletion_protection` setting.
-pub const DELETION_PROTECTION_FORMAT_VERSION: u32 = 6;
 
 /// Name of the table setting that rejects client writes.
 pub const READ_ONLY_SETTING: &str = "read_only";
@@ -131,10 +123,6 @@ pub struct TableDefinition {
     /// How long a shard of a DynamoDB stream stays open, in milliseconds.
     #[serde(with = "setting_serde::stream_rollover", skip_serializing_if = "Option::is_none")]
     pub stream_rollover: Option<u64>,
-    /// A placeholder setting that simulates the next release in tests.
-    #[cfg(feature = "next-release")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_release: Option<Arc<str>>,
 }
 
 impl Default for TableDefinition {
@@ -170,8 +158,6 @@ impl Default for TableDefinition {
             standby: None,
             stream_shards: None,
             stream_rollover: None,
-            #[cfg(feature = "next-release")]
-            next_release: None,
         }
     }
 }
@@ -181,12 +167,21 @@ impl Default for TableDefinition {
 pub struct SettingInfo {
     /// The setting's key in config files and JSON. Its flag uses hyphens instead of underscores.
     pub name: &'static str,
-    /// The first format version that supports the setting. Use [`format::NEWEST`] for a new
-    /// setting.
-    pub min_version: u32,
+    pub introduced: Introduced,
     pub kind: SettingType,
     /// One-line description for `--help`, the OpenAPI document and the manual.
     pub help: &'static str,
+}
+
+/// The release that introduced a table setting, as far as that still matters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Introduced {
+    /// Release 0.1. The catalog stores the setting even if it has its default value.
+    First,
+    /// A later release, up to the previous one. The catalog stores the default value as `null`.
+    Later,
+    /// This release. Like `Later`, but the setting is rejected until the upgrade is complete.
+    Now,
 }
 
 /// The type and valid range of a table setting.
@@ -224,44 +219,44 @@ pub enum SettingType {
 pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "n",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         // `n` may exceed the current number of nodes.
         kind: SettingType::Number { max: super::MAX_REPLICATION_FACTOR as u64 },
         help: "Number of replicas of each item",
     },
     SettingInfo {
         name: "r",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Quorum,
         help: "Replicas that must respond to a read: a number, quorum (a majority of n) or all",
     },
     SettingInfo {
         name: "w",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Quorum,
         help: "Replicas that must store a write: a number, quorum (a majority of n) or all",
     },
     SettingInfo {
         name: "reconciler",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Text,
         help: "The module that merges siblings; with `none`, clients get all siblings",
     },
     SettingInfo {
         name: "reconciler_digest",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Digest,
         help: "Merge with this version of the module instead of its current one",
     },
     SettingInfo {
         name: "reconciler_options",
-        min_version: OPTIONS_FORMAT_VERSION,
+        introduced: Introduced::Later,
         kind: SettingType::Options,
         help: "A JSON object that configures the module, such as the field policies of `json`",
     },
     SettingInfo {
         name: "max_value_bytes",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         // Limit values to 16 MiB, because a value is sent in one frame and buffered in memory by
         // every node on its path. Larger values belong in an object store.
         kind: SettingType::Bytes { max: 16 << 20, reason: "each value must fit in memory" },
@@ -269,20 +264,20 @@ pub const SETTINGS: &[SettingInfo] = &[
     },
     SettingInfo {
         name: "fold_above",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Number { max: MAX_SIBLINGS },
         help: "Merge stored siblings when their number would exceed this; defaults to 16, to 1 \
              when the module is eager, and to never when it failed the law check",
     },
     SettingInfo {
         name: "max_siblings",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Number { max: MAX_SIBLINGS },
         help: "Reject writes that would leave more siblings than this",
     },
     SettingInfo {
         name: "max_actors",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         // Cap the number of writers in a causal context: each adds about 30 bytes to every row,
         // message and context token.
         kind: SettingType::Number { max: 1_000 },
@@ -290,59 +285,59 @@ pub const SETTINGS: &[SettingInfo] = &[
     },
     SettingInfo {
         name: "quorum",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Choice(&["sloppy", "strict"]),
         help: "Whether fallback nodes count towards quorums (sloppy) or only primaries (strict)",
     },
     SettingInfo {
         name: "sort_keys",
-        min_version: FIRST_VERSION,
+        introduced: Introduced::First,
         kind: SettingType::Flag,
         help: "Whether items have sort keys; fixed when the table is created",
     },
     SettingInfo {
         name: "check_values",
-        min_version: 4,
+        introduced: Introduced::Later,
         kind: SettingType::Flag,
         help: "Whether the reconciler validates the value of each PUT; an invalid value is \
              rejected with HTTP 422",
     },
     SettingInfo {
         name: "limits",
-        min_version: 4,
+        introduced: Introduced::Later,
         kind: SettingType::Limits,
         help: "Rate limits per second, shared by all clients",
     },
     SettingInfo {
         name: "expire_after",
-        min_version: 4,
+        introduced: Introduced::Later,
         kind: SettingType::Duration("1s", "100y"),
         help: "Default TTL, counted from an item's last write, like 30d; existing items keep their \
              expiry time",
     },
     SettingInfo {
         name: "changes",
-        min_version: 4,
+        introduced: Introduced::Later,
         kind: SettingType::Duration("1m", "30d"),
         help: "Retention period of the change feed",
     },
     SettingInfo {
         name: "restoring",
-        min_version: 4,
+        introduced: Introduced::Later,
         kind: SettingType::Text,
         help: "Identifies the `kinfold restore` or `kinfold table copy` run that is loading data \
              into the table; client requests are rejected while this is set",
     },
     SettingInfo {
         name: consistency::CONSISTENCY_SETTING,
-        min_version: 5,
+        introduced: Introduced::Later,
         kind: SettingType::Choice(&["eventual", "strict"]),
         help: "Whether every replica accepts writes (eventual) or requests are linearizable \
              through Raft (strict); fixed when the table is created",
     },
     SettingInfo {
         name: "moved_to",
-        min_version: 5,
+        introduced: Introduced::Later,
         kind: SettingType::Text,
         help: "Name of the table that replaces this one, set by `kinfold table copy --switch`. \
              Writes are rejected with an error that names the replacement; set to \"\" to \
@@ -350,79 +345,72 @@ pub const SETTINGS: &[SettingInfo] = &[
     },
     SettingInfo {
         name: "history",
-        min_version: 5,
+        introduced: Introduced::Later,
         kind: SettingType::Duration("1m", "35d"),
         help: "Retention period of a strict table's history: every change, with the old value",
     },
     SettingInfo {
         name: "indexes",
-        min_version: 5,
+        introduced: Introduced::Later,
         kind: SettingType::Indexes,
         help: "All secondary indexes of a strict table, with the fields that each one indexes",
     },
     SettingInfo {
         name: "api",
-        min_version: 5,
+        introduced: Introduced::Later,
         kind: SettingType::Choice(&["kinfold", "dynamodb"]),
         help: "Set by `CreateTable` of the DynamoDB API; the table can then be written only \
              through that API",
     },
     SettingInfo {
         name: "schema",
-        min_version: 5,
+        introduced: Introduced::Later,
         kind: SettingType::Schema,
         help: "Keys, indexes, stream and tags of a DynamoDB table; set by the DynamoDB API",
     },
     SettingInfo {
         name: DELETION_PROTECTION_SETTING,
-        min_version: DELETION_PROTECTION_FORMAT_VERSION,
+        introduced: Introduced::Later,
         kind: SettingType::Flag,
         help: "Whether requests to delete the table are rejected; `DeletionProtectionEnabled` in \
              the DynamoDB API",
     },
     SettingInfo {
         name: "json_schema",
-        min_version: VALIDATION_FORMAT_VERSION,
+        introduced: Introduced::Later,
         kind: SettingType::JsonSchema,
         help: "A JSON Schema that every written value must match",
     },
     SettingInfo {
         name: "validator",
-        min_version: VALIDATION_FORMAT_VERSION,
+        introduced: Introduced::Later,
         kind: SettingType::Text,
         help: "The module that validates writes and deletes; `none` removes the validator",
     },
     SettingInfo {
         name: READ_ONLY_SETTING,
-        min_version: 6,
+        introduced: Introduced::Later,
         kind: SettingType::Flag,
         help: "Whether client writes and deletes are rejected, in both APIs",
     },
     SettingInfo {
         name: "standby",
-        min_version: 6,
+        introduced: Introduced::Later,
         kind: SettingType::Text,
         help: "Name of the replication that keeps this table as a standby; set automatically",
     },
     SettingInfo {
         name: "stream_shards",
-        min_version: STREAM_LOG_FORMAT_VERSION,
+        introduced: Introduced::Later,
         kind: SettingType::Number { max: MAX_STREAM_SHARDS as u64 },
         help: "Open shards of a DynamoDB stream, rounded up to a power of two; defaults to 1. A \
              stream's shards split, but never merge",
     },
     SettingInfo {
         name: "stream_rollover",
-        min_version: STREAM_LOG_FORMAT_VERSION,
+        introduced: Introduced::Later,
         kind: SettingType::Duration("1s", "1d"),
         help: "How long a shard of a DynamoDB stream stays open; defaults to 4h",
-    },
-    #[cfg(feature = "next-release")]
-    SettingInfo {
-        name: "next_release",
-        min_version: format::NEWEST,
-        kind: SettingType::Text,
-        help: "Stands for a setting of the next release",
     },
 ];
 
@@ -454,40 +442,10 @@ impl TableDefinition {
         self.n > 1 && self.r.resolve(self.n) == Some(self.n)
     }
 
-    /// Returns the first format version that supports `setting` in a table of this type, or `None`
-    /// if the setting is unknown.
-    pub(super) fn format_version_of(&self, setting: &str) -> Option<u32> {
-        if setting == "check_values" && self.is_strict() {
-            return Some(VALIDATION_FORMAT_VERSION);
-        }
-        if setting == "reconciler_options"
-            && self.reconciler.as_deref() == Some("json")
-            && self.reconciler_options.as_ref().is_some_and(ModuleOptions::has_key_policy)
-        {
-            return Some(KEY_POLICY_FORMAT_VERSION);
-        }
-        table_spec::setting_format_version(setting)
-    }
-
-    /// Returns the oldest format version that supports every setting in use.
-    pub fn min_format_version(&self) -> u32 {
-        self.gated_schema_feature()
-            .into_iter()
-            .chain(self.required_format())
-            .map(|(_, min_version)| min_version)
-            .fold(format::FIRST_VERSION, u32::max)
-    }
-
-    /// Among the settings with non-default values, returns the one that needs the highest format
-    /// version, along with that version. Returns `None` if all releases support the definition.
-    pub fn required_format(&self) -> Option<(Arc<str>, u32)> {
-        let defaults = table_spec::to_setting_values(&TableDefinition::default());
-        let values = table_spec::to_setting_values(self).into_iter();
-        values
-            .filter(|value| !defaults.contains(value))
-            .filter_map(|(name, _)| Some((self.format_version_of(&name)?, name)))
-            .filter(|(min_version, _)| *min_version > format::FIRST_VERSION)
-            .max()
-            .map(|(min_version, name)| (name, min_version))
+    /// Returns a setting in use that the previous release lacks.
+    pub fn new_setting(&self) -> Option<&'static str> {
+        let mut new = SETTINGS.iter().filter(|info| info.introduced == Introduced::Now);
+        let is_set = |name: &str| self.to_json().get(name) != Self::default().to_json().get(name);
+        new.find(|info| is_set(info.name)).map(|info| info.name)
     }
 }

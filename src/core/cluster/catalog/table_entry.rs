@@ -7,8 +7,7 @@ use super::entry::{CatalogEntry, Setting};
 use super::entry_digests::EntryDigest;
 use super::file_edits::{DECLARED_SETTING, DECLARED_VERSION_BIT};
 use super::table_spec;
-use super::{CreationVersions, Digest, TableDefinition};
-use crate::format;
+use super::{CreationVersions, Digest, Introduced, TableDefinition};
 
 /// The two settings that together select a table's merge module.
 const MODULE_SETTINGS: [&str; 2] = ["reconciler", "reconciler_digest"];
@@ -55,8 +54,7 @@ impl TableEntry {
         let values = values.into_iter().flatten().filter(|(name, value)| {
             // Omit unset (`null`) settings that were added after release 0.1, so that the entry
             // matches what a 0.1 node would write.
-            &**value != "null"
-                || table_spec::setting_format_version(name) == Some(format::FIRST_VERSION)
+            &**value != "null" || table_spec::introduction_of(name) == Some(Introduced::First)
         });
         let mut entry = CatalogEntry::new(generation, version, values);
         entry.settings = entry.settings.filter(|_| definition.is_some());
@@ -154,8 +152,7 @@ impl TableEntry {
         }
     }
 
-    /// Removes the settings for which `is_supported` is false. Used for entries received from an
-    /// older release that does not know those settings.
+    /// Removes the settings for which `is_supported` is false. Used for the entries that release 0.1 has stored.
     pub(crate) fn retain_settings(&mut self, is_supported: impl Fn(&str) -> bool) {
         if let Some(settings) = &mut self.make_mut().entry.settings {
             settings.retain(|name, _| is_supported(name));

@@ -12,33 +12,29 @@ use super::consistency::EVENTUAL_ONLY_SETTINGS;
 use super::entry::Settings;
 use super::settings::{DELETION_PROTECTION_SETTING, SETTINGS, SettingInfo, SettingType};
 use super::table_entry::NamedValue;
-use super::{JsonSchema, MAX_NAME_BYTES, QuorumSize, TableDefinition};
-use crate::format;
+use super::{Introduced, JsonSchema, MAX_NAME_BYTES, QuorumSize, TableDefinition};
 
 /// The value of the `reconciler` setting for a table without a reconciler.
 pub const NO_RECONCILER: &str = "none";
 /// Describes the rule of [`is_valid_name`] in error messages.
 pub const NAME_RULE: &str = "1..=128 letters, digits, dots, hyphens and underscores";
 
-/// Returns the first format version that supports `setting`, or `None` if this release does not
-/// know it.
-pub fn setting_format_version(setting: &str) -> Option<u32> {
-    let info = SETTINGS.iter().find(|info| info.name == setting);
-    info.map(|info| info.min_version)
+/// Returns when a setting was introduced, or `None` if this release does not know it.
+pub fn introduction_of(setting: &str) -> Option<Introduced> {
+    SETTINGS.iter().find(|info| info.name == setting).map(|info| info.introduced)
 }
 
 /// Returns every setting of a definition as a name and a JSON value, with `null` for unset ones.
 ///
-/// A setting added after 0.1 is also `null` if it has its default value. Release 0.1 omits such
-/// settings, and that must not count as a difference.
+/// A setting added after 0.1 is also `null` if it has its default value. Catalog digests cover
+/// these values, so all releases must agree on them.
 pub(super) fn to_setting_values(definition: &TableDefinition) -> Vec<NamedValue> {
     let mut settings_json = definition.to_json();
     let defaults = TableDefinition::default().to_json();
-    let values = SETTINGS.iter().map(|SettingInfo { name, min_version, .. }| {
+    let values = SETTINGS.iter().map(|SettingInfo { name, introduced, .. }| {
         let value = settings_json.remove(*name);
-        let explicit_value = value.filter(|value| {
-            *min_version == format::FIRST_VERSION || defaults.get(*name) != Some(value)
-        });
+        let explicit_value = value
+            .filter(|value| *introduced == Introduced::First || defaults.get(*name) != Some(value));
         (Arc::from(*name), explicit_value.unwrap_or(Value::Null).to_string().into())
     });
     values.collect()
@@ -50,7 +46,7 @@ pub(super) fn to_setting_values(definition: &TableDefinition) -> Vec<NamedValue>
 /// its default. If concurrent changes produced an invalid combination, such as `r` above `n`, the
 /// values are clamped.
 pub(crate) fn from_settings(settings: &Settings) -> TableDefinition {
-    let values = settings.iter().filter(|(name, _)| setting_format_version(name).is_some());
+    let values = settings.iter().filter(|(name, _)| introduction_of(name).is_some());
     let mut object: Map<String, Value> = values
         .filter_map(|(name, setting)| Some((name.to_string(), parse_non_null(&setting.value)?)))
         .collect();
@@ -401,41 +397,18 @@ mod tests {
     }
 
     #[test]
-    fn deletion_protection_of_dynamodb_table_needs_no_new_format() {
+    fn deletion_protection_applies_to_both_apis() {
         let schema = json!({
             "shape": {"keys": {"partition": {"name": "pk", "type": "S"}}, "indexes": []},
             "created_us": 1, "is_protected": false, "tags": {}, "expiry_changed_us": 0, "shown": {},
         });
         let dynamodb_table =
             TableDefinition::default().with_schema(serde_json::from_value(schema).unwrap());
-        for (definition, format_version) in [(dynamodb_table, 5), (TableDefinition::default(), 6)] {
+        for definition in [dynamodb_table, TableDefinition::default()] {
             let mut settings = definition.to_json();
             settings.insert(DELETION_PROTECTION_SETTING.into(), true.into());
             let protected = TableDefinition::from_json(settings).unwrap();
             assert!(protected.is_deletion_protected());
-            assert_eq!(protected.min_format_version(), format_version);
-        }
-    }
-
-    #[test]
-    fn key_policy_needs_release_0_8() {
-        for (policy, version) in [(json!({"order": [1]}), 9), (json!({"key": "sku"}), 10)] {
-            let options = json!({"fields": {"/a": policy}});
-            let definition =
-                parse(json!({"reconciler": "json", "reconciler_options": options})).unwrap();
-            assert_eq!(definition.required_format(), Some(("reconciler_options".into(), version)));
-        }
-    }
-
-    #[test]
-    fn validation_settings_need_release_0_4() {
-        for (key, value) in [
-            ("json_schema", json!({"const": null})),
-            ("validator", json!("rules")),
-            ("check_values", json!(true)),
-        ] {
-            let definition = parse(json!({"consistency": "strict", key: value})).unwrap();
-            assert_eq!(definition.required_format(), Some((key.into(), 6)));
         }
     }
 

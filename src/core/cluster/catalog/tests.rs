@@ -58,7 +58,7 @@ fn concurrent_changes_converge() {
     let mut b_then_a = b;
     b_then_a.merge(&a);
     assert_eq!(a_then_b, b_then_a);
-    assert_eq!(a_then_b.legacy_digest(), b_then_a.legacy_digest());
+    assert_eq!(a_then_b.root_digest(), b_then_a.root_digest());
 }
 
 fn module(module_content: &str) -> ModuleInfo {
@@ -286,26 +286,17 @@ fn concurrent_changes_keep_pinned_digest_with_its_reconciler() {
 }
 
 #[test]
-fn merged_definition_supersedes_both_inputs_in_0_1_format() {
+fn merged_definition_supersedes_both_inputs() {
     let mut base = Catalog::default();
     base.set_table("t", definition(3));
     let (mut a, mut b) = (base.clone(), base);
     a.set_table("t", definition(4));
     let strict_quorum_definition = TableDefinition { strict: true, ..definition(3) };
     b.set_table("t", strict_quorum_definition);
-    let legacy_version = |catalog: &Catalog| {
-        let bytes = format::encode(catalog, format::FIRST_VERSION).expect("nothing in it is new");
-        let decoded: Catalog = format::decode(&bytes, format::FIRST_VERSION).expect("0.1 reads it");
-        decoded.tables["t"].entry().version
-    };
+    let version = |catalog: &Catalog| catalog.tables["t"].entry().version;
     let mut merged_catalog = a.clone();
     merged_catalog.merge(&b);
-    // Check that the merged table definition has the highest catalog entry version, because release
-    // 0.1 keeps only the highest one.
-    assert!(
-        legacy_version(&merged_catalog) > legacy_version(&a)
-            && legacy_version(&merged_catalog) > legacy_version(&b)
-    );
+    assert!(version(&merged_catalog) > version(&a) && version(&merged_catalog) > version(&b));
     assert!(merged_catalog.table("t").is_some_and(|table| table.strict && table.n == 4));
 }
 
@@ -342,34 +333,6 @@ fn module_incompatible_with_table_is_rejected() {
     assert_eq!(catalog, original_catalog);
 }
 
-#[test]
-fn built_in_strict_modules_are_omitted_from_older_formats() {
-    let mut catalog = Catalog::default();
-    upload_module(&mut catalog, "mine", "merge", 1);
-    let mut with_strict_type = catalog.clone();
-    with_strict_type.propose_reconciler("counter", strict_type_module("counter"));
-    assert_eq!(with_strict_type.entry_digests(), catalog.entry_digests());
-    for version in format::FIRST_VERSION..STRICT_TYPES_FORMAT_VERSION {
-        let [bytes_with, bytes_without] =
-            [&with_strict_type, &catalog].map(|input| format::encode(input, version));
-        assert_eq!(bytes_with, bytes_without);
-    }
-    let bytes = format::encode(&with_strict_type, STRICT_TYPES_FORMAT_VERSION).unwrap();
-    assert_eq!(
-        format::decode::<Catalog>(&bytes, STRICT_TYPES_FORMAT_VERSION).unwrap(),
-        with_strict_type
-    );
-
-    // Unlike a built-in module, an uploaded module for strict tables must always be encoded, and so
-    // raises the catalog's minimum format version.
-    let name = Arc::from("purse");
-    let module = strict_type_module("purse");
-    let change = CatalogChange::SetReconciler { name, module };
-    assert_eq!(change.required_format().map(|(_, since)| since), Some(STRICT_TYPES_FORMAT_VERSION));
-    with_strict_type.apply(&change, &origin(2)).unwrap();
-    assert_eq!(with_strict_type.min_format_version(), STRICT_TYPES_FORMAT_VERSION);
-}
-
 fn validator_only_module(text: &str) -> ModuleInfo {
     let interfaces = ModuleInterfaces { validate: true, ..Default::default() };
     ModuleInfo { kind: ModuleKind::Validator, interfaces, ..module(text) }
@@ -382,32 +345,6 @@ fn validator_cannot_be_reconciler() {
     for table in [strict_table("rules"), table_with_reconciler("rules", None)] {
         let error = catalog.apply(&set_table_change("t", table), &origin(1)).unwrap_err();
         assert!(error.to_string().contains("only validates writes"), "{error}");
-    }
-}
-
-#[test]
-fn law_check_that_was_cut_short_is_stored_in_format_8() {
-    let module = ModuleInfo { is_law_check_cut_short: true, ..module("slow") };
-    let change = CatalogChange::SetReconciler { name: "m".into(), module };
-    let mut catalog = Catalog::default();
-    catalog.apply(&change, &origin(1)).unwrap();
-    let (version, bytes) = format::encode_oldest(&catalog, format::FIRST_VERSION);
-    assert_eq!((version, catalog.min_format_version()), (8, 8));
-    assert_eq!(format::decode::<Catalog>(&bytes, version).unwrap(), catalog);
-}
-
-#[test]
-fn validate_and_migration_interfaces_require_format_6() {
-    let interfaces = ModuleInterfaces { migration: true, ..Default::default() };
-    for module in [validator_only_module("a"), ModuleInfo { interfaces, ..strict_type_module("b") }]
-    {
-        let change = CatalogChange::SetReconciler { name: "m".into(), module };
-        assert_eq!(change.required_format().map(|(_, since)| since), Some(6));
-        let mut catalog = Catalog::default();
-        catalog.apply(&change, &origin(1)).unwrap();
-        let (version, bytes) = format::encode_oldest(&catalog, format::FIRST_VERSION);
-        assert_eq!(version, 6);
-        assert_eq!(format::decode::<Catalog>(&bytes, version).unwrap(), catalog);
     }
 }
 

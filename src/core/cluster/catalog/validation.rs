@@ -8,8 +8,6 @@ use kinfold_attributes::{json, plain_json};
 use super::json_schema::MAX_CHEAP_BYTES;
 use super::{Catalog, CatalogChangeError, JsonSchema, ModuleInfo, TableApi, TableDefinition};
 
-/// The first format version with `json_schema`, `validator`, and `check_values` in strict tables.
-pub(super) const VALIDATION_FORMAT_VERSION: u32 = 6;
 /// Maximum total size of all tables' JSON Schemas and options, because the catalog must fit into one frame.
 const MAX_TOTAL_SCHEMA_BYTES: usize = 8 << 20;
 
@@ -48,17 +46,6 @@ impl TableDefinition {
 }
 
 impl Catalog {
-    /// Returns a feature of a table's new JSON Schema that an earlier release rejects, and the format
-    /// version that it requires. An unchanged schema requires none, whichever release stored it.
-    pub(crate) fn gated_json_schema_feature(
-        &self,
-        name: &str,
-        definition: &TableDefinition,
-    ) -> Option<(&'static str, u32)> {
-        let stored = self.table(name).and_then(|table| table.json_schema.as_ref());
-        definition.json_schema.as_ref().filter(|schema| Some(*schema) != stored)?.newest_feature()
-    }
-
     /// Returns the current version of a table's validator, or `None` if the table names none. Fails
     /// if the module does not exist or cannot validate.
     pub(super) fn validator_of(

@@ -1,8 +1,4 @@
 //! What a node remembers of its config file, in order to find the edits in the next version.
-//!
-//! It is stored twice. The record of releases up to 0.5 has complete definitions, so it does not
-//! tell a default from an explicit value. It is kept up to date for a downgrade. The current record
-//! has the digest of that one, which reveals whether an earlier release has applied edits since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{TableSection, TableSections, effective_settings};
 use crate::catalog::table_changes::SettingsPatch;
-use crate::catalog::{Digest, Setting, TableDefinition, table_spec};
-use crate::format::record::{self, ConfigTablesError};
+use crate::catalog::{Digest, TableDefinition};
+use crate::format::record::ConfigTables;
 
 /// The JSON text of each setting. Text is compared, because parsing can change a number.
 pub(super) type SettingTexts = BTreeMap<String, String>;
@@ -52,32 +48,24 @@ impl AppliedSection {
         });
         AppliedSection::new(&settings)
     }
-
-    fn definition(&self) -> Option<TableDefinition> {
-        let settings = self.settings.as_ref()?.iter().map(|(name, json)| {
-            (name.as_str().into(), Setting { version: 0, value: json.as_str().into() })
-        });
-        Some(table_spec::from_settings(&settings.collect()))
-    }
 }
 
 /// The last applied version of each table's section, including removed sections.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppliedFile(pub(super) BTreeMap<Arc<str>, AppliedSection>);
 
-/// The stored form of an [`AppliedFile`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AppliedRecords {
-    /// The record that all releases read and write.
-    pub definitions: Vec<u8>,
-    /// The record that earlier releases ignore. Empty if only they have run.
-    pub sections: Vec<u8>,
-}
+/// Name of the node's metadata record that holds its [`AppliedFile`].
+pub const APPLIED_FILE_RECORD: &str = "config-sections";
+/// What this release leaves in the record `config-tables`: no tables. Release 0.8 reads
+/// [`APPLIED_FILE_RECORD`] only if it has the digest of that record.
+pub const NO_DEFINITIONS: &[u8] = &[0];
 
+/// The stored form of an [`AppliedFile`].
 #[derive(Serialize, Deserialize)]
-struct SectionsRecord<T> {
-    definitions_digest: String,
-    tables: T,
+pub struct SectionsRecord<T = AppliedFile> {
+    /// The digest of the record `config-tables` when this record was written.
+    pub definitions_digest: String,
+    pub tables: T,
 }
 
 impl AppliedFile {
@@ -112,37 +100,29 @@ impl AppliedFile {
         names.collect()
     }
 
-    /// Encodes both records. Store `definitions` first.
-    pub fn encode(&self) -> AppliedRecords {
-        let definitions = self
-            .0
-            .iter()
-            .filter_map(|(name, section)| Some((name.to_string(), section.definition()?)));
-        let definitions = record::write_config_tables(&definitions.collect());
-        let definitions_digest = Digest::of(&definitions).to_string();
-        let sections = serde_json::to_vec(&SectionsRecord { definitions_digest, tables: self });
-        AppliedRecords { definitions, sections: sections.expect("the record encodes as JSON") }
+    /// Encodes the [`APPLIED_FILE_RECORD`].
+    pub fn encode(&self) -> Vec<u8> {
+        let definitions_digest = Digest::of(NO_DEFINITIONS).to_string();
+        serde_json::to_vec(&SectionsRecord { definitions_digest, tables: self })
+            .expect("the record encodes as JSON")
     }
 
-    /// Decodes the records of this or an earlier release. `tables` is the current file.
+    /// Decodes the [`APPLIED_FILE_RECORD`].
     ///
     /// # Errors
     ///
-    /// Fails if neither record is usable.
-    pub fn decode(
-        records: &AppliedRecords,
-        tables: &TableSections,
-    ) -> Result<Self, ConfigTablesError> {
-        if let Ok(record) = serde_json::from_slice::<SectionsRecord<Self>>(&records.sections)
-            && record.definitions_digest == Digest::of(&records.definitions).to_string()
-        {
-            return Ok(record.tables);
-        }
-        let definitions = record::read_config_tables(&records.definitions)?;
+    /// Fails if the record is malformed.
+    pub fn decode(record: &[u8]) -> serde_json::Result<Self> {
+        Ok(serde_json::from_slice::<SectionsRecord>(record)?.tables)
+    }
+
+    /// Converts complete definitions, which do not tell a default from an explicit value. `tables`
+    /// is the current file.
+    pub fn from_definitions(definitions: &ConfigTables, tables: &TableSections) -> Self {
         let sections = definitions.iter().map(|(name, definition)| {
             let name = name.as_str();
             (name.into(), AppliedSection::from_definition(definition, tables.get(name)))
         });
-        Ok(AppliedFile(sections.collect()))
+        AppliedFile(sections.collect())
     }
 }

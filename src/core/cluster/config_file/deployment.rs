@@ -111,7 +111,6 @@ impl Deployment {
         catalog: &Catalog,
         table: &str,
         values: &SettingsPatch,
-        logs_edits: bool,
     ) -> Box<FileEdit> {
         let (logs, new) = (catalog.edit_logs(table), to_texts(values));
         // If no file has declared the table, the nodes' files most likely have the settings that are
@@ -126,8 +125,8 @@ impl Deployment {
             let old = logged.unwrap_or_else(|| fingerprint(old.get(name)));
             (name.clone(), (old, fingerprint(new.get(name))))
         });
-        let mut edit = catalog.file_edit(table, changes.collect(), logs_edits);
-        for (name, log) in edit.logs.iter_mut().flatten() {
+        let mut edit = catalog.file_edit(table, changes.collect());
+        for (name, log) in &mut edit.logs {
             if new.contains_key(name) && !self.omissions.contains(name) {
                 log.file.clone_from(&self.file);
             }

@@ -26,8 +26,7 @@ pub enum TablePlan {
     Edit(Box<CatalogChange>),
 }
 
-/// Compares a table's section with its last applied version and with the catalog. `logs_edits` is
-/// false while a member's release cannot store the log of edits.
+/// Compares a table's section with its last applied version and with the catalog.
 ///
 /// # Errors
 ///
@@ -37,10 +36,9 @@ pub fn plan_table(
     section: &TableSection,
     applied_file: &AppliedFile,
     catalog: &Catalog,
-    logs_edits: bool,
 ) -> Result<TablePlan, TableSpecError> {
     let applied = applied_file.0.get(name).cloned().unwrap_or_default();
-    let reload = Reload::new(name, section, applied, catalog, logs_edits);
+    let reload = Reload::new(name, section, applied, catalog);
     let Some(current) = catalog.table(name) else { return Ok(reload.plan_creation(section)) };
 
     // 1. The changes in the section are one edit.
@@ -66,9 +64,6 @@ pub fn plan_table(
     let definition = table_changes::apply(current, patch.collect())?;
     // An edit is logged even if the table has its values already, because it may reach other nodes
     // after the next change.
-    if !logs_edits && definition == *current {
-        return Ok(reload.done());
-    }
     Ok(TablePlan::Edit(reload.change(definition, &reload.old, edit)))
 }
 
@@ -76,7 +71,6 @@ pub fn plan_table(
 struct Reload<'a> {
     name: &'a Arc<str>,
     catalog: &'a Catalog,
-    logs_edits: bool,
     applied: AppliedSection,
     old: SettingTexts,
     new: SettingTexts,
@@ -93,7 +87,6 @@ impl<'a> Reload<'a> {
         section: &TableSection,
         applied: AppliedSection,
         catalog: &'a Catalog,
-        logs_edits: bool,
     ) -> Self {
         let (logs, old) = (catalog.edit_logs(name), applied.settings.clone().unwrap_or_default());
         let positions = if applied.generation == Some(catalog.generation(name)) {
@@ -108,7 +101,7 @@ impl<'a> Reload<'a> {
         };
         let new = to_texts(&section.settings);
         let actual = to_texts(&catalog.table(name).map(effective_settings).unwrap_or_default());
-        Reload { name, catalog, logs_edits, applied, old, new, actual, logs, positions }
+        Reload { name, catalog, applied, old, new, actual, logs, positions }
     }
 
     /// Plans for a table that does not exist.
@@ -175,7 +168,7 @@ impl<'a> Reload<'a> {
             let step = (fingerprint(old.get(&setting)), fingerprint(self.new.get(&setting)));
             (setting, step)
         });
-        let file_edit = Some(self.catalog.file_edit(self.name, changes.collect(), self.logs_edits));
+        let file_edit = Some(self.catalog.file_edit(self.name, changes.collect()));
         let name = self.name.clone();
         Box::new(CatalogChange::SetTable { name, definition, base: None, file_edit })
     }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::*;
 use crate::catalog::file_edits::MAX_LOGGED_EDITS;
 use crate::catalog::{Catalog, CatalogChange, ChangeOrigin, table_changes};
-use crate::format::{self, record};
+use crate::format;
 
 fn object(value: &Value) -> SettingsPatch {
     value.as_object().cloned().expect("an object")
@@ -27,15 +27,14 @@ fn parse(file: &Value) -> TableSections {
 #[derive(Default)]
 struct Cluster {
     catalog: Catalog,
-    disks: [Option<AppliedRecords>; 3],
-    logs_edits: bool,
+    disks: [Option<Vec<u8>>; 3],
     /// The file of node 0, through which files are deployed.
     first_file: TableSections,
 }
 
 impl Cluster {
     fn new(file: &Value) -> Self {
-        let mut cluster = Cluster { logs_edits: true, ..Cluster::default() };
+        let mut cluster = Cluster::default();
         cluster.start_all(file);
         cluster
     }
@@ -44,13 +43,12 @@ impl Cluster {
     fn start(&mut self, node: usize, file: &Value) {
         let tables = parse(file);
         let mut applied = match &self.disks[node] {
-            Some(records) => AppliedFile::decode(records, &tables).expect("valid records"),
+            Some(record) => AppliedFile::decode(record).expect("a valid record"),
             None => AppliedFile::unedited(&tables),
         };
         for (name, section) in &tables {
             let plan = |cluster: &Self| {
-                plan_table(name, section, &applied, &cluster.catalog, cluster.logs_edits)
-                    .expect("valid edits")
+                plan_table(name, section, &applied, &cluster.catalog).expect("valid edits")
             };
             if let TablePlan::Initialize(change) | TablePlan::Edit(change) = plan(self) {
                 self.publish(&change);
@@ -89,7 +87,7 @@ impl Cluster {
             let deployment =
                 Deployment { file: Some(file.clone()), omissions: omissions.cloned().collect() };
             values.retain(|_, value| !value.is_null());
-            let file_edit = Some(deployment.file_edit(&self.catalog, &name, &values, true));
+            let file_edit = Some(deployment.file_edit(&self.catalog, &name, &values));
             self.publish(&CatalogChange::SetTable { name, definition, base: None, file_edit });
         }
     }
@@ -115,9 +113,8 @@ impl Cluster {
         self.catalog
             .apply(change, &ChangeOrigin { at_us: 1, node_name: "a".into() })
             .expect("a valid change");
-        let (version, bytes) =
-            format::encode_oldest(&self.catalog, self.catalog.min_format_version());
-        self.catalog = format::decode(&bytes, version).expect("a valid catalog");
+        let bytes = format::encode(&self.catalog, format::NEWEST).expect("it encodes");
+        self.catalog = format::decode(&bytes, format::NEWEST).expect("a valid catalog");
     }
 
     /// Changes a table as the API does, unless it is missing.
@@ -130,14 +127,11 @@ impl Cluster {
     }
 
     /// Records that an earlier release has applied this file on a node.
-    fn run_earlier_release(&mut self, node: usize, file: &Value) {
+    fn run_earlier_release(&mut self, node: usize, file: &Value, next_file: &Value) {
         let tables =
             parse(file).into_iter().map(|(name, section)| (name.to_string(), section.definition));
-        let sections = self.disks[node].take().map(|records| records.sections).unwrap_or_default();
-        self.disks[node] = Some(AppliedRecords {
-            definitions: record::write_config_tables(&tables.collect()),
-            sections,
-        });
+        let applied = AppliedFile::from_definitions(&tables.collect(), &parse(next_file));
+        self.disks[node] = Some(applied.encode());
     }
 
     fn quorums(&self) -> Value {
@@ -164,10 +158,9 @@ fn records_of_release_0_6_keep_their_encoding() {
         r#""t":{"settings":{"max_actors":"9","max_siblings":"8","n":"1"},"generation":1,"#,
         r#""positions":{"max_actors":1,"max_siblings":2,"n":1}}}}"#,
     );
-    let definitions = vec![1, 1, 116, 1, 1, 1, 0, 0, 128, 128, 64, 0, 8, 9, 0, 0];
-    let records = AppliedRecords { definitions, sections: sections.into() };
-    let applied = AppliedFile::decode(&records, &TableSections::new()).expect("valid records");
-    assert_eq!(applied.encode(), records);
+    let encoded = AppliedFile::decode(sections.as_bytes()).expect("a valid record").encode();
+    let tables = |record: &[u8]| serde_json::from_slice::<Value>(record).unwrap()["tables"].take();
+    assert_eq!(tables(&encoded), tables(sections.as_bytes()));
 
     assert_eq!(cluster.catalog.table_revision("dropped"), Some((1, (1 << 48) + 2)));
     let catalog = format::encode(&cluster.catalog, 8).expect("nothing is newer");
@@ -199,14 +192,12 @@ fn new_node_changes_nothing_in_a_catalog_of_an_earlier_release() {
 
 #[test]
 fn adding_or_removing_a_default_is_an_edit() {
-    for logs_edits in [true, false] {
-        let mut cluster = Cluster { logs_edits, ..Cluster::new(&json!({"t": {}})) };
-        for section in [json!({"n": 3, "read_only": false}), json!({})] {
-            cluster.patch("t", &json!({"n": 1, "read_only": true, "max_siblings": 7}));
-            cluster.start(0, &json!({"t": section}));
-            let settings = ["n", "read_only", "max_siblings"].map(|name| cluster.setting(name));
-            assert_eq!(json!(settings), json!([3, false, 7]));
-        }
+    let mut cluster = Cluster::new(&json!({"t": {}}));
+    for section in [json!({"n": 3, "read_only": false}), json!({})] {
+        cluster.patch("t", &json!({"n": 1, "read_only": true, "max_siblings": 7}));
+        cluster.start(0, &json!({"t": section}));
+        let settings = ["n", "read_only", "max_siblings"].map(|name| cluster.setting(name));
+        assert_eq!(json!(settings), json!([3, false, 7]));
     }
 }
 
@@ -216,17 +207,10 @@ fn upgrade_finds_only_real_edits() {
     let mut cluster = Cluster::new(&json!({}));
     cluster.catalog.propose_table("t", TableDefinition { n: 5, ..TableDefinition::default() });
     let before = cluster.catalog.clone();
-    // The second round follows a downgrade, during which the file was edited.
-    for w in [1, 2] {
-        cluster.run_earlier_release(0, &file(w));
-        let definitions =
-            |cluster: &Cluster| cluster.disks[0].clone().expect("records").definitions;
-        let earlier_record = definitions(&cluster);
-        cluster.start(0, &file(w));
-        assert_eq!(cluster.catalog, before);
-        assert_eq!(definitions(&cluster), earlier_record, "a downgrade would find an edit");
-    }
-    cluster.run_earlier_release(1, &file(2));
+    cluster.run_earlier_release(0, &file(2), &file(2));
+    cluster.start(0, &file(2));
+    assert_eq!(cluster.catalog, before);
+    cluster.run_earlier_release(1, &file(2), &file(3));
     cluster.start(1, &file(3));
     assert_eq!([cluster.setting("n"), cluster.setting("w")], [3, 3]);
     assert_eq!(cluster.setting("max_value_bytes"), 1 << 20, "it was not edited");
@@ -321,13 +305,8 @@ fn file_is_identified_by_its_name_whatever_its_sections() {
 #[test]
 fn change_planned_for_an_outdated_table_does_nothing() {
     let (mut cluster, tables) = (Cluster::new(&json!({})), parse(&json!({"t": {"w": 1}})));
-    let plan = plan_table(
-        &"t".into(),
-        &tables["t"],
-        &AppliedFile::unedited(&tables),
-        &cluster.catalog,
-        true,
-    );
+    let plan =
+        plan_table(&"t".into(), &tables["t"], &AppliedFile::unedited(&tables), &cluster.catalog);
     let Ok(TablePlan::Initialize(change)) = plan else { panic!("{plan:?}") };
     cluster.catalog.set_table("t", TableDefinition::default());
     cluster.publish(&change);

@@ -1,13 +1,12 @@
-//! Encodes a node's local metadata records: the membership state, and the table definitions last
-//! read from the config file.
+//! Encodes a node's membership record, and decodes the config record of earlier releases.
 //!
-//! The membership record starts with its format version, which is the cluster's minimum format
-//! version. An older release can therefore open a data directory exactly as long as it could join
-//! the cluster, and rejects it with an explanation afterwards.
+//! The membership record starts with its format version, which is the cluster's version. An older
+//! release can therefore open a data directory exactly as long as it could join the cluster, and
+//! rejects it with an explanation afterwards.
 //!
 //! Release 0.1 wrote the config file's tables as an unversioned map of positional definitions. A
-//! record that 0.1 cannot represent starts with an empty map (one zero byte), followed by the
-//! version and the tables as JSON.
+//! later record starts with an empty map (one zero byte), followed by the version and the tables
+//! as JSON.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +16,6 @@ use super::definition::TableDefinitionV3;
 use crate::catalog::TableDefinition;
 use crate::catalog::table_spec::TableSpecError;
 use crate::membership::MembershipRecord;
-
-/// The pre-0.1 version of the membership record, whose catalog had no reconciler histories.
-const VERSION_WITHOUT_HISTORIES: u8 = 2;
 
 /// An error from decoding a membership record.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -40,9 +36,10 @@ pub enum RecordError {
     Corrupt,
 }
 
-/// Encodes the membership record in the oldest format version that the cluster allows.
+/// Encodes the membership record in the cluster's format version.
 pub fn write_membership(record: &MembershipRecord) -> Vec<u8> {
-    let (version, encoded) = super::encode_oldest(record, record.catalog.min_format_version());
+    let min_version = record.catalog.min_format_version().max(super::OLDEST_PEER);
+    let (version, encoded) = super::encode_oldest(record, min_version);
     let mut bytes = vec![u8::try_from(version).expect("format versions fit in a byte")];
     bytes.extend_from_slice(&encoded);
     bytes
@@ -57,11 +54,6 @@ pub fn read_membership(bytes: &[u8]) -> Result<MembershipRecord, RecordError> {
     let (&version, body) = bytes.split_first().ok_or(RecordError::Corrupt)?;
     match u32::from(version) {
         0 => Err(RecordError::Corrupt),
-        _ if version == VERSION_WITHOUT_HISTORIES => {
-            // Upgrade the old record by appending an empty map (one zero byte) for the missing last
-            // field, the reconciler histories.
-            decode_membership(&[body, &[0]].concat(), super::FIRST_VERSION)
-        }
         supported_version @ super::FIRST_VERSION..=super::NEWEST => {
             decode_membership(body, supported_version)
         }
@@ -83,29 +75,6 @@ fn decode_membership(bytes: &[u8], version: u32) -> Result<MembershipRecord, Rec
 
 /// The table definitions in a config file, by name.
 pub type ConfigTables = BTreeMap<String, TableDefinition>;
-
-/// Encodes the record of the config file's table definitions.
-pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
-    let positional_definitions = || {
-        let tables = tables.iter();
-        tables
-            .map(|(name, definition)| (name.as_str(), TableDefinitionV3::from(definition)))
-            .collect::<BTreeMap<_, _>>()
-    };
-    let legacy_bytes = super::with_version(super::FIRST_VERSION, || {
-        postcard::to_vec(&positional_definitions()).expect("tables encode into memory")
-    });
-    legacy_bytes.unwrap_or_else(|format_error| {
-        let version = u8::try_from(format_error.since).expect("format versions fit in a byte");
-        let tables_by_name: Map<String, Value> = tables
-            .iter()
-            .map(|(name, definition)| (name.clone(), definition.to_json().into()))
-            .collect();
-        let mut bytes = vec![0, version];
-        bytes.extend_from_slice(Value::Object(tables_by_name).to_string().as_bytes());
-        bytes
-    })
-}
 
 /// An error from decoding the record of the config file's tables.
 #[derive(Debug, thiserror::Error)]

@@ -12,7 +12,7 @@
 //! - A rejection needs no disk write and leaves the directory unchanged.
 //! - A running node keeps its name.
 //! - A node starts if no peer responds, because a cluster-wide power failure looks the same.
-//! - Information that a 0.1 peer cannot report never causes a rejection.
+//! - A node does not start while a running member is older than the previous release.
 //!
 //! A copy is not detected while its original is unreachable. When the two meet, one withdraws: the
 //! one whose directory was moved, or else the one that started later
@@ -83,8 +83,8 @@ pub struct SoleReplicas {
 pub struct PeerReport {
     /// Name of the responding node.
     pub name: Arc<str>,
-    /// The responder's process instance, or `None` if the responder runs kinfold 0.1.
-    pub life: Option<ProcessInstance>,
+    /// The responder's process instance.
+    pub life: ProcessInstance,
     /// Whether the responder is active in a cluster. False while the responder is still running its
     /// own startup checks.
     pub serves: bool,
@@ -93,9 +93,12 @@ pub struct PeerReport {
     /// responder would join in place of its own.
     #[serde(default)]
     pub would_join: Vec<Address>,
-    /// The minimum format version of the responder's cluster.
+    /// The minimum format version of the responder's cluster, or the first version unless it `serves`.
     #[serde(default)]
     pub oldest: u32,
+    /// The format version of the responder's release, or `None` up to release 0.8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest: Option<u32>,
     #[serde(default)]
     pub known: Option<MemberReport>,
     /// Whether other fully synced members hold all data assigned to the queried node.
@@ -116,6 +119,10 @@ pub struct PeerReport {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum QueryOutcome {
     Report(Box<PeerReport>),
+    /// A node of this cluster, or of none, runs a release before the previous one.
+    TooOld {
+        name: Option<Arc<str>>,
+    },
     /// No process listens at the address.
     ConnectionRefused,
     /// The address did not resolve, the query timed out, or the response could not be parsed.
@@ -160,8 +167,7 @@ impl StoredIdentity {
             join_incarnation: local_member.map_or(1, |local_member| local_member.join_incarnation),
             incarnation: record.incarnation,
             peer_addresses: peers.map(|member| member.address.clone()).collect(),
-            // Ignore a heartbeat lease from an earlier incarnation: the node may since have run
-            // release 0.1, which does not renew leases.
+            // Ignore a heartbeat lease from an earlier incarnation: release 0.1 did not renew it.
             lease: lease.filter(|lease| lease.incarnation == record.incarnation),
             file_lag_us: 0,
         }
@@ -242,6 +248,9 @@ impl AdmissionCheck<'_> {
         if let Some(rejection) = self.check_directory() {
             return rejection;
         }
+        if let Some(fault) = self.check_releases(outcomes) {
+            return AdmissionDecision::Wait(fault);
+        }
         if let Some(decision) = self.check_name_conflict(outcomes) {
             return decision;
         }
@@ -265,8 +274,38 @@ impl AdmissionCheck<'_> {
             .then_some(AdmissionDecision::Reject(MembershipFault::Removed))
     }
 
+    /// Returns whether a peer that is too old would keep this node from starting or joining. A node that
+    /// serves its cluster only rejects that peer's connections.
+    pub fn waits_for_old_peers(&self) -> bool {
+        !self.is_serving || self.local_cluster().is_none()
+    }
+
+    /// Returns the cluster that the data directory belongs to.
+    pub fn local_cluster(&self) -> Option<ClusterId> {
+        self.stored_identity?.cluster
+    }
+
+    /// Returns a fault if a peer's release is too old for this one, or its cluster too new.
+    fn check_releases(&self, outcomes: &QueryOutcomes) -> Option<MembershipFault> {
+        outcomes.iter().find_map(|(address, outcome)| {
+            let address = address.clone();
+            match outcome {
+                QueryOutcome::TooOld { name } if self.waits_for_old_peers() => {
+                    Some(MembershipFault::PeerTooOld { name: name.clone(), address })
+                }
+                QueryOutcome::Report(report)
+                    if report.oldest > format::NEWEST
+                        && self.local_cluster().is_none_or(|it| report.cluster == Some(it)) =>
+                {
+                    Some(MembershipFault::ReleaseTooOld { address })
+                }
+                _ => None,
+            }
+        })
+    }
+
     fn is_own_report(&self, report: &PeerReport) -> bool {
-        report.life.is_some_and(|process| process.id == self.process.id)
+        report.life.id == self.process.id
     }
 
     /// Returns the queried addresses, other than the advertised one, that turned out to belong to
@@ -278,8 +317,7 @@ impl AdmissionCheck<'_> {
         let (process_id, local_address) = (self.process.id, self.identity.address.clone());
         reports(outcomes)
             .filter(move |(address, report)| {
-                **address != local_address
-                    && report.life.is_some_and(|process| process.id == process_id)
+                **address != local_address && report.life.id == process_id
             })
             .map(|(address, _)| address)
     }
@@ -292,8 +330,7 @@ impl AdmissionCheck<'_> {
         }
         let name_in_use_fault =
             |address: &Address| MembershipFault::NameInUse { address: address.clone() };
-        let local_cluster =
-            self.stored_identity.and_then(|stored_identity| stored_identity.cluster);
+        let local_cluster = self.local_cluster();
         // The same name in a different cluster is not a conflict.
         let is_other_cluster = |report: &PeerReport| {
             local_cluster.is_some()
@@ -307,13 +344,7 @@ impl AdmissionCheck<'_> {
             if !has_same_name(report) || self.is_own_report(report) || !report.serves {
                 continue;
             }
-            let must_give_up_name = match report.life {
-                Some(process) => !self.is_serving || self.process.yields_to(&process),
-                // A peer running kinfold 0.1 never gives up a duplicate node name, so give the name
-                // up here if this node is still starting or its data directory was moved.
-                None => !self.is_serving || self.process.moved,
-            };
-            if must_give_up_name {
+            if !self.is_serving || self.process.yields_to(&report.life) {
                 return Some(AdmissionDecision::Reject(name_in_use_fault(address)));
             }
         }
@@ -341,23 +372,15 @@ impl AdmissionCheck<'_> {
     /// Returns the peer's record of this node, or `None` if the peer has no record or belongs to a
     /// different cluster.
     fn member_report<'t>(&self, report: &'t PeerReport) -> Option<&'t MemberReport> {
-        let local_cluster =
-            self.stored_identity.and_then(|stored_identity| stored_identity.cluster);
+        let local_cluster = self.local_cluster();
         let member = report.known.as_ref()?;
         (local_cluster.is_none() || report.cluster == local_cluster).then_some(member)
     }
 
-    /// Checks that this node's cluster id matches its peers' and that this release supports the
-    /// cluster's format version. Returns `None` if both checks pass.
+    /// Checks that this node's cluster id matches its peers'. Returns `None` if it does.
     fn check_cluster_id(&self, outcomes: &QueryOutcomes) -> Option<AdmissionDecision> {
         let stored_identity = self.stored_identity?;
         let local_cluster = stored_identity.cluster?;
-        if let Some((address, _)) = reports(outcomes).find(|(_, report)| {
-            report.cluster == Some(local_cluster) && report.oldest > format::NEWEST
-        }) {
-            let address = address.clone();
-            return Some(AdmissionDecision::Wait(MembershipFault::ReleaseTooOld { address }));
-        }
         let is_cluster_peer = |report: &PeerReport| {
             report.cluster == Some(local_cluster) && !self.is_own_report(report)
         };
@@ -450,7 +473,9 @@ impl AdmissionCheck<'_> {
 fn reports(outcomes: &QueryOutcomes) -> impl Iterator<Item = (&Address, &PeerReport)> {
     outcomes.iter().filter_map(|(address, outcome)| match outcome {
         QueryOutcome::Report(report) => Some((address, &**report)),
-        QueryOutcome::ConnectionRefused | QueryOutcome::NoResponse => None,
+        QueryOutcome::TooOld { .. }
+        | QueryOutcome::ConnectionRefused
+        | QueryOutcome::NoResponse => None,
     })
 }
 

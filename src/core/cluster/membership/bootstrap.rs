@@ -298,7 +298,7 @@ impl Membership {
                 }
             }
         }
-        if self.bootstrap.should_bootstrap(now_ms) {
+        if self.join_blocker.is_none() && self.bootstrap.should_bootstrap(now_ms) {
             self.bootstrap_cluster(ClusterId(rng()), now_us);
         }
     }
@@ -321,6 +321,8 @@ impl Membership {
     /// Bootstraps a new cluster. It is announced only once it is durable.
     fn bootstrap_cluster(&mut self, cluster: ClusterId, now_us: u64) {
         self.cluster = Some(cluster);
+        self.catalog.require_format_version(self.identity.wire_version);
+        self.catalog_digest = self.catalog.root_digest();
         self.origin = Some(ClusterOrigin {
             cluster,
             bootstrap_node: self.identity.node,

@@ -18,7 +18,7 @@ use kinfold_causality::id::{NodeId, TableId};
 
 use super::member::PENDING_TRANSFERS;
 use super::{Member, Membership};
-use crate::catalog::{Catalog, STAGED_CHANGE_FORMAT_VERSION, VersionedCounts};
+use crate::catalog::{Catalog, VersionedCounts};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// How a catalog change reached this node.
@@ -168,12 +168,9 @@ impl Membership {
         self.data_sync.is_n_changing
     }
 
-    /// Starts the stages of the changes of `n` that were just made to the catalog. An earlier release
-    /// would ignore the stages, so with such a member the change takes effect at once.
+    /// Starts the stages of the changes of `n` that were just made to the catalog.
     pub(super) fn stage_changes_of_n(&mut self) {
-        if self.all_support_format(STAGED_CHANGE_FORMAT_VERSION) {
-            self.catalog.stage_changes_of_n(&self.data_sync.replica_counts);
-        }
+        self.catalog.stage_changes_of_n(&self.data_sync.replica_counts);
     }
 
     /// Advances the changes of `n` if every member has reached their current stage and has synced.
@@ -182,7 +179,6 @@ impl Membership {
         if self.is_n_changing()
             && self.unconfirmed_peers().next().is_none()
             && self.have_all_synced_newest_layout()
-            && self.all_support_format(STAGED_CHANGE_FORMAT_VERSION)
         {
             self.catalog.advance_changes_of_n();
             self.on_catalog_updated(CatalogSource::Operator);

@@ -58,8 +58,15 @@ pub enum MembershipFault {
          node had"
     )]
     DataDirTooOld { hours: u64 },
-    #[error("{address} and the cluster use features of a newer release; upgrade this node")]
+    #[error("{address} and its cluster run a newer release; upgrade this node")]
     ReleaseTooOld { address: Address },
+    #[error(
+        "the node {}at {address} runs a release before {previous}; upgrade every node to {previous} \
+         first, or stop all nodes and start them with this release",
+        name.as_ref().map(|name| format!("{name} ")).unwrap_or_default(),
+        previous = crate::format::release_name(crate::format::OLDEST_PEER),
+    )]
+    PeerTooOld { name: Option<Arc<str>>, address: Address },
     #[error("{0}")]
     Starting(StartupPhase),
     #[error("{address} sent an impossible incarnation of this node; it was ignored")]

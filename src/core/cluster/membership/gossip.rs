@@ -31,7 +31,6 @@ use super::{
     MembershipEffect, MembershipFault,
 };
 use crate::catalog::{Catalog, EntryDigest};
-use crate::format;
 use crate::layout::Layout;
 use crate::planted_bugs::{PlantedBug, is_planted};
 
@@ -50,8 +49,7 @@ const PAUSE_THRESHOLD_ROUNDS: u64 = 5;
 /// Minimum gap between ticks that counts as a process pause. Matters when the gossip interval is
 /// short.
 const MIN_PAUSE_THRESHOLD_MS: u64 = 1_000;
-/// A legacy catalog digest that matches no catalog. If it is the only digest in a message, a peer of
-/// any release responds with its full catalog.
+/// The [`GossipDigest::legacy_catalog_digest`] to which a peer of 0.8 responds with its full catalog.
 const FULL_CATALOG_REQUEST: u64 = u64::MAX;
 
 /// A message of the gossip protocol.
@@ -79,13 +77,9 @@ pub struct GossipDigest {
     pub members: Vec<HeartbeatState>,
     /// Version and digest of the sender's newest layout, or (0, 0) if it has none.
     pub layout: (u64, u128),
-    /// The catalog digest as release 0.1 computes it.
+    /// [`FULL_CATALOG_REQUEST`] from a joining node, and otherwise 0. Only release 0.8 reads it.
     pub legacy_catalog_digest: u64,
-    /// The catalog digest as later releases compute it. `None` from a 0.1 node or a joining node.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
+    /// The catalog's root digest, or `None` from a joining node, which needs the full catalog.
     pub catalog_digest: Option<u64>,
 }
 
@@ -112,23 +106,14 @@ pub struct GossipDelta {
     /// The sender's retained layouts in ascending order, if the receiver does not have the newest.
     /// At most `MAX_LAYOUTS`.
     pub layouts: Vec<Layout>,
-    /// The catalog entries that the receiver needs, or the full catalog if either side runs 0.1
-    /// or is joining.
+    /// The catalog entries that the receiver needs, or the full catalog if it is joining.
     pub catalog: Option<Catalog>,
     /// The state that the sender requests in return.
     pub requested: RequestedState,
     /// Per-entry digests of the sender's catalog, sent if the two catalogs differ. The receiver
     /// uses the digests to decide which entries to send and request.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
     pub entry_digests: Option<Vec<EntryDigest>>,
     /// How the sender's cluster was bootstrapped, if the sender knows.
-    #[serde(
-        skip_serializing_if = "format::before::<7, _>",
-        deserialize_with = "format::since::<7, _, _>"
-    )]
     pub origin: Option<ClusterOrigin>,
 }
 
@@ -145,22 +130,15 @@ pub struct DigestAck {
 pub struct RequestedState {
     pub members: Vec<NodeId>,
     pub layouts: bool,
-    /// Requests the full catalog. Used only if either side runs 0.1 or is joining.
+    /// Unused. The field remains because the encoding is positional.
     pub full_catalog: bool,
     /// Ids of the requested catalog entries.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
     pub catalog_entries: BTreeSet<u64>,
 }
 
 impl RequestedState {
     fn is_empty(&self) -> bool {
-        self.members.is_empty()
-            && !self.layouts
-            && !self.full_catalog
-            && self.catalog_entries.is_empty()
+        self.members.is_empty() && !self.layouts && self.catalog_entries.is_empty()
     }
 }
 
@@ -385,7 +363,7 @@ impl Membership {
             if self.cluster.is_none() && !is_planted(PlantedBug::RebuildIgnoresLateTables) {
                 (FULL_CATALOG_REQUEST, None)
             } else {
-                (self.catalog_digest.legacy_digest, Some(self.catalog_digest.root_digest))
+                (0, Some(self.catalog_digest))
             };
         GossipDigest {
             round,
@@ -486,9 +464,7 @@ impl Membership {
         if let (Some(ack), None, None) = (in_reply_to, &delta.catalog, &delta.entry_digests) {
             self.data_sync.confirm(from, ack.round);
         }
-        let mut peer_catalog_digest = None;
         if let Some(catalog) = delta.catalog {
-            peer_catalog_digest = Some(catalog.legacy_digest());
             self.catalog.merge(&catalog);
             self.on_catalog_updated(CatalogSource::Gossip);
             if std::mem::take(&mut self.gossip.awaits_catalog_entries) {
@@ -526,11 +502,6 @@ impl Membership {
             requested_members.filter_map(|node| self.members.get(node).cloned()).collect();
         if delta.requested.layouts {
             reply.layouts = self.layouts();
-        }
-        if delta.requested.full_catalog
-            && peer_catalog_digest != Some(self.catalog_digest.legacy_digest)
-        {
-            reply.catalog = Some(self.catalog.clone());
         }
         let entry_ids: BTreeSet<u64> = &delta.requested.catalog_entries | &entry_ids_to_send;
         // If only the minimum format versions differ, send that field without any entry.
@@ -584,7 +555,11 @@ impl Membership {
     }
 
     /// Builds a delta that has only the sender's details and the digest that it responds to.
-    fn empty_delta(&self, in_reply_to: Option<&GossipDigest>, now_us: u64) -> GossipDelta {
+    pub(super) fn empty_delta(
+        &self,
+        in_reply_to: Option<&GossipDigest>,
+        now_us: u64,
+    ) -> GossipDelta {
         GossipDelta {
             cluster: self.cluster(),
             address: self.identity.address.clone(),
@@ -636,14 +611,11 @@ impl Membership {
             delta.layouts = self.layouts();
         }
         match digest.catalog_digest {
-            Some(peer_digest) if peer_digest != self.catalog_digest.root_digest => {
+            Some(peer_digest) if peer_digest != self.catalog_digest => {
                 delta.entry_digests = Some(self.catalog.entry_digests());
             }
-            None if digest.legacy_catalog_digest != self.catalog_digest.legacy_digest => {
-                delta.requested.full_catalog = true;
-                delta.catalog = Some(self.catalog.clone());
-            }
-            _ => {}
+            Some(_) => {}
+            None => delta.catalog = Some(self.catalog.clone()),
         }
     }
 }

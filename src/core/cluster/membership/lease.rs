@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Membership;
 
-/// Name of the store's metadata record for the heartbeat lease. Release 0.1 ignores it.
+/// Name of the store's metadata record for the heartbeat lease.
 pub const LEASE_RECORD: &str = "lease";
 /// Number of heartbeats in a lease. At one per second, a lease lasts for over a century.
 const LEASE_HEARTBEATS: u64 = 1 << 32;

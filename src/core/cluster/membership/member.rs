@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use kinfold_causality::id::NodeId;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::Address;
 use crate::access::SecurityStatus;
@@ -64,14 +64,6 @@ impl DiskHealth {
             DiskHealth::ReadErrors => "read_errors",
         }
     }
-
-    fn serialize_if_known<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            DiskHealth::ReadErrors if format::before::<9, _>(self) => &DiskHealth::Fine,
-            health => health,
-        }
-        .serialize(serializer)
-    }
 }
 
 /// An entry of the member list. Only the member itself updates it, except that any node can set
@@ -104,28 +96,15 @@ pub struct Member {
     /// The version of the layout that the member reads from.
     pub layout_read: u64,
     /// The member's authentication mode and cluster secret fingerprints.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
+    #[serde(deserialize_with = "format::since::<4, _, _>")]
     pub security_status: SecurityStatus,
     /// Number of partitions whose repair keeps failing on the member.
-    #[serde(
-        skip_serializing_if = "format::before::<7, _>",
-        deserialize_with = "format::since::<7, _, _>"
-    )]
+    #[serde(deserialize_with = "format::since::<7, _, _>")]
     pub failing_repairs: u32,
-    #[serde(
-        skip_serializing_if = "format::before::<8, _>",
-        serialize_with = "DiskHealth::serialize_if_known",
-        deserialize_with = "format::since::<8, _, _>"
-    )]
+    #[serde(deserialize_with = "format::since::<8, _, _>")]
     pub disk: DiskHealth,
     /// Whether the member holds writes that another replica has missed.
-    #[serde(
-        skip_serializing_if = "format::before::<9, _>",
-        deserialize_with = "format::since::<9, _, _>"
-    )]
+    #[serde(deserialize_with = "format::since::<9, _, _>")]
     pub has_hints: bool,
 }
 
@@ -251,28 +230,11 @@ pub struct HeartbeatState {
     pub synced_fingerprint: u32,
     pub layout_read: u64,
     /// The member's authentication mode and cluster secret fingerprints.
-    #[serde(
-        skip_serializing_if = "format::before::<4, _>",
-        deserialize_with = "format::since::<4, _, _>"
-    )]
     pub security_status: SecurityStatus,
     /// Number of partitions whose repair keeps failing on the member.
-    #[serde(
-        skip_serializing_if = "format::before::<7, _>",
-        deserialize_with = "format::since::<7, _, _>"
-    )]
     pub failing_repairs: u32,
-    #[serde(
-        skip_serializing_if = "format::before::<8, _>",
-        serialize_with = "DiskHealth::serialize_if_known",
-        deserialize_with = "format::since::<8, _, _>"
-    )]
     pub disk: DiskHealth,
     /// Whether the member holds writes that another replica has missed.
-    #[serde(
-        skip_serializing_if = "format::before::<9, _>",
-        deserialize_with = "format::since::<9, _, _>"
-    )]
     pub has_hints: bool,
 }
 

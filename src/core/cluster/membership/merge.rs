@@ -8,7 +8,7 @@ use kinfold_causality::id::{ClusterId, NodeId};
 
 use super::{
     Address, GossipDelta, HeartbeatState, MAX_MEMBERS, Member, MemberStatus, Membership,
-    MembershipEffect, MembershipFault,
+    MembershipEffect, MembershipFault, upgrade,
 };
 use crate::layout::Layout;
 
@@ -19,6 +19,11 @@ impl Membership {
     /// Joins the cluster of a peer that responded to this node's poll. Returns false if a fault
     /// prevents it.
     pub(super) fn join_cluster(&mut self, cluster: ClusterId, delta: &GossipDelta) -> bool {
+        self.join_blocker = upgrade::check_joinable(delta);
+        if let Some(fault) = self.join_blocker.clone() {
+            self.report_fault(fault);
+            return false;
+        }
         let old_entry = delta.members.iter().find(|member| member.node == self.identity.node);
         if let Some(old_entry) = old_entry {
             if old_entry.name != self.identity.name {

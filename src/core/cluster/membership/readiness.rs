@@ -26,7 +26,7 @@ impl Membership {
 
     /// Checks whether the node can serve clients, and returns the reason if not.
     pub fn is_ready(&self, now_ms: u64) -> Result<(), NotReadyReason> {
-        if let Some(fault) = &self.fatal_fault {
+        if let Some(fault) = self.fatal_fault.as_ref().or(self.join_blocker.as_ref()) {
             return Err(NotReadyReason::Fault(fault.clone()));
         }
         if self.cluster.is_none() {

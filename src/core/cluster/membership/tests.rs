@@ -10,6 +10,7 @@ mod layout_changes;
 mod network;
 mod random;
 mod steady_state;
+mod upgrade;
 use network::{NetworkFaults, TestCluster};
 
 const THREE_NODES: [&str; 3] = ["a", "b", "c"];

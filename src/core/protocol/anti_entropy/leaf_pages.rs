@@ -9,9 +9,6 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 use super::{AntiEntropyResponse, MAX_LEAVES_PER_MESSAGE};
 use crate::effect::{BucketSet, LeafBatch, StoreRequest};
 
-/// The first format version in which a comparison of leaves has a key range, and buckets can be split.
-pub(crate) const LEAF_PAGES_MIN_VERSION: u32 = 7;
-
 /// One replica's leaves in a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeafPage {

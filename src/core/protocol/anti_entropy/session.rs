@@ -87,15 +87,6 @@ enum NextStep {
     },
 }
 
-/// A comparison of leaves with a peer that can only compare whole buckets.
-#[derive(Debug)]
-struct UnpagedComparison {
-    /// Number of buckets per message. Halved whenever they do not fit.
-    max_buckets: usize,
-    /// Whether a single bucket did not fit.
-    has_skipped_keys: bool,
-}
-
 /// The state of syncing one Merkle tree with one peer.
 #[derive(Debug)]
 pub struct AntiEntropySession {
@@ -126,8 +117,6 @@ pub struct AntiEntropySession {
     pulled_through: Option<ItemKey>,
     /// Whether the session sends no more rows, because the peer cannot store them.
     is_one_way: bool,
-    /// Set if the peer runs a release that cannot continue after a key.
-    unpaged: Option<UnpagedComparison>,
     started_ms: u64,
     /// When the pending request times out, or the rate limit pause ends.
     deadline_ms: u64,
@@ -159,7 +148,6 @@ impl AntiEntropySession {
             is_pulling: false,
             pulled_through: None,
             is_one_way: false,
-            unpaged: None,
             started_ms: now_ms,
             deadline_ms: now_ms,
             rows_received: 0,
@@ -221,11 +209,6 @@ impl AntiEntropySession {
         self.stage = SessionStage::Ready(NextStep::Pull { after: self.pulled_through.clone() });
         self.deadline_ms = now_ms + OVERLOAD_DELAY_MS;
         SessionAction::Throttle
-    }
-
-    /// Restricts a new session to the requests that releases before 0.5 understand.
-    pub fn disable_paging(&mut self) {
-        self.unpaged = Some(UnpagedComparison { max_buckets: usize::MAX, has_skipped_keys: false });
     }
 
     /// Makes a new session ignore the buckets that no longer differ after `settle_ms`.
@@ -357,8 +340,7 @@ impl AntiEntropySession {
         let Some(level) = self.differing_buckets.iter().rposition(|buckets| !buckets.is_empty())
         else {
             self.stage = SessionStage::Finished;
-            let complete = self.unpaged.as_ref().is_none_or(|unpaged| !unpaged.has_skipped_keys);
-            return SessionAction::End { complete };
+            return SessionAction::End { complete: true };
         };
         let (remaining, level) = (&mut self.differing_buckets[level], level as u32);
         let mut take = |count: usize| remaining.split_off(remaining.len().saturating_sub(count));
@@ -366,7 +348,7 @@ impl AntiEntropySession {
         let page_leaves = Limit::LeavesPerMessage.or(MAX_LEAVES_PER_MESSAGE) as u64;
         let buckets_per_page = page_leaves * u64::from(width) / self.item_count;
 
-        if self.unpaged.is_none() && buckets_per_page < MIN_BUCKETS_PER_PAGE && level < MAX_LEVEL {
+        if buckets_per_page < MIN_BUCKETS_PER_PAGE && level < MAX_LEVEL {
             let buckets = take(Limit::BranchesPerMessage.or(MAX_BRANCHES_PER_MESSAGE));
             let Some(bucket_set) = trees.bucket_set(self.target.tree(), width, buckets.clone())
             else {
@@ -376,7 +358,7 @@ impl AntiEntropySession {
             return SessionAction::Store(StoreRequest::ReadChildHashes(bucket_set));
         }
         // Fill only half of the page, because each further page reads the buckets' rows again.
-        let count = if self.unpaged.is_some() { usize::MAX } else { buckets_per_page as usize / 2 };
+        let count = buckets_per_page as usize / 2;
         (self.buckets, self.width, self.compared_through) = (take(count.max(1)), width, None);
         self.read_next_page(trees)
     }
@@ -398,14 +380,8 @@ impl AntiEntropySession {
         Some(SessionAction::SendRequest(request))
     }
 
-    /// Returns the buckets that the current page covers.
-    fn current_buckets(&self) -> &[u32] {
-        let max_count = self.unpaged.as_ref().map_or(usize::MAX, |unpaged| unpaged.max_buckets);
-        &self.buckets[..max_count.min(self.buckets.len())]
-    }
-
     fn read_next_page(&mut self, trees: &MerkleTrees) -> SessionAction {
-        let buckets = self.current_buckets().to_vec();
+        let buckets = self.buckets.clone();
         let Some(buckets) = trees.bucket_set(self.target.tree(), self.width, buckets) else {
             return self.fail();
         };
@@ -424,7 +400,7 @@ impl AntiEntropySession {
             partition: self.target.partition,
             class: self.target.replication_factor,
             width: self.width,
-            buckets: self.current_buckets().to_vec(),
+            buckets: self.buckets.clone(),
             leaves: page.leaves,
             after: self.compared_through.clone(),
             last_key: page.last_key,
@@ -434,18 +410,12 @@ impl AntiEntropySession {
     /// Moves past a page that was compared up to `last_key`, if it `is_partial`. Returns false if the
     /// peer's response makes no progress.
     fn finish_page(&mut self, is_partial: bool, last_key: Option<ItemKey>) -> bool {
-        let bucket_count = self.current_buckets().len();
-        match &mut self.unpaged {
-            Some(unpaged) if is_partial && bucket_count > 1 => {
-                unpaged.max_buckets = bucket_count / 2
-            }
-            Some(unpaged) => {
-                unpaged.has_skipped_keys |= is_partial;
-                self.buckets.drain(..bucket_count);
-            }
-            None if !is_partial || is_planted(PlantedBug::LeafPagesSkipped) => self.buckets.clear(),
-            None if last_key > self.compared_through => self.compared_through = last_key,
-            None => return false,
+        if !is_partial || is_planted(PlantedBug::LeafPagesSkipped) {
+            self.buckets.clear();
+        } else if last_key > self.compared_through {
+            self.compared_through = last_key;
+        } else {
+            return false;
         }
         true
     }

@@ -42,12 +42,6 @@ pub(super) fn write_quorum(Table { definition, .. }: &Table) -> usize {
     definition.w.resolve(definition.n).unwrap_or(definition.n) as usize
 }
 
-/// The first format version in which nodes pass operation ids to modules for deduplication.
-const OPERATION_IDS_MIN_VERSION: u32 = 5;
-/// The first format version whose replicas truncate dot clouds. An older node would return the dots
-/// to its peers, and apply an edit as if its client had not seen them.
-const CLOUD_TRUNCATION_MIN_VERSION: u32 = 9;
-
 /// The reason why the cluster state does not allow this node to serve clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadinessError {
@@ -168,22 +162,17 @@ impl ClusterView {
     }
 
     /// Returns whether the table's WASM module deduplicates a retried operation, even when the
-    /// attempts reach different nodes. Always false until all members support operation ids.
+    /// attempts reach different nodes.
     pub fn deduplicates_operations(&self, table: &Table) -> bool {
         let module = table.module.as_ref();
         module.is_some_and(|module| self.deduplicating_modules.contains(&module.digest))
-            && self.membership.all_support_format(OPERATION_IDS_MIN_VERSION)
     }
 
     /// Returns the limits of the item's causal context, or the default if its table is unknown.
     pub fn context_limits(&self, key: &ItemKey) -> ContextLimits {
         let table = self.table(key.table());
         let max_actors = table.map_or(DEFAULT_MAX_ACTORS, |table| table.definition.max_actors);
-        if self.membership.all_support_format(CLOUD_TRUNCATION_MIN_VERSION) {
-            ContextLimits::new(max_actors as usize)
-        } else {
-            ContextLimits { max_actors: max_actors as usize, ..ContextLimits::NONE }
-        }
+        ContextLimits::new(max_actors as usize)
     }
 
     /// Returns the distinct replication factors of eventual tables.

@@ -2,25 +2,30 @@
 //! the peer's name, and says whether other replicas could rebuild the peer's data.
 
 use kinfold_causality::id::{NodeId, Partition};
-use kinfold_cluster::membership::admission::{PeerReport, SoleReplicas};
+use kinfold_cluster::format::FIRST_VERSION;
+use kinfold_cluster::membership::admission::{PeerReport, ProcessInstance, SoleReplicas};
 
 use super::{ClusterView, primaries};
 
 impl ClusterView {
-    /// Builds the report about the node called `name`. The runtime adds this node's identity and
-    /// whether it is serving.
-    pub fn peer_report(&self, name: &str) -> PeerReport {
+    /// Builds the report about the node called `name`. `process` is the one that responds.
+    pub fn peer_report(&self, name: &str, process: ProcessInstance) -> PeerReport {
         let node = NodeId::from_name(name);
         let membership = &self.membership;
         let member_record = membership.member_report(node);
         let sole_replicas = member_record.as_ref().and_then(|_| self.sole_replicas(node));
+        let serves = membership.can_participate();
+        // A peer stops serving if it lacks the reported version, and a node that is still waiting for
+        // admission does not know its cluster's.
+        let oldest = if serves { membership.catalog().min_format_version() } else { FIRST_VERSION };
         PeerReport {
             name: membership.local_member().name.clone(),
-            life: None,
-            serves: membership.can_participate(),
+            life: process,
+            serves,
             cluster: membership.cluster(),
             would_join: Vec::new(),
-            oldest: membership.catalog().min_format_version(),
+            oldest,
+            newest: Some(membership.local_member().wire_version),
             could_refill: sole_replicas == Some(SoleReplicas::default()),
             sole_replicas: sole_replicas.filter(|sole| *sole != SoleReplicas::default()),
             known: member_record,

@@ -10,8 +10,6 @@ use bytes::Bytes;
 
 use crate::effect::{ModuleRequest, ModuleSibling};
 
-/// The first format version whose nodes recognize the prefix.
-pub const MIN_VERSION: u32 = 10;
 /// The media type of the view of a document with the parameter.
 pub const VIEW_CONTENT_TYPE: &str = "application/json; numbers=decimal";
 /// The media type of its state.

@@ -21,11 +21,8 @@ use kinfold_cluster::catalog::{ModuleOptions, Table};
 
 use super::node_entries;
 use crate::effect::ModuleSibling;
-use crate::io::Io;
 use crate::planted_bugs::{PlantedBug, is_planted};
 
-/// The first format version whose nodes interpret the record.
-const MIN_VERSION: u32 = 9;
 const MEDIA_TYPE_PREFIX: &str = "application/vnd.kinfold.deleted; state=";
 const STATE_VERSION: u8 = 1;
 
@@ -49,14 +46,11 @@ pub(crate) fn has_lost_to_delete(table: &Table, set: &SiblingSet) -> bool {
 }
 
 /// Returns the media type of a tombstone that supersedes the writes in `context`.
-pub(crate) fn tombstone_media_type(io: &Io<'_>, table: &Table, context: &Context) -> Arc<str> {
+pub(crate) fn tombstone_media_type(table: &Table, context: &Context) -> Arc<str> {
     if table.has_documents() {
         return ItemIncarnation::recorded_in(context).tombstone_media_type().into();
     }
-    if !removes_observed_contents(table)
-        || io.cluster.membership.item_format_version(table) < MIN_VERSION
-        || is_planted(PlantedBug::TombstoneRemovesNothing)
-    {
+    if !removes_observed_contents(table) || is_planted(PlantedBug::TombstoneRemovesNothing) {
         return Arc::from("");
     }
     let entries = node_entries(context).filter(|(_, counters)| counters.contiguous > 0);

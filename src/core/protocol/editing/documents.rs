@@ -13,10 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::{DocumentEdit, DotRange, EditBase, has_unseen_writes, node_entries};
 use crate::message::Rejection;
 
-/// The first format version whose nodes decode a [`WriteWarning`], and treat a document's expiry like its
-/// deletion.
-pub(crate) const MIN_VERSION: u32 = 10;
-
 /// What the body of an operation on a document is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BodyFormat {

@@ -10,7 +10,7 @@
 //! └─────────────┴─────────────┴──────────────────────┘
 //! ```
 //!
-//! `length` is the payload size, in 1..=[`max_payload_bytes`], and the checksum covers the payload.
+//! `length` is the payload size, in 1..=[`MAX_FRAME_BYTES`], and the checksum covers the payload.
 //! The payload is a [`Message`] in postcard 1 (a varint tag, then the fields), in the format
 //! version negotiated in the handshake.
 //!
@@ -32,25 +32,14 @@ use postcard::ser_flavors::Flavor;
 use postcard::{BufferFull, SerializerError};
 use serde::de::Error as _;
 
+use super::RequiresNewerFormat;
 use super::well_formed::is_well_formed;
-use super::{RequiresNewerFormat, legacy_messages};
 use crate::message::{Message, MessageId, ReadResponse};
 
 /// Maximum payload size of a frame. Large enough for the siblings that six isolated nodes accept for
 /// one item. Kept no larger because both peers buffer whole frames, and a huge frame causes
 /// head-of-line blocking.
 pub const MAX_FRAME_BYTES: usize = 256 << 20;
-
-/// The format version that introduced payloads of up to [`MAX_FRAME_BYTES`].
-pub const LARGE_FRAMES_MIN_VERSION: u32 = 8;
-
-/// Maximum payload size in earlier format versions.
-const LEGACY_MAX_FRAME_BYTES: usize = 64 << 20;
-
-/// Returns the maximum payload size of a frame in this format version.
-pub const fn max_payload_bytes(version: u32) -> usize {
-    if version >= LARGE_FRAMES_MIN_VERSION { MAX_FRAME_BYTES } else { LEGACY_MAX_FRAME_BYTES }
-}
 
 /// Size of the frame header: length and checksum.
 pub const HEADER_BYTES: usize = 8;
@@ -182,9 +171,9 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
     let frame_start = buffer.len();
     let payload_start = frame_start + HEADER_BYTES;
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
-    let writer = BoundedWriter { max_len: payload_start + max_payload_bytes(version), buffer };
+    let writer = BoundedWriter { max_len: payload_start + MAX_FRAME_BYTES, buffer };
     let encode_result =
-        super::with_version(version, || legacy_messages::encode_message(message, writer));
+        super::with_version(version, || postcard::serialize_with_flavor(message, writer));
     let failure = match encode_result {
         Ok(Ok(())) => None,
         Ok(Err(SerializerError::PushError(BufferFull))) => Some(FrameError::TooLarge),
@@ -263,7 +252,7 @@ impl Decoder {
                 continue;
             }
             let length = declared_length as usize;
-            if !(1..=max_payload_bytes(self.version)).contains(&length) {
+            if !(1..=MAX_FRAME_BYTES).contains(&length) {
                 return Err(FrameError::BadLength { declared: declared_length });
             }
             let Some(payload) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + length) else {
@@ -299,7 +288,7 @@ pub fn decode_one(frame: &[u8], version: u32) -> Result<Option<Message>, FrameEr
 }
 
 fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
-    let decoded = super::with_version(version, || legacy_messages::decode_message(payload));
+    let decoded = super::with_version(version, || postcard::take_from_bytes(payload));
     let decoded = decoded.map_err(DecodeError::custom).flatten();
     let (message, trailing_bytes) = decoded.map_err(|error| {
         // Try to extract the tag and id of the undecodable message: messages added by later

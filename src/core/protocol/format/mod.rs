@@ -2,7 +2,6 @@
 
 pub mod backup_stream;
 pub mod frame;
-mod legacy_messages;
 pub mod samples;
 mod well_formed;
 

@@ -16,9 +16,7 @@ use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::access::limits::{BucketId, Usage};
-use kinfold_cluster::access::{
-    AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, SecurityStatus,
-};
+use kinfold_cluster::access::{AuthMode, SecurityStatus};
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ChangeOrigin, Digest, LawCheckResult, ModuleInfo, ModuleKind,
     QuorumSize, TableDefinition,
@@ -249,31 +247,6 @@ pub fn catalog() -> Catalog {
     catalog.propose_table("proposed", TableDefinition::default());
     let built_in_module = module_info("lww", ModuleKind::Reconciler, LawCheckResult::BuiltIn);
     catalog.propose_reconciler("lww", built_in_module);
-    catalog
-}
-
-/// Returns a catalog with two access keys, one of them revoked. Requires format version 4.
-pub fn access_keys() -> Catalog {
-    let mut catalog = Catalog::default();
-    let origin = || ChangeOrigin { at_us: 1, node_name: "a".into() };
-    for number in [1, 2] {
-        let key = AccessKey {
-            name: "shop".into(),
-            secret_hash: Secret([number; 32]).hash(),
-            grants: vec!["read,write:carts/t1".parse().expect("a grant")],
-            expires_at_us: Some(9_000_000),
-            created_by: KeyCreator::Key(KeyId([3; 10])),
-            created_at_us: 1_000_000,
-            limits: RateLimits { reads_per_second: Some(100), ..RateLimits::default() },
-            is_revoked: false,
-            child_keys_stay_valid: false,
-            signing_secret: None,
-        };
-        let change =
-            CatalogChange::SetKey { id: KeyId([number; 10]), key: Box::new(key), base: None };
-        catalog.apply(&change, &origin()).expect("the key limit is not reached");
-    }
-    catalog.revoke_in_legacy_format(KeyId([2; 10]), origin().at_us);
     catalog
 }
 

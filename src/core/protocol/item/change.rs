@@ -60,7 +60,7 @@ impl Change {
             ItemOperation::Put { value, content_type, .. } => {
                 (Some(value.clone()), content_type.clone())
             }
-            _ => (None, tombstone_media_type(io, table, &client_context)),
+            _ => (None, tombstone_media_type(table, &client_context)),
         };
         ClientWrite {
             client_context,
@@ -68,8 +68,6 @@ impl Change {
             idempotency: self.idempotency,
             expires_at_us: value.as_ref().and_then(|_| self.expiry_us(io, table)),
             now_us: io.cluster_time_us(),
-            #[cfg(feature = "next-release")]
-            next_release: value.as_ref().and_then(|_| table.definition.next_release.clone()),
             value,
         }
     }

@@ -16,12 +16,6 @@ use crate::cluster::ClusterView;
 use crate::message::MessageId;
 use crate::planted_bugs::{PlantedBug, is_planted};
 
-/// The first format version whose reads can look up several idempotency keys.
-pub(super) const GROUP_READ_MIN_VERSION: u32 = 8;
-/// The first format version with takeovers and proposals.
-pub(super) const PROPOSAL_MIN_VERSION: u32 = 9;
-/// The first format version in which a replica reports [`ClaimReport::is_in_doubt`].
-pub(crate) const DOUBT_MIN_VERSION: u32 = 10;
 /// Maximum number of claims, which take about 8 MB. Only those of failed, rejected and taken-over
 /// operations accumulate, and the oldest is dropped first.
 const MAX_CLAIMS: usize = 65_536;

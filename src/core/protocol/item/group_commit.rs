@@ -296,7 +296,7 @@ impl Group {
 
     fn start_read(&mut self, cx: &mut GroupContext<'_, '_>, policy: ReadPolicy) -> Stage {
         cx.requests.shared.locks.start_read(cx.io, &self.envelope);
-        if self.waiting.iter().any(|id| cx.requests.expect_write(*id).is_proposed(cx.io)) {
+        if self.waiting.iter().any(|id| cx.requests.expect_write(*id).is_proposed()) {
             self.start_attempt(cx);
         }
         let lookup = Lookup {

@@ -75,8 +75,6 @@ pub const MAX_IN_FLIGHT_REQUESTS: usize = 8_192;
 /// the node is idle. One slow replica can exhaust the limit, because a write stays in memory until
 /// every replica has responded or been replaced by a fallback.
 pub const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
-/// The first format version that supports idempotency keys.
-const IDEMPOTENCY_MIN_VERSION: u32 = 4;
 
 /// An input of a read, a write or a group.
 #[derive(Debug)]
@@ -319,10 +317,11 @@ impl ItemCoordinator {
             let read = Read::start(io, envelope, origin, &item);
             return self.requests.add_read(io, read);
         }
-        let idempotency = (item.idempotency)
-            .filter(|_| io.cluster.membership.all_support_format(IDEMPOTENCY_MIN_VERSION));
-        let change =
-            Change { operation: item.operation, idempotency, expires_at_us: item.expires_at_us };
+        let change = Change {
+            operation: item.operation,
+            idempotency: item.idempotency,
+            expires_at_us: item.expires_at_us,
+        };
         if self.requests.add_write(io, Write::new(envelope, origin, change)) == Next::JoinGroup {
             self.start_group(io, id);
         }

@@ -8,11 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, Expiry, ExpiryChange};
+use kinfold_causality::expiry::{Expiry, ExpiryChange};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::incarnation::{
-    INCARNATION_FORMAT_VERSION, ItemIncarnation, is_absent_context,
-};
+use kinfold_causality::incarnation::{ItemIncarnation, is_absent_context};
 use kinfold_causality::siblings::SiblingSet;
 
 use super::change::Change;
@@ -148,7 +146,7 @@ impl<'a> Operation<'a> {
         if has_lost_to_delete {
             row.set = row.set.without_versions();
         }
-        let change = self.expiry_change(io, &row.set, written_at_us, keeps_expiry);
+        let change = self.expiry_change(&row.set, written_at_us, keeps_expiry);
         let expires = expires.map(|expiry| Expiry { change, ..expiry });
         let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
         let needs_id = is_deduplicated_by_module || table.has_documents();
@@ -265,7 +263,7 @@ impl<'a> Operation<'a> {
             }
             (None, None) => Response::Written { context: set.context().clone() },
         };
-        let response = response.with_warnings(self.warnings(io, report));
+        let response = response.with_warnings(self.warnings(report));
         let applied_key = self.change.idempotency.map(|key| (key, dot_and_timestamp.1));
         Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
@@ -274,26 +272,20 @@ impl<'a> Operation<'a> {
         matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document)
     }
 
-    /// Returns the warnings that follow from a document type's report, once all members can decode them.
-    fn warnings(&self, io: &Io<'_>, report: WriteReport) -> Vec<WriteWarning> {
+    /// Returns the warnings that follow from a document type's report.
+    fn warnings(&self, report: WriteReport) -> Vec<WriteWarning> {
         let is_sum_unsafe =
             report.changes_sum && self.is_put() && self.change.idempotency.is_none();
         let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
         warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
-        if !warnings.is_empty() && !io.cluster.membership.all_support_format(documents::MIN_VERSION)
-        {
-            warnings.clear();
-        }
         warnings
     }
 
     /// Returns the incarnation to which the operation belongs.
     fn incarnation(&self, io: &Io<'_>, set: &SiblingSet) -> ItemIncarnation {
         // An expiry leaves no tombstone, whose timestamp would separate a read before it from one after it.
-        let follows_expiry = self.target.table.has_documents()
-            && set.is_expired(io.cluster_time_us())
-            && io.cluster.membership.item_format_version(&self.target.table)
-                >= documents::MIN_VERSION;
+        let follows_expiry =
+            self.target.table.has_documents() && set.is_expired(io.cluster_time_us());
         if follows_expiry {
             ItemIncarnation::after(&set.context().after_expiry())
         } else {
@@ -315,9 +307,7 @@ impl<'a> Operation<'a> {
             let reason = "the item was deleted or has expired; read it again";
             return Err(Rejection::NotReady(reason.to_owned()));
         }
-        if io.cluster.membership.all_support_format(INCARNATION_FORMAT_VERSION) {
-            incarnation.record_in(set);
-        }
+        incarnation.record_in(set);
         Ok(())
     }
 
@@ -358,22 +348,15 @@ impl<'a> Operation<'a> {
     /// `written_at_us`. It is needed only where some operations keep the expiry.
     fn expiry_change(
         &self,
-        io: &Io<'_>,
         set: &SiblingSet,
         written_at_us: u64,
         keeps_expiry: bool,
     ) -> Option<ExpiryChange> {
-        // A site that writes no records would have its concurrent changes taken for replaced ones.
-        if self.target.table.linked_format.is_some_and(|it| it < EXPIRY_CHANGE_FORMAT_VERSION) {
-            return None;
-        }
         let has_default_ttl = self.target.table.definition.expire_after.is_some();
         if keeps_expiry || self.change.requested_expiry_us().is_none() && !has_default_ttl {
             return merged_expiry(&self.target.table, set)?.change;
         }
-        let needs_record = set.has_expiry_changes()
-            || !has_default_ttl
-                && io.cluster.membership.all_support_format(EXPIRY_CHANGE_FORMAT_VERSION);
+        let needs_record = set.has_expiry_changes() || !has_default_ttl;
         needs_record.then(|| ExpiryChange::replacing(set, written_at_us))
     }
 

@@ -7,7 +7,6 @@
 //! optional or fallbacks with the item complete its quorum. A client's read that finds nothing fails.
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::outcomes::OUTCOME_FORMAT_VERSION;
 
 use super::envelope::{Envelope, READ_HEDGE_MS, Target, WRITE_HEDGE_MS};
 use crate::get::QuorumRead;
@@ -36,16 +35,12 @@ impl ReadPolicy {
     }
 
     /// Returns whether the nodes that have responded suffice if no others can.
-    fn has_enough_nodes(self, io: &Io<'_>, target: &Target, read: &QuorumRead) -> bool {
+    fn has_enough_nodes(self, target: &Target, read: &QuorumRead) -> bool {
         let needed = match self {
             ReadPolicy::Quorum => return false,
             _ if target.strict_quorum => return false,
             ReadPolicy::Client if !read.has_found_item() => return false,
             ReadPolicy::Client => target.r,
-            // An older node could not pass on the warning.
-            _ if !io.cluster.membership.all_support_format(OUTCOME_FORMAT_VERSION) => {
-                return read.has_quorum_with_fallbacks();
-            }
             ReadPolicy::Write | ReadPolicy::Optional => target.r.min(target.w),
         };
         read.responders().count() >= needed as usize
@@ -110,7 +105,7 @@ impl PartialReadTimer {
         if policy == ReadPolicy::Optional && (is_hedge || has_waited(WRITE_HEDGE_MS)) {
             return Decision::End;
         }
-        if !policy.has_enough_nodes(io, &envelope.target, read) {
+        if !policy.has_enough_nodes(&envelope.target, read) {
             return Decision::Wait;
         }
         let is_outage = read.missing_nodes().all(|node| node != io.me && !io.cluster.is_up(node))

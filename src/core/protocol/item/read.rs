@@ -5,7 +5,6 @@
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::Event;
-use super::claims::PROPOSAL_MIN_VERSION;
 use super::envelope::{Envelope, Origin, READ_HEDGE_MS, Target, Timeout, quorum_unmet};
 use super::partial_read::ReadPolicy;
 use super::rendering::{RenderStep, merged_response, render_item};
@@ -58,8 +57,7 @@ impl Read {
             policy: if is_internal { ReadPolicy::Quorum } else { ReadPolicy::Client },
             needs_full_states: trace.is_some(),
             prefers_local: form == Form::StoredState,
-            awaits_operations: item.operation == ItemOperation::GetAfterOperations
-                && io.cluster.membership.all_support_format(PROPOSAL_MIN_VERSION),
+            awaits_operations: item.operation == ItemOperation::GetAfterOperations,
             ..Lookup::default()
         };
         let (replicas, step) = ReplicaRead::start(io, &mut envelope, lookup, trace);

@@ -10,7 +10,6 @@ use kinfold_causality::id::NodeId;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
-use super::claims::GROUP_READ_MIN_VERSION;
 use super::delayed_reads::DelayedRead;
 use super::envelope::{Envelope, PendingRequestId, Target};
 use super::explain::ReadTrace;
@@ -21,9 +20,6 @@ use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{MAX_GROUP_SIZE, Message, MessageId, ReadResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::Row;
-
-/// The first format version whose replicas omit the values that the coordinator has.
-const OMITTED_VALUES_MIN_VERSION: u32 = 9;
 
 /// What a read asks of each replica, besides the item.
 #[derive(Default)]
@@ -281,23 +277,20 @@ impl ReplicaRead {
     }
 
     /// Returns the writes whose values a peer may omit. An explain request shows every value.
-    fn known_writes(&self, io: &Io<'_>) -> Option<Box<Context>> {
-        let may_omit = self.trace.is_none()
-            && io.cluster.membership.all_support_format(OMITTED_VALUES_MIN_VERSION);
+    fn known_writes(&self) -> Option<Box<Context>> {
+        let may_omit = self.trace.is_none();
         self.quorum.as_ref().filter(|_| may_omit)?.known_writes().map(Box::new)
     }
 
     /// Returns whether the read must be repeated, to look up its [suspect keys](QuorumRead::suspect_keys).
-    fn add_suspect_keys(&mut self, io: &Io<'_>) -> bool {
+    fn add_suspect_keys(&mut self) -> bool {
         let Lookup { keys, is_repeated: is_repeated @ false, awaits_operations: false, .. } =
             &mut self.lookup
         else {
             return false;
         };
         let mut suspects = self.quorum.iter().flat_map(QuorumRead::suspect_keys).peekable();
-        *is_repeated = suspects.peek().is_some()
-            && io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
-            && !is_planted(PlantedBug::ReadIgnoresEvictedKeys);
+        *is_repeated = suspects.peek().is_some() && !is_planted(PlantedBug::ReadIgnoresEvictedKeys);
         if *is_repeated {
             keys.extend(suspects.take(MAX_GROUP_SIZE - keys.len()));
         }
@@ -318,7 +311,7 @@ impl ReplicaRead {
                     let target = &envelope.target;
                     if node != io.me {
                         let hash_only = hash_only && !self.lookup.needs_full_states;
-                        let known = if hash_only { None } else { self.known_writes(io) };
+                        let known = if hash_only { None } else { self.known_writes() };
                         let message = self.lookup.message(target, hash_only, known);
                         envelope.send_rpc(io, node, PendingRpc::Read, message);
                     } else if !io.cluster.has_complete_replica(target.key.table(), target.partition)
@@ -333,7 +326,7 @@ impl ReplicaRead {
                         read_local_row(io, envelope, &self.lookup.keys, Job::CoordinatorRead);
                     }
                 }
-                GetAction::Respond { .. } if self.add_suspect_keys(io) => {
+                GetAction::Respond { .. } if self.add_suspect_keys() => {
                     envelope.cancel_rpcs(io);
                     let (lookup, trace) = (mem::take(&mut self.lookup), self.trace.take());
                     let (read, step) = ReplicaRead::start(io, envelope, lookup, trace);

@@ -37,7 +37,7 @@ use super::read::finish_merge;
 use super::replica_read::{ReadInput, ReplicaRead};
 use super::replication::{Plan, Replication, WriteResult, on_replica};
 use super::validation::{self, Validation};
-use crate::editing::documents::{self, WriteWarning};
+use crate::editing::documents::WriteWarning;
 use crate::effect::{ModuleResponse, StoreError};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response};
@@ -504,15 +504,13 @@ impl Write {
                 response => self.mark_if_indeterminate(response),
             };
             let response = self.add_unused_context(response);
-            origin.respond(io, self.warn_if_partial(io, response));
+            origin.respond(io, self.warn_if_partial(response));
         }
     }
 
     /// Adds the warning to the success of a write without its read quorum.
-    fn warn_if_partial(&self, io: &Io<'_>, response: Response) -> Response {
-        if !self.has_partial_read
-            || !io.cluster.membership.all_support_format(documents::MIN_VERSION)
-        {
+    fn warn_if_partial(&self, response: Response) -> Response {
+        if !self.has_partial_read {
             return response;
         }
         let (response, mut warnings) = response.split_warnings();

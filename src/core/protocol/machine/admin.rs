@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_cluster::access::SecurityStatus;
 use kinfold_cluster::catalog::Catalog;
-use kinfold_cluster::membership::admission::PeerReport;
+use kinfold_cluster::membership::admission::{PeerReport, ProcessInstance};
 use kinfold_cluster::membership::{BootstrapOptions, LeaveError, MembershipFault, RemoveError};
 use kinfold_cluster::ring::Ring;
 use kinfold_strict::groups::{GroupMetrics, UnderReplicated};
@@ -105,8 +105,8 @@ impl Machine {
     }
 
     /// Reports this node's information about the node called `name`; see [`PeerReport`].
-    pub fn peer_report(&self, name: &str) -> PeerReport {
-        self.cluster.peer_report(name)
+    pub fn peer_report(&self, name: &str, process: ProcessInstance) -> PeerReport {
+        self.cluster.peer_report(name, process)
     }
 
     /// Returns whether this node's disk fails reads.

@@ -8,7 +8,7 @@ use kinfold_cluster::membership::GossipMessage;
 use super::{Effect, Machine, io};
 use crate::effect::StoreRequest;
 use crate::io::{Job, PendingRpc};
-use crate::item::claims::{ClaimReport, Claimant, DOUBT_MIN_VERSION, lease_ms};
+use crate::item::claims::{ClaimReport, Claimant, lease_ms};
 use crate::item::{DelayedRead, WriteOutcome};
 use crate::item::{Event, Verdict};
 use crate::message::{Message, MessageId, ReadResponse};
@@ -46,8 +46,7 @@ impl Machine {
                 let claims = self.coordinator.key_claims();
                 let claim_report = ClaimReport {
                     contested: claims.take_over(claimant, &keys, lease_ms),
-                    is_in_doubt: claims.is_in_doubt(&keys)
-                        && self.cluster.membership.all_support_format(DOUBT_MIN_VERSION),
+                    is_in_doubt: claims.is_in_doubt(&keys),
                 };
                 self.on_read((from, id), claim_report, (partition, key), &keys, (false, None));
             }

@@ -361,24 +361,6 @@ fn request_merges_with_module_version_current_at_its_start() {
     }
 }
 
-#[test]
-fn legacy_record_without_module_history_decodes() {
-    let mut node = TestNode::new();
-    let (_, effects) = node.machine.change_catalog(node.now, |catalog| {
-        catalog.set_reconciler("mine", module_info("first"));
-    });
-    node.execute_effects(effects);
-    let mut record = node.machine.encode_membership_record();
-    assert_eq!((record[0], record.pop()), (3, Some(0)), "no history yet");
-    record[0] = 2;
-    let decoded = Machine::decode_membership_record(&record).expect("the record decodes");
-    assert_eq!(decoded.catalog, *node.machine.catalog());
-    let mut merged = decoded.catalog;
-    assert!(!merged.merge(node.machine.catalog()), "the catalogs are equal");
-    record.pop();
-    assert!(Machine::decode_membership_record(&record).is_err(), "truncated record");
-}
-
 /// Builds a get request for one item of table `t`.
 fn build_get_request(node: &TestNode, partition: Partition) -> ItemRequest {
     let table = node.machine.tables()["t"].id;

@@ -15,8 +15,8 @@ use super::ingest::RowSource;
 use super::pulls::{Pulls, TreeId, max_running_pulls};
 use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
-    AntiEntropySession, LEAF_PAGES_MIN_VERSION, LeafPage, MerkleRoot, PartitionLogPositions,
-    RootComparison, SessionAction, SyncTarget, estimate_rows_bytes, sync_points,
+    AntiEntropySession, LeafPage, MerkleRoot, PartitionLogPositions, RootComparison, SessionAction,
+    SyncTarget, estimate_rows_bytes, sync_points,
 };
 use crate::cluster::primaries;
 use crate::effect::{RowBatch, SessionRead, StoreRequest, StoreResult};
@@ -483,10 +483,6 @@ impl AntiEntropy {
                 session.pull_only();
             } else if needs_pull {
                 session.pull_first(self.pulls.add(sync_target.tree(), item_count));
-            }
-            let peer = io.cluster.membership.member(sync_target.peer);
-            if peer.is_some_and(|peer| peer.wire_version < LEAF_PAGES_MIN_VERSION) {
-                session.disable_paging();
             }
             if !for_rebuild {
                 let interval_ms = io.repair_settings.anti_entropy_interval_ms;

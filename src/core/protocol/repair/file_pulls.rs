@@ -19,7 +19,7 @@ use self::pass::{Outcome, Pass};
 use super::ingest::RowSource;
 use super::pulls::{Pulls, TreeId, max_running_pulls};
 use super::storage_order::{self, MAX_PASS_ITEMS, file_of};
-use crate::anti_entropy::{AntiEntropyResult, FILE_PULL_MIN_VERSION, SyncTarget};
+use crate::anti_entropy::{AntiEntropyResult, SyncTarget};
 use crate::io::{InternalEvent, Io};
 use crate::message::MessageId;
 use crate::trees::MerkleTrees;
@@ -160,11 +160,7 @@ impl FilePulls {
 /// Returns whether this node can request a pass from `peer` now.
 fn can_serve(io: &Io<'_>, peer: NodeId) -> bool {
     let membership = &io.cluster.membership;
-    let supports_passes = |node: NodeId| {
-        !membership.is_removed(node)
-            && membership.member(node).is_some_and(|it| it.wire_version >= FILE_PULL_MIN_VERSION)
-    };
-    io.cluster.is_up(peer) && supports_passes(peer) && supports_passes(io.me)
+    io.cluster.is_up(peer) && !membership.is_removed(peer) && !membership.is_removed(io.me)
 }
 
 /// Chooses the peer that has the most items for the local files that receive no pass yet.

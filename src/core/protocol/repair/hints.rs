@@ -16,7 +16,7 @@ use crate::hint::{DeliveredHint, HINT_BATCH_SIZE, HINT_INTERVAL_MS, HintSchedule
 use crate::io::{Io, Job, PendingRpc};
 use crate::message::{Message, Rejection};
 use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::replica::large_rows::fits_all_formats;
+use crate::replica::large_rows::max_row_bytes;
 
 /// Delivery state of the hints that this node holds for other nodes.
 #[derive(Default)]
@@ -162,7 +162,7 @@ impl HintedHandoff {
                 partition,
                 key: key.clone(),
                 // Keep a row whose hint for another target may have been discarded.
-                hash: fits_all_formats(row.set.max_encoded_bytes()).then(|| row.set.hash()),
+                hash: (row.set.max_encoded_bytes() <= max_row_bytes()).then(|| row.set.hash()),
             };
             if is_planted(PlantedBug::HintDroppedEarly) {
                 self.delete_hints(io, vec![delivered_hint.clone()]);

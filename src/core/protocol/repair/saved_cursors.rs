@@ -14,8 +14,6 @@ use crate::io::{Io, Job};
 
 /// Name of the node's metadata record that holds the positions.
 pub const CURSORS_RECORD: &str = "cursors";
-/// The format versions of that record. It is written in the first one that can hold it.
-const FORMAT_VERSIONS: [u32; 2] = [7, 8];
 /// Minimum interval between writes for the checks of strict tables, which never end. A restart
 /// repeats that much work.
 const CHECK_SAVE_INTERVAL_MS: u64 = 10_000;
@@ -25,11 +23,12 @@ const CHECK_SAVE_INTERVAL_MS: u64 = 10_000;
 pub(crate) struct Cursors {
     pub pulls: Vec<(TreeId, Pull)>,
     pub strict_checks: CheckCursors,
-    #[serde(
-        skip_serializing_if = "format::needs::<8, _>",
-        deserialize_with = "format::since::<8, _, _>"
-    )]
     pub file_pulls: Vec<PassCursor>,
+}
+
+/// Returns whether `record` is a [`CURSORS_RECORD`] in the form that this release writes.
+pub fn is_cursors_record(record: &[u8]) -> bool {
+    format::decode::<Cursors>(record, format::OLDEST_PEER).is_ok()
 }
 
 /// Writes [`CURSORS_RECORD`].
@@ -44,8 +43,7 @@ pub(crate) struct CursorWriter {
 impl CursorWriter {
     /// Decodes the record at startup. Returns no positions if it is unreadable.
     pub fn load(&mut self, record: &[u8]) -> Cursors {
-        let decode = |version| format::decode(record, version).ok();
-        self.saved = FORMAT_VERSIONS.into_iter().find_map(decode).unwrap_or_default();
+        self.saved = format::decode(record, format::OLDEST_PEER).unwrap_or_default();
         self.saved.clone()
     }
 
@@ -58,8 +56,8 @@ impl CursorWriter {
         if !is_due || self.is_writing || io.is_disk_full() {
             return;
         }
-        let encode = |version| format::encode(&cursors, version).ok();
-        let bytes = FORMAT_VERSIONS.into_iter().find_map(encode).expect("no field is newer").into();
+        let bytes =
+            format::encode(&cursors, format::OLDEST_PEER).expect("no field is newer").into();
         io.store(Job::SaveCursors, StoreRequest::PutMeta { name: CURSORS_RECORD, bytes });
         *self = CursorWriter { saved: cursors, saved_ms: now_ms, is_writing: true };
     }

@@ -44,7 +44,6 @@ use crate::cluster::primaries;
 use crate::effect::{DueKind, MerkleLeaf, StoreResult};
 use crate::io::Io;
 use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::replication_reports::REPLICATION_FORMAT_VERSION;
 use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 
 /// Number of unanimous votes that a tombstone must pass before it is purged.
@@ -103,9 +102,8 @@ impl TombstoneGc {
     pub fn hold_us(&self, io: &Io<'_>, table: TableId) -> Option<u64> {
         let Some(holds) = &self.holds else {
             // Any table with a change feed may be replicated.
-            let may_be_linked = io.cluster.membership.catalog().min_format_version()
-                >= REPLICATION_FORMAT_VERSION
-                && io.cluster.table(table).is_some_and(|table| table.definition.changes.is_some());
+            let may_be_linked =
+                io.cluster.table(table).is_some_and(|table| table.definition.changes.is_some());
             return may_be_linked.then_some(0);
         };
         holds.get(&table).copied().filter(|_| !is_planted(PlantedBug::TombstoneHoldIgnored))

@@ -14,10 +14,8 @@ use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::siblings::SiblingSet;
 
-use crate::cluster::ClusterView;
 use crate::effect::Effect;
-use crate::format::frame::max_payload_bytes;
-use crate::format::{FIRST_VERSION, NEWEST};
+use crate::format::frame::MAX_FRAME_BYTES;
 use crate::io::Io;
 use crate::message::Rejection;
 
@@ -31,9 +29,9 @@ const MIN_BYTES_PER_SECOND: usize = 2 << 20;
 /// Minimum time for which a node remembers a large row that it has not seen again.
 const MIN_RETENTION_MS: u64 = 600_000;
 
-/// Returns the size of the largest sibling set that can be sent in this format version.
-pub fn max_row_bytes(version: u32) -> usize {
-    Limit::RowBytes.or(max_payload_bytes(version) - PAGE_RESERVE_BYTES)
+/// Returns the size of the largest sibling set that can be sent to a peer.
+pub fn max_row_bytes() -> usize {
+    Limit::RowBytes.or(MAX_FRAME_BYTES - PAGE_RESERVE_BYTES)
 }
 
 /// Returns the time that a request needs in addition to its usual timeout, to transfer a row of this
@@ -42,21 +40,8 @@ pub(crate) fn transfer_time_ms(row_bytes: usize) -> u64 {
     (row_bytes / MIN_BYTES_PER_SECOND) as u64 * 1_000
 }
 
-/// Returns whether a row of this size exceeds the limit of the connection to `peer`.
-fn is_oversized(cluster: &ClusterView, peer: NodeId, row_bytes: usize) -> bool {
-    let peer_version = cluster.membership.member(peer).map_or(NEWEST, |peer| peer.wire_version);
-    row_bytes > max_row_bytes(peer_version.min(cluster.membership.local_member().wire_version))
-}
-
-/// Returns whether a row of this size can be sent to a peer of any release.
-pub(crate) fn fits_all_formats(row_bytes: usize) -> bool {
-    row_bytes <= max_row_bytes(FIRST_VERSION)
-}
-
 /// The latest failure to send an oversized row.
 struct FailedTransfer {
-    peer: NodeId,
-    row_bytes: usize,
     expires_ms: u64,
 }
 
@@ -85,14 +70,11 @@ impl Io<'_> {
         set: &SiblingSet,
     ) -> Result<(), Rejection> {
         let row_bytes = set.max_encoded_bytes();
-        if fits_all_formats(row_bytes)
-            || peer == self.me
-            || !is_oversized(self.cluster, peer, row_bytes)
-        {
+        if row_bytes <= max_row_bytes() || peer == self.me {
             self.record_row_transfer(row_bytes);
             return Ok(());
         }
-        self.report_oversized(peer, key, row_bytes);
+        self.report_oversized(key, row_bytes);
         Err(Rejection::NotReady(
             "an item is too large to transfer; see `kinfold cluster status`".to_owned(),
         ))
@@ -140,15 +122,13 @@ impl Io<'_> {
     fn prune_oversized_items(&mut self) {
         let (cluster, now_ms) = (self.cluster, self.now.monotonic_ms);
         self.large_rows.oversized.retain(|key, transfer| {
-            now_ms < transfer.expires_ms
-                && cluster.table(key.table()).is_some()
-                && is_oversized(cluster, transfer.peer, transfer.row_bytes)
+            now_ms < transfer.expires_ms && cluster.table(key.table()).is_some()
         });
     }
 
-    fn report_oversized(&mut self, peer: NodeId, key: &ItemKey, row_bytes: usize) {
+    fn report_oversized(&mut self, key: &ItemKey, row_bytes: usize) {
         self.prune_oversized_items();
-        let transfer = FailedTransfer { peer, row_bytes, expires_ms: self.large_row_expiry_ms() };
+        let transfer = FailedTransfer { expires_ms: self.large_row_expiry_ms() };
         let oversized = &mut self.large_rows.oversized;
         let has_capacity = oversized.len() < MAX_OVERSIZED_ITEMS || oversized.contains_key(key);
         if has_capacity && oversized.insert(key.clone(), transfer).is_none() {

@@ -11,14 +11,14 @@ mod start;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle::MerkleHash;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use self::start::{
-    Action, compare_buckets, find_missing, legacy_scan, pull_file, pull_rows, respond_from_trees,
-    start_gc_vote, trees_missing,
+    Action, compare_buckets, find_missing, pull_file, pull_rows, respond_from_trees, start_gc_vote,
+    trees_missing,
 };
 use crate::anti_entropy::{
     self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, LeafPage, MAX_BATCH_BYTES,
@@ -99,10 +99,6 @@ enum PendingOperation {
     ExpiryVote {
         items: Vec<(ItemKey, StateHash)>,
     },
-    LegacyScan {
-        table: TableId,
-        include_single_versions: bool,
-    },
     Scan {
         partition: Partition,
         /// The background task whose I/O budget pays for the scan, or `None` for a foreground scan.
@@ -132,7 +128,6 @@ impl PendingOperation {
             | PendingOperation::ExpiryVote { .. } => Some(BackgroundTask::TombstoneGc),
             PendingOperation::StorePushedRows { .. }
             | PendingOperation::FindMissingItems { .. }
-            | PendingOperation::LegacyScan { .. }
             | PendingOperation::ReadChanges { .. } => None,
         }
     }
@@ -204,7 +199,7 @@ impl PeerRequestHandler {
         has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
         pulled_trees: impl FnOnce() -> BTreeSet<TreeId>,
     ) {
-        if let Some(response) = respond_from_trees(io, trees, sender, &peer_request, pulled_trees) {
+        if let Some(response) = respond_from_trees(io, trees, &peer_request, pulled_trees) {
             return send_response(io, sender, response);
         }
         // Pulls retry, and leave half of the capacity to the requests that do not.
@@ -283,9 +278,7 @@ impl PeerRequestHandler {
                 let request = read_rows_request(partition, &items);
                 Action::Submit(PendingOperation::ExpiryVote { items }, request)
             }
-            AntiEntropyRequest::LegacyScan { table, partition, after, include_single_version } => {
-                legacy_scan(io, table, partition, after, include_single_version)
-            }
+            AntiEntropyRequest::LegacyScan { .. } => return,
         };
         match action {
             Action::Respond(response) => send_response(io, sender, response),
@@ -542,10 +535,6 @@ impl PeerRequestHandler {
                 io.counters.tombstones_purged += changes.len() as u64;
                 AntiEntropyResponse::PurgeAck
             }
-            (PendingOperation::LegacyScan { table, include_single_versions }, Ok(reply)) => {
-                let RowBatch { rows, done } = reply.into_payload();
-                legacy_scan_response(table, include_single_versions, rows, done)
-            }
             (PendingOperation::StorePushedRows { .. }, Ok(_)) => {
                 unreachable!("pushed rows are stored through the ingest queue")
             }
@@ -575,26 +564,6 @@ fn read_rows_request(partition: Partition, items: &[(ItemKey, StateHash)]) -> St
         partition,
         keys: items.iter().map(|(key, _)| key.clone()).collect(),
         max_bytes: MAX_BATCH_BYTES,
-    }
-}
-
-/// Builds a response with the rows of `table` that have siblings, or all of its rows if
-/// `include_single_versions` is set.
-fn legacy_scan_response(
-    table: TableId,
-    include_single_versions: bool,
-    mut rows: Vec<(ItemKey, SiblingSet)>,
-    is_scan_complete: bool,
-) -> AntiEntropyResponse {
-    let is_last_page = is_scan_complete || rows.iter().any(|(key, _)| key.table() > table);
-    let last_key = rows.last().map(|(key, _)| key.clone());
-    rows.retain(|(key, _)| key.table() == table);
-    let rows_scanned = rows.len() as u64;
-    rows.retain(|(_, set)| include_single_versions || set.len() > 1);
-    AntiEntropyResponse::LegacyScanRows {
-        scanned: rows_scanned,
-        rows,
-        next: last_key.filter(|_| !is_last_page),
     }
 }
 

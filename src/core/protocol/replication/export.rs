@@ -15,7 +15,6 @@ use crate::changes::{
     MAX_PAGE_ITEMS, TOMBSTONE_EXTRA_RETENTION_MS,
 };
 use crate::effect::{ScanPage, ScanPageRequest, ScanPosition};
-use crate::format::NEWEST;
 use crate::message::{ItemRequest, Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::large_rows::max_row_bytes;
@@ -229,7 +228,7 @@ impl Export {
         let mut total_bytes = 0;
         let first_excess = sets.iter().position(|set| {
             total_bytes += set.as_ref().map_or(0, SiblingSet::max_encoded_bytes);
-            Limit::RowBytes.count_if(total_bytes > max_row_bytes(NEWEST))
+            Limit::RowBytes.count_if(total_bytes > max_row_bytes())
         });
         if first_excess == Some(0) {
             return ExportStep::Respond(Err(Rejection::NotReady(format!(

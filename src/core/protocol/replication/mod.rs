@@ -35,8 +35,6 @@ pub use self::checkpoint::Checkpoint;
 pub use self::export::{Export, ExportStep};
 pub use self::puller::{PullAction, PullError, Puller, SourceStatus};
 pub use self::wire::{SourceRequest, SourceResponse};
-use crate::format::frame::LARGE_FRAMES_MIN_VERSION;
-use crate::format::{FIRST_VERSION, NEWEST};
 use crate::machine::Machine;
 use crate::message::{ItemOperation, ItemRequest};
 use crate::replica::large_rows::{max_row_bytes, transfer_time_ms};
@@ -73,7 +71,6 @@ impl Machine {
         let (table, ring) = (self.cluster.table(table)?, self.cluster.read_ring()?);
         let nodes = ring.preference_list(Partition(0));
         let mut members = self.cluster.membership.members();
-        let has_large_frames = self.cluster.membership.all_support_format(LARGE_FRAMES_MIN_VERSION);
         Some(Site {
             table: table.clone(),
             partitions: ring.layout().partitions(),
@@ -81,7 +78,7 @@ impl Machine {
             are_all_nodes_up: members.all(|member| {
                 member.status == MemberStatus::Removed || self.cluster.is_up(member.node)
             }),
-            max_row_bytes: max_row_bytes(if has_large_frames { NEWEST } else { FIRST_VERSION }),
+            max_row_bytes: max_row_bytes(),
         })
     }
 }

@@ -15,14 +15,11 @@ use crate::format;
 /// The media type of encoded messages.
 pub const MEDIA_TYPE: &str = "application/vnd.kinfold.replication";
 
-/// The request header in which a destination states its newest format version, since release 0.7.
+/// The request header in which a destination states its newest format version.
 /// Without the `x-` prefix, a source would log it as a misspelt client header.
 pub const FORMAT_HEADER: &str = "x-kinfold-format";
 
-/// What a site counts as if it states no format: release 0.6, whose items equal those of earlier ones.
-pub const UNSTATED_FORMAT: u32 = 8;
-
-/// The format version that introduced replication between clusters.
+/// The format version of the oldest stored checkpoints.
 const FIRST_VERSION: u32 = 6;
 
 /// Maximum number of items in a [`SourceRequest::Fetch`]: about 1 MiB of typical values.
@@ -80,12 +77,12 @@ pub enum SourceResponse {
 
 /// Encodes a message or a checkpoint.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    encode_for(message, FIRST_VERSION)
+    encode_for(message, format::OLDEST_PEER)
 }
 
 /// Encodes a response with all optional fields that a destination with `format_version` can decode.
 pub fn encode_for<T: Serialize>(message: &T, format_version: u32) -> Vec<u8> {
-    let min_version = format_version.clamp(FIRST_VERSION, format::NEWEST);
+    let min_version = format_version.clamp(format::OLDEST_PEER, format::NEWEST);
     let (version, mut bytes) = format::encode_oldest(message, min_version);
     bytes.insert(0, version as u8);
     bytes

@@ -10,10 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::{KeyPrefix, hidden_table_id};
 use crate::request::{Item, ItemAfterChange, StrictRequestId, Version};
 
-/// The format version that introduced
-/// [`ReadHistoryEnds`](crate::request::RequestKind::ReadHistoryEnds).
-pub const HISTORY_ENDS_FORMAT_VERSION: u32 = 8;
-
 /// Where a table's history ends in one Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct HistoryEnd {

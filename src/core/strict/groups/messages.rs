@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
@@ -41,16 +40,8 @@ pub struct Message {
     pub(super) replies: Vec<(u64, MemberReply)>,
     pub(super) read_index: read_index::ReadIndexHeader,
     /// True if the sender is out of disk space.
-    #[serde(
-        skip_serializing_if = "format::before::<6, _>",
-        deserialize_with = "format::since::<6, _, _>"
-    )]
     pub(super) is_disk_full: bool,
     /// The requests per second that the sender has recently served as a leader.
-    #[serde(
-        skip_serializing_if = "format::before::<7, _>",
-        deserialize_with = "format::since::<7, _, _>"
-    )]
     pub(super) leader_rate: Option<Rate>,
 }
 
@@ -68,10 +59,6 @@ pub(crate) enum SnapshotMessage {
         from: SnapshotCursor,
         applied: Index,
         /// Whether an incomplete replica should respond too, because the leader is merging.
-        #[serde(
-            skip_serializing_if = "format::before::<8, _>",
-            deserialize_with = "format::since::<8, _, _>"
-        )]
         accepts_partial: bool,
     },
     /// Sent in response to `PageRequest`, with the same id.
@@ -79,16 +66,8 @@ pub(crate) enum SnapshotMessage {
         rpc_id: u64,
         page: Box<SnapshotPage>,
         /// The average size of a group in the sender's store, for the receiver's progress report.
-        #[serde(
-            skip_serializing_if = "format::before::<7, _>",
-            deserialize_with = "format::since::<7, _, _>"
-        )]
         group_bytes: Option<u64>,
         /// Whether the page may lack rows. Set only if the request accepts that.
-        #[serde(
-            skip_serializing_if = "format::needs::<8, _>",
-            deserialize_with = "format::since::<8, _, _>"
-        )]
         is_partial: bool,
     },
     /// Sent by a replica with a corrupt row to request the item as of index `applied` or later.
@@ -98,10 +77,6 @@ pub(crate) enum SnapshotMessage {
         rpc_id: u64,
         row: FetchedRow,
         /// Whether an unavailable row is corrupt on the sender, or missing from its partial replica.
-        #[serde(
-            skip_serializing_if = "format::before::<8, _>",
-            deserialize_with = "format::since::<8, _, _>"
-        )]
         has_no_copy: bool,
     },
 }

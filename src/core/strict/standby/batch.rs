@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -23,8 +22,6 @@ pub(crate) const WATERMARK_PREFIX: KeyPrefix = KeyPrefix(*b"redo pos");
 pub(crate) const MAX_BATCH_CHANGES: usize = 2_048;
 /// Versions stay below this, so that they are exact as JSON numbers. Leaves room for 2^50 writes.
 pub(crate) const MAX_REPLICATED_VERSION: Version = Version(7 << 50);
-/// The first format version in which the changes of a batch are followed by their origins.
-const ORIGIN_FORMAT_VERSION: u32 = 7;
 
 /// The request that made a change at the source. A standby records it in its own history, so that
 /// a point-in-time restore can keep transactions whole.
@@ -103,16 +100,10 @@ pub fn decode_changes(bytes: &[u8]) -> Option<Vec<ItemChange>> {
 }
 
 fn serialize_changes<S: Serializer>(changes: &[ItemChange], out: S) -> Result<S::Ok, S::Error> {
-    if format::active_version() < ORIGIN_FORMAT_VERSION {
-        return changes.serialize(out);
-    }
     (changes, origins(changes)).serialize(out)
 }
 
 fn deserialize_changes<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<ItemChange>, D::Error> {
-    if format::active_version() < ORIGIN_FORMAT_VERSION {
-        return Vec::deserialize(input);
-    }
     let (changes, origins) = Deserialize::deserialize(input)?;
     Ok(with_origins(changes, origins))
 }

@@ -35,8 +35,3 @@ pub mod successor;
 mod tests;
 pub mod timeline;
 mod trailer;
-
-/// The format version that all nodes of a standby and of its source must support.
-pub const STANDBY_FORMAT_VERSION: u32 = 6;
-/// The format version from which a source checks timelines and records its successor.
-pub const TIMELINE_FORMAT_VERSION: u32 = 7;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::Context;
 use kinfold_causality::id::Partition;
-use kinfold_cluster::catalog::{STREAM_LOG_FORMAT_VERSION, Table};
+use kinfold_cluster::catalog::Table;
 use kinfold_node::strict_client::{PageOptions, Pager, background_request};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::history::row_version;
@@ -73,9 +73,8 @@ impl TableJob for IndexBackfill {
         Ok(Step::Continue)
     }
 
-    fn saves_completion(cluster: &Cluster, table: &Table) -> bool {
-        // An earlier release may not have applied the retention period.
-        table.definition.indexes.0.is_empty() && cluster.supports(STREAM_LOG_FORMAT_VERSION)
+    fn saves_completion(table: &Table) -> bool {
+        table.definition.indexes.0.is_empty()
     }
 
     fn progress(&self, cluster: &Cluster, table: &Table) -> Option<JobProgress> {

@@ -64,12 +64,12 @@ impl TableJob for IndexCleanup {
         }
         Ok(match self.0 {
             Some(_) => Step::Continue,
-            None if Self::saves_completion(cluster, table) => Step::Done,
+            None if Self::saves_completion(table) => Step::Done,
             None => Step::Idle(REPEAT_INTERVAL),
         })
     }
 
-    fn saves_completion(_: &Cluster, table: &Table) -> bool {
+    fn saves_completion(table: &Table) -> bool {
         table.creation_versions.as_ref().is_some_and(|versions| !versions.have_indexes_changed)
     }
 

@@ -22,8 +22,6 @@ use serde_json::{Value, json};
 
 use crate::{Cluster, JobProgress, Policy, Step, TableJob};
 
-/// The format version that introduced [`RequestKind::Migrate`].
-const MIGRATION_FORMAT_VERSION: u32 = 6;
 /// Number of items migrated per step: a small part of a sandbox's queue, which clients share.
 const BATCH_SIZE: usize = 64;
 /// Timeout for reading the progress. Short, because modules must be listable without a quorum.
@@ -82,11 +80,10 @@ impl TableJob for ModuleMigration {
         Policy { throttle_factor: 1, start_delay: Duration::from_secs(1), ..Policy::DEFAULT };
 
     fn revision(cluster: &Cluster, table: &Table) -> Option<String> {
-        cluster.catalog().deployment_id(table).filter(|_| {
-            table.definition.restoring.is_none()
-                && table.definition.standby.is_none()
-                && cluster.supports(MIGRATION_FORMAT_VERSION)
-        })
+        cluster
+            .catalog()
+            .deployment_id(table)
+            .filter(|_| table.definition.restoring.is_none() && table.definition.standby.is_none())
     }
 
     async fn step(&mut self, cluster: &Cluster, table: &Table) -> anyhow::Result<Step> {

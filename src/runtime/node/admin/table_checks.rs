@@ -105,8 +105,7 @@ impl CatalogAdmin {
         Ok((old_definition.n != definition.n).then(|| {
             format!(
                 "n goes from {} to {} while the table holds items: keep all nodes up until \
-                 `kinfold cluster status` shows 0 under-replicated partitions. If a node runs a release \
-                 before 0.5, reads may miss items until then",
+                 `kinfold cluster status` shows 0 under-replicated partitions",
                 old_definition.n, definition.n
             )
         }))
@@ -190,7 +189,7 @@ fn ignored_stream_settings_warning(definition: &TableDefinition) -> Option<Strin
     (has_settings && stream.is_on && !stream.has_log).then(|| {
         "the stream ignores stream_shards and stream_rollover, because it was enabled before release \
          0.5. They apply to the table's next stream; to switch without losing a record, see \
-         \"Converting an older stream\" in docs/upgrading.md"
+         \"Converting an older stream\" in CHANGELOG.md"
             .to_owned()
     })
 }

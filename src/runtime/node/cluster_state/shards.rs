@@ -11,9 +11,6 @@ use kinfold_cluster::membership::MemberStatus;
 
 use crate::ClusterState;
 
-/// The format version of the first release whose nodes each run their own [`Shard`] of a job.
-const SHARDED_JOBS_FORMAT_VERSION: u32 = 7;
-
 /// The Raft groups that have the same preferred leader. A job can work on them independently.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shard {
@@ -40,11 +37,9 @@ impl ClusterState {
         }
 
         let membership = machine.membership();
-        let workers = membership.members().filter(|member| {
-            member.status == MemberStatus::Up
-                && machine.is_up(member.node)
-                && member.wire_version >= SHARDED_JOBS_FORMAT_VERSION
-        });
+        let workers = membership
+            .members()
+            .filter(|member| member.status == MemberStatus::Up && machine.is_up(member.node));
         let workers: BTreeSet<NodeId> = workers.map(|member| member.node).collect();
         let to_shard = |(leader, groups): (NodeId, Vec<Partition>)| Shard {
             name: membership

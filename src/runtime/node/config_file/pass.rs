@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_cluster::catalog::{
-    Catalog, CatalogChange, CatalogChangeError, HIDDEN_SETTINGS_FORMAT_VERSION, ModuleInfo,
-    TableDefinition,
+    Catalog, CatalogChange, CatalogChangeError, ModuleInfo, TableDefinition,
 };
 use kinfold_cluster::config_file::{
     AppliedFile, ConfigReport, SectionName, TablePlan, plan_table, preferred_creator,
@@ -167,8 +166,7 @@ impl<'p> Pass<'p> {
     }
 
     fn plan(&self, name: &Arc<str>, applied: &AppliedFile) -> Result<TablePlan, Unapplied> {
-        let logs_edits = self.node.cluster.all_members_support(HIDDEN_SETTINGS_FORMAT_VERSION);
-        plan_table(name, &self.file.tables[name], applied, &self.node.cluster.catalog(), logs_edits)
+        plan_table(name, &self.file.tables[name], applied, &self.node.cluster.catalog())
             .map_err(|error| Unapplied::Rejected(error.to_string()))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_cluster::catalog::Catalog;
-use kinfold_cluster::config_file::{AppliedFile, AppliedRecords, Difference};
+use kinfold_cluster::config_file::{APPLIED_FILE_RECORD, AppliedFile, Difference};
 use kinfold_protocol::effect::StoreError;
 use tokio::sync::watch;
 
@@ -13,10 +13,6 @@ use super::pass::{CheckResults, Pass};
 use super::status::{Unapplied, UnappliedSections};
 use super::{ConfigFile, ConfigTarget};
 
-/// Name of the metadata record for [`AppliedRecords::definitions`].
-const DEFINITIONS_RECORD: &str = "config-tables";
-/// Name of the metadata record for [`AppliedRecords::sections`].
-const SECTIONS_RECORD: &str = "config-sections";
 /// Interval between checks of whether a pass is due, while work remains. It adds to the time until
 /// a new node is ready.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,8 +56,7 @@ impl PassResult {
 impl Worker {
     /// Reads the last applied file. A node that has none, or is not a member yet, stores `file`.
     pub async fn open(node: &ConfigTarget, file: Arc<ConfigFile>) -> Result<Self, StoreError> {
-        let stored =
-            if node.readiness.check_joined().is_ok() { read_applied(node, &file)? } else { None };
+        let stored = if node.readiness.check_joined().is_ok() { read_applied(node)? } else { None };
         // Delay readiness until the modules and tables exist, so that the first clients find them.
         node.readiness
             .config_status
@@ -207,32 +202,13 @@ impl Worker {
 }
 
 /// Reads the last applied file. Returns `None` if the node has never read its config file.
-fn read_applied(node: &ConfigTarget, file: &ConfigFile) -> Result<Option<AppliedFile>, StoreError> {
-    let store = &node.storage;
-    let Some(definitions) = store.read_metadata(DEFINITIONS_RECORD)? else { return Ok(None) };
-    let sections = store.read_metadata(SECTIONS_RECORD)?.unwrap_or_default();
-    let applied = AppliedFile::decode(&AppliedRecords { definitions, sections }, &file.tables);
-    applied.map(Some).map_err(|error| {
+fn read_applied(node: &ConfigTarget) -> Result<Option<AppliedFile>, StoreError> {
+    let record = node.storage.read_metadata(APPLIED_FILE_RECORD)?;
+    record.map(|record| AppliedFile::decode(&record)).transpose().map_err(|error| {
         StoreError::Corrupt(format!("the record of the config file's tables: {error}"))
     })
 }
 
 async fn write_applied(node: &ConfigTarget, applied: &AppliedFile) -> Result<(), StoreError> {
-    let AppliedRecords { definitions, sections } = applied.encode();
-    let writes = [(DEFINITIONS_RECORD, definitions), (SECTIONS_RECORD, sections)]
-        .map(|(name, bytes)| node.storage.write_metadata(name, bytes));
-    for write in writes {
-        write.await?;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn records_keep_their_names() {
-        assert_eq!([DEFINITIONS_RECORD, SECTIONS_RECORD], ["config-tables", "config-sections"]);
-    }
+    node.storage.write_metadata(APPLIED_FILE_RECORD, applied.encode()).await.map(drop)
 }

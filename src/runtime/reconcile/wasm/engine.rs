@@ -95,9 +95,6 @@ pub(super) fn engine_with_strategy(
         .cranelift_nan_canonicalization(true)
         .wasm_relaxed_simd(false)
         .wasm_memory64(false)
-        // Nodes of 0.7 cannot load a module that uses these, in a mixed cluster or after a downgrade.
-        .wasm_wide_arithmetic(false)
-        .wasm_component_model_map(false)
         .max_wasm_stack(MAX_WASM_STACK_BYTES)
         .consume_fuel(true)
         .epoch_interruption(true)

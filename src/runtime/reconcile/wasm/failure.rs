@@ -32,7 +32,7 @@ pub enum InvalidModule {
     NotLinkable(String),
     #[error(
         "the module does not compile: {0}; check that the file is complete, and build it without \
-         WebAssembly features that nodes lack, such as threads, relaxed SIMD and wide arithmetic"
+         WebAssembly features that nodes lack, such as threads and relaxed SIMD"
     )]
     NotCompilable(String),
     #[error("the module imports {0}; a module may import only WASI, which is linked to stubs")]

@@ -32,8 +32,6 @@ use crate::module_log::ModuleLog;
 /// Maximum module size, which fits an interpreter such as Python. Each module is sent to every node in
 /// one message.
 pub const MAX_MODULE_BYTES: u64 = 32 << 20;
-/// The first format version whose nodes accept [`MAX_MODULE_BYTES`].
-pub const LARGE_MODULE_FORMAT_VERSION: u32 = 10;
 
 /// The memory that the compiler needs for each byte of WebAssembly code. Go takes 30, and Python 53.
 const COMPILATION_BYTES_PER_CODE_BYTE: usize = 60;

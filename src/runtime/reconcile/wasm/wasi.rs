@@ -21,7 +21,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use wasmparser::{Instance, Parser, Payload};
+use wasmparser::{Parser, Payload, Validator, WasmFeatures};
 
 use super::engine::MAX_TABLE_ELEMENTS;
 use super::failure::{InvalidModule, to_single_line};
@@ -46,21 +46,12 @@ pub struct LinkedModule {
 }
 
 impl LinkedModule {
-    /// Returns the limit that keeps nodes before release 0.8 from loading the module, if there is one.
-    pub fn exceeded_legacy_limit(&self) -> Option<&'static str> {
-        // Loading reports a module that is malformed.
-        let payloads = Parser::new(0).parse_all(&self.bytes).map_while(Result::ok);
-        let sections = payloads.filter_map(|payload| match payload {
-            Payload::InstanceSection(section) => Some(section),
-            _ => None,
-        });
-        let instances = sections.flatten().map_while(Result::ok);
-        let core_instances = instances.filter(|it| matches!(it, Instance::Instantiate { .. }));
-        if self.bytes.len() > 16 << 20 {
-            Some("16 MiB")
-        } else {
-            (core_instances.count() > 16).then_some("16 core instances")
-        }
+    /// Returns whether the module uses a WebAssembly feature that the previous release rejects.
+    pub fn uses_new_feature(&self) -> bool {
+        let is_valid =
+            |features| Validator::new_with_features(features).validate_all(&self.bytes).is_ok();
+        let new_features = WasmFeatures::WIDE_ARITHMETIC | WasmFeatures::CM_MAP;
+        !is_valid(WasmFeatures::all() - new_features) && is_valid(WasmFeatures::all())
     }
 }
 

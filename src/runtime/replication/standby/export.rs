@@ -15,7 +15,6 @@ use kinfold_strict::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, Item, RequestKind, Response, ScanProjection,
     StrictRequestId, Version, size_bytes,
 };
-use kinfold_strict::standby::TIMELINE_FORMAT_VERSION;
 use kinfold_strict::standby::batch::ItemChange;
 use kinfold_strict::standby::messages::{
     PullRequest, PullResponse, Scan, ScanTarget, SourceRecord, TransactionRef,
@@ -75,10 +74,7 @@ pub async fn export(
         }
         Some(requested) if requested != prefix => return Err(Rejection::CursorExpired.into()),
         Some(_) if request.positions.iter().zip(&ends).any(|(position, end)| position > end) => {
-            // Release 0.4 stops only for a gap.
-            return Err(request
-                .timeline
-                .map_or(Rejection::CursorExpired.into(), |_| rolled_back()));
+            return Err(rolled_back());
         }
         Some(_) => export_history(&history, request.positions, &mut response).await?,
     }
@@ -88,9 +84,7 @@ pub async fn export(
     if let Some(scan) = request.scan {
         export_scan(node, table, scan, &mut response).await?;
     }
-    if let Some(check) = request.timeline
-        && node.cluster.all_members_support(TIMELINE_FORMAT_VERSION)
-    {
+    if let Some(check) = request.timeline {
         response.timeline = Some(history.check_timeline(check, &response).await?);
     }
     Ok(PullResponse { finished_us: node.cluster.cluster_time_us(), ..response })

@@ -108,21 +108,11 @@ async fn check_planned(worker: &Worker, replication: &Replication) -> Result<(),
         if let Some(failure) = worker.entry(table).and_then(|entry| entry.failure) {
             return reject(&format!("{name}: {}", failure.reason));
         }
-        let (source, comparison) = comparison::refresh(worker, table)
+        let (_, comparison) = comparison::refresh(worker, table)
             .await
             .map_err(|error| Error::from(error).context("the promotion did not start"))?;
         if let Some(reason) = comparison.superseded {
             return reject(&format!("{name}: {reason}"));
-        }
-        if source.definition.read_only
-            && source.read_only_version.is_none()
-            && !checkpoint.blocked_tables().contains(&table.id)
-        {
-            return reject(&format!(
-                "{name} is read-only at the source, which runs release 0.4 and does not record \
-                 whether another standby has taken over; if none has, run \
-                 `kinfold table set {name} --read-only false` there"
-            ));
         }
     }
     Ok(())

@@ -27,6 +27,12 @@ async fn replication_survives_a_crash_after_each_step() {
             }
             sites.destination.kill(owner);
             sites.write().await;
+            // The check of the items reads every replica that this node takes to be up.
+            let reader = &sites.destination.nodes[(owner + 1) % 3];
+            wait_until("the crash is detected", async || {
+                reader.cluster.serving_members().len() == 2
+            })
+            .await;
             sites.wait_caught_up((owner + 1) % 3).await;
 
             sites.destination.restart(owner);

@@ -3,10 +3,10 @@
 //!
 //! ```text
 //! evicted_keys(id, generation, keys)     key hashes, request hashes and write times
-//! older_keys(turn, key, request, at_us)  the same, from releases before 0.7; read until it expires
+//! older_keys(turn, key, request, at_us)  the same, from releases before 0.7; emptied at startup
 //! ```
 //!
-//! The tables are created on first use. Earlier releases ignore the first, and forget its keys.
+//! The tables are created on first use.
 //!
 //! Guarantees: a key is stored in the same commit as the write that evicted it. Each file holds at
 //! most [`MAX_KEYS_PER_GENERATION`] keys per generation. Beyond that, the next generation starts
@@ -37,7 +37,7 @@ const EXPIRY_BATCH_SIZE: i64 = 8_192;
 /// Name of the store property that holds the current generation.
 const GENERATION_PROPERTY: &str = "older_keys_turn";
 
-/// An earlier release continues to count the generations only if `older_keys` exists.
+/// Release 0.8 continues to count the generations only if `older_keys` exists.
 pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS evicted_keys(
         id INTEGER PRIMARY KEY,
@@ -74,8 +74,6 @@ struct Index {
     /// The generation that receives keys, or 0 if the file has never had one.
     current_generation: u64,
     generations: BTreeMap<u64, Generation>,
-    /// Whether `older_keys` has rows.
-    has_legacy_keys: bool,
 }
 
 impl Index {
@@ -103,7 +101,7 @@ impl EvictedKeyLog {
     /// Reads the retained keys. Skips corrupt ones, whose retries are then not detected here.
     pub fn load(connection: &Connection) -> rusqlite::Result<Self> {
         let log = EvictedKeyLog::default();
-        match log.load_index(connection) {
+        match log.load_index(connection).and_then(|()| log.adopt_older_keys(connection)) {
             Err(error) if is_corruption(&error) => report_loss(&error),
             result => result?,
         }
@@ -111,12 +109,8 @@ impl EvictedKeyLog {
     }
 
     fn load_index(&self, connection: &Connection) -> rusqlite::Result<()> {
-        if connection.table_exists(None, "older_keys")? {
-            let mut index = self.write();
-            index.current_generation =
-                file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1);
-            index.has_legacy_keys = connection.prepare("SELECT 1 FROM older_keys")?.exists([])?;
-        }
+        self.write().current_generation =
+            file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(0);
         if !connection.table_exists(None, "evicted_keys")? {
             return Ok(());
         }
@@ -132,6 +126,33 @@ impl EvictedKeyLog {
             }
         }
         Ok(())
+    }
+
+    /// Moves the keys of a release before 0.7 into the current generation.
+    fn adopt_older_keys(&self, connection: &Connection) -> rusqlite::Result<()> {
+        if !connection.table_exists(None, "older_keys")?
+            || !connection.prepare("SELECT 1 FROM older_keys")?.exists([])?
+        {
+            return Ok(());
+        }
+        let transaction = connection.unchecked_transaction()?;
+        let mut select =
+            connection.prepare("SELECT key, request, at_us FROM older_keys ORDER BY turn")?;
+        let mut records = select.query_map([], |row| {
+            let column = |index| row.get::<_, i64>(index).map(i64::cast_unsigned);
+            Ok(to_evicted_key((column(0)?, column(1)?, column(2)?)))
+        })?;
+        let mut writer = WriterState::new(connection, 1, 0);
+        loop {
+            let mut keys = PendingKeys::default();
+            keys.extend(records.by_ref().take(MAX_RECORDS_PER_ROW).collect::<Result<_, _>>()?);
+            if keys.0.is_empty() {
+                break;
+            }
+            self.append(&mut writer, keys)?;
+        }
+        connection.execute("DELETE FROM older_keys", [])?;
+        transaction.commit()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Index> {
@@ -163,8 +184,7 @@ impl EvictedKeyLog {
     /// Returns false if none of the keys is stored. Reads no page.
     pub fn may_contain(&self, keys: &[IdempotencyRecord]) -> bool {
         let index = self.read();
-        index.has_legacy_keys
-            || keys.iter().any(|key| self.row_ids(&index, key.key_hash()).next().is_some())
+        keys.iter().any(|key| self.row_ids(&index, key.key_hash()).next().is_some())
     }
 
     /// Returns the records with these key hashes. Read the item first, so that a key that is evicted
@@ -177,12 +197,8 @@ impl EvictedKeyLog {
         let index = self.read();
         let mut row_ids =
             Vec::from_iter(key_hashes.iter().flat_map(|key| self.row_ids(&index, *key)));
-        let legacy_generation = index.has_legacy_keys.then_some(index.current_generation);
         drop(index);
         let mut found = Vec::new();
-        if let Some(generation) = legacy_generation {
-            find_legacy_keys(connection, generation, key_hashes, &mut found)?;
-        }
         if !row_ids.is_empty() && connection.table_exists(None, "evicted_keys")? {
             row_ids.sort_unstable();
             row_ids.dedup();
@@ -247,14 +263,6 @@ impl EvictedKeyLog {
             file::set_property(connection, GENERATION_PROPERTY, self.read().current_generation)?;
         }
         let oldest_generation = self.read().oldest_generation().cast_signed();
-        if self.read().has_legacy_keys {
-            // Checking first leaves the flag set if the deletion of the last keys is rolled back.
-            let has_keys = connection.prepare("SELECT 1 FROM older_keys")?.exists([])?;
-            self.write().has_legacy_keys = has_keys;
-            if expire_legacy_keys(connection, oldest_generation)? {
-                return Ok(true);
-            }
-        }
         if !connection.table_exists(None, "evicted_keys")? {
             return Ok(false);
         }
@@ -292,40 +300,6 @@ impl PendingKeys {
         let entries = key_hashes.iter().flat_map(|key| self.0.range((*key, 0)..=(*key, u64::MAX)));
         entries.map(|((key, request), at_us)| to_evicted_key((*key, *request, *at_us)))
     }
-}
-
-fn find_legacy_keys(
-    connection: &Connection,
-    generation: u64,
-    key_hashes: &[u64],
-    found: &mut Vec<Record>,
-) -> rusqlite::Result<()> {
-    let mut select = connection
-        .prepare_cached("SELECT request, at_us FROM older_keys WHERE turn = ?1 AND key = ?2")?;
-    for generation in generation.saturating_sub(RETENTION_PERIODS)..=generation {
-        for key in key_hashes {
-            let mut rows = select.query((generation.cast_signed(), key.cast_signed()))?;
-            while let Some(row) = rows.next()? {
-                let get_u64 = |column| row.get::<_, i64>(column).map(i64::cast_unsigned);
-                found.push((*key, get_u64(0)?, get_u64(1)?));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Deletes one batch of the keys before a generation. Returns whether more remain.
-fn expire_legacy_keys(connection: &Connection, generation: i64) -> rusqlite::Result<bool> {
-    let batch_end: Option<(i64, i64)> = connection
-        .prepare_cached(
-            "SELECT turn, key FROM older_keys WHERE turn < ?1 ORDER BY turn, key LIMIT 1 OFFSET ?2",
-        )?
-        .query_row((generation, EXPIRY_BATCH_SIZE), |row| Ok((row.get(0)?, row.get(1)?)))
-        .optional()?;
-    connection
-        .prepare_cached("DELETE FROM older_keys WHERE (turn, key) <= (?1, ?2)")?
-        .execute(batch_end.unwrap_or((generation - 1, i64::MAX)))?;
-    Ok(batch_end.is_some())
 }
 
 #[cfg(test)]
@@ -398,6 +372,8 @@ mod tests {
         connection.execute_batch(SCHEMA.split_once(';').unwrap().1).unwrap();
         connection.execute_batch("INSERT INTO older_keys VALUES(7, 1, 2, 3)").unwrap();
         file::set_property(&connection, GENERATION_PROPERTY, 7).unwrap();
+        // The second start finds the keys where the first has moved them.
+        EvictedKeyLog::load(&connection).unwrap();
         let log = EvictedKeyLog::load(&connection).unwrap();
         for _ in 0..=RETENTION_PERIODS {
             assert!(has(&log, &connection, 1));

@@ -39,7 +39,7 @@ mod write_path;
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use kinfold_causality::id::{ItemKey, Partition, TableId};
@@ -116,8 +116,6 @@ impl Drop for Responder {
 
 /// State shared by the store's reader and writer threads.
 pub(crate) struct SharedStoreState {
-    /// See [`Store::row_format`].
-    row_format: AtomicU32,
     /// Number of database files.
     file_count: u32,
     incarnation: AtomicU64,
@@ -247,11 +245,9 @@ impl SqliteStore {
         let mut leaf_indexes = Vec::new();
         let mut last_change_sequences = Vec::new();
         let mut evicted_keys = Vec::new();
-        let mut row_format = 0;
         for ((connection, index_state, leaf_index), file) in databases.into_iter().zip(0..) {
             let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
             let last_change_sequence = change_log::open(&connection).map_err(sqlite_error)?;
-            row_format = row_format.max(file::row_format(&connection).map_err(sqlite_error)?);
             evicted_keys.push(EvictedKeyLog::load(&connection).map_err(sqlite_error)?);
             connections.push((connection, index_state.next_row_id, last_change_sequence));
             unindexed_rows.push(index_state.unindexed_rows);
@@ -261,7 +257,6 @@ impl SqliteStore {
         let shared = Arc::new(SharedStoreState {
             file_count,
             incarnation: AtomicU64::new(incarnation),
-            row_format: AtomicU32::new(row_format),
             commit_count: AtomicU64::new(0),
             committed_changes: AtomicU64::new(0),
             corrupt_row_count: AtomicU64::new(0),
@@ -568,10 +563,6 @@ impl Store for SqliteStore {
     fn largest_row_bytes(&self, table: TableId) -> u64 {
         let strict_row_bytes = self.strict_store.get().map(|store| store.largest_row_bytes(table));
         self.shared.large_rows.max_large_row_bytes(table).max(strict_row_bytes.unwrap_or_default())
-    }
-
-    fn row_format(&self) -> u32 {
-        self.shared.row_format.load(Ordering::Relaxed)
     }
 
     fn incarnation(&self) -> u64 {

@@ -285,11 +285,6 @@ impl MessageReader {
         let FrameError::UndecodableMessage { kind, id: Some(id), .. } = error else {
             return;
         };
-        // Skip the notification if the peer runs kinfold 0.1. That release cannot decode
-        // `UnsupportedMessage`, and sends only message types that this node knows.
-        if self.wire_version == format::FIRST_VERSION {
-            return;
-        }
         let local_release = release_name(format::NEWEST);
         let message = Message::UnsupportedMessage {
             id: *id,

@@ -88,8 +88,8 @@ struct Connection {
     cluster_at_handshake: Option<ClusterId>,
     /// The cluster secrets that this node held at the time of the handshake.
     auth_state: AuthState,
-    /// Time since the handshake; `None` if the peer does not support frame timestamps.
-    since_handshake: Option<Stopwatch>,
+    /// Time since the handshake.
+    since_handshake: Stopwatch,
     /// Whether a send timestamp has been written since the last periodic check for a stalled
     /// connection.
     has_sent_timestamp: bool,
@@ -205,7 +205,7 @@ async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, 
     let (upgrade_result, driver_result) = tokio::join!(upgrade, connection_driver.with_upgrades());
     let (peer_info, upgraded_connection) = upgrade_result?;
     driver_result?;
-    let since_handshake = peer_info.supports_timestamps.then(Stopwatch::start);
+    let since_handshake = Stopwatch::start();
     let peer = NodeId::from_name(&peer_info.name);
     info!(%address, %peer, name = %peer_info.name, version = peer_info.wire_version, "connected to a peer");
     Ok(Connection {
@@ -447,9 +447,7 @@ fn log_encode_error(link: &Link, connection: &Connection, error: &FrameError) {
 impl Connection {
     /// Appends a timestamp that applies to the following frames, if the peer supports timestamps.
     fn append_timestamp(&mut self, frames: &mut BytesMut) {
-        if let Some(since_handshake) = &self.since_handshake {
-            frame::encode_timestamp(since_handshake.elapsed_ms() as u32, frames);
-        }
+        frame::encode_timestamp(self.since_handshake.elapsed_ms() as u32, frames);
         self.has_sent_timestamp = true;
     }
 

@@ -17,7 +17,7 @@
 //! different clusters reject each other. The wire version is the highest [format
 //! version](kinfold_protocol::format) that both sides support; neither offers a version older than its
 //! cluster's catalog allows. `Kinfold-Reads: stamps` advertises support for [frame
-//! timestamps](kinfold_protocol::format::frame), which releases before 0.3 lack.
+//! timestamps](kinfold_protocol::format::frame). Release 0.8 sends them only if it is present.
 
 use std::sync::Arc;
 
@@ -92,6 +92,9 @@ pub enum HandshakeError {
 }
 
 /// Returns advice on which node to upgrade when two nodes have no wire version in common.
+/// The error code of [`HandshakeError::NoCommonVersion`].
+pub(super) const NO_COMMON_VERSION_CODE: &str = "no_common_wire_version";
+
 fn upgrade_advice(peer: &str, peer_versions: &[u32], local_versions: &[u32]) -> String {
     match (peer_versions.iter().max(), local_versions.iter().min()) {
         (Some(newest_peer_version), Some(oldest_local_version))
@@ -111,7 +114,7 @@ impl HandshakeError {
         match self {
             Self::NotAnUpgrade => (StatusCode::UPGRADE_REQUIRED, "upgrade_required"),
             Self::BadHeader(_) => (StatusCode::BAD_REQUEST, "bad_handshake"),
-            Self::NoCommonVersion { .. } => (StatusCode::BAD_REQUEST, "no_common_wire_version"),
+            Self::NoCommonVersion { .. } => (StatusCode::BAD_REQUEST, NO_COMMON_VERSION_CODE),
             Self::ClusterMismatch { .. } => (StatusCode::CONFLICT, "other_cluster"),
             Self::DuplicateNodeName(_) => (StatusCode::CONFLICT, "same_name"),
             Self::TlsRequired(_) => (StatusCode::BAD_REQUEST, "tls_required"),
@@ -172,8 +175,6 @@ pub(super) struct HandshakeResponse {
     pub name: Arc<str>,
     pub cluster: Option<ClusterId>,
     pub wire_version: u32,
-    /// Whether the accepting node can decode the send timestamps that precede message frames.
-    pub supports_timestamps: bool,
 }
 
 fn percent_encode_header(text: &str) -> HeaderValue {
@@ -375,7 +376,6 @@ pub(super) fn parse_response(
         name: decode_header(headers, NODE_HEADER)?,
         cluster: parse_cluster_header(headers)?,
         wire_version,
-        supports_timestamps: headers.get(CAPABILITIES_HEADER) == Some(&TIMESTAMPS_CAPABILITY),
     };
     check_peer(identity, &response.name, response.cluster)?;
     if versions.contains(&wire_version) {
@@ -421,7 +421,6 @@ mod tests {
             parse_response(&a, &[1, 2, 3], upgrade_response(&b, 3).headers()).expect("reads");
         assert_eq!((&*response.name, response.cluster), ("b", None));
         assert_eq!(response.wire_version, 3);
-        assert!(response.supports_timestamps);
     }
 
     #[test]

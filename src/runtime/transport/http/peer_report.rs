@@ -1,20 +1,18 @@
 //! Queries a peer for its record of this node's name, before this node joins the cluster.
 //!
 //! The query is a handshake request with the extra header `Kinfold-Asks`. The peer responds with a
-//! [`PeerReport`] in JSON and does not upgrade the connection. Release 0.1 treats the query as a
-//! normal handshake: it returns 409 if the name is its own, and otherwise accepts. In that case the
-//! querying node disconnects and looks the name up in `GET /v1/cluster`.
+//! [`PeerReport`] in JSON and does not upgrade the connection.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Full, Limited};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
-use hyper::{Request, Response, StatusCode, Uri};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use kinfold_cluster::membership::MemberStatus;
-use kinfold_cluster::membership::admission::{MemberReport, PeerReport, QueryOutcome};
+use kinfold_causality::id::ClusterId;
+use kinfold_cluster::membership::admission::{PeerReport, QueryOutcome};
 use kinfold_protocol::effect::Address;
 use kinfold_protocol::format;
 use serde_json::Value;
@@ -24,12 +22,14 @@ use super::connector::connect_to_peer;
 use super::handshake::{self, HandshakeError};
 use super::{DIAL_TIMEOUT_MS, TransportIdentity, peer_auth};
 
-/// Timeout for the entire query, including the connection attempt.
+/// Timeout for one request, including the connection attempt.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
 const QUERY_HEADER: &str = "kinfold-asks";
-/// The value of [`QUERY_HEADER`] if the sender has no cluster. Releases up to 0.3 ignore the value.
+/// The value of [`QUERY_HEADER`] if the sender has no cluster.
 const UNJOINED_QUERY: &str = "unjoined";
-/// Maximum response size. A member list takes about 300 bytes per member.
+/// The name under which a node tests a peer's release. Its own would displace a running namesake.
+const PROBE_NAME: &str = "kinfold release check";
+/// Maximum response size. A report can list every partition and table.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// If the request is a startup query for a node's membership record, returns that node's name.
@@ -60,104 +60,67 @@ pub fn not_ready_response() -> Response<Full<Bytes>> {
 }
 
 /// Asks the peer at `address` whether the cluster already has a member with this node's name, and
-/// for that member's record. `has_cluster` is whether this node already belongs to a cluster.
+/// for that member's record. `cluster` is this node's. Only if `checks_release` does the outcome show
+/// that a peer is too old, which can take a second connection.
 pub async fn request_peer_report(
     identity: &TransportIdentity,
     address: &Address,
-    has_cluster: bool,
+    cluster: Option<ClusterId>,
+    checks_release: bool,
 ) -> QueryOutcome {
-    match timeout(QUERY_TIMEOUT, fetch_report(identity, address, has_cluster)).await {
-        Ok(Ok(Some(report))) => QueryOutcome::Report(Box::new(report)),
-        // Only a refusal proves that no process runs there. A running peer's name can fail to resolve.
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-            QueryOutcome::ConnectionRefused
-        }
-        Ok(Ok(None) | Err(_)) | Err(_) => QueryOutcome::NoResponse,
-    }
-}
-
-async fn fetch_report(
-    identity: &TransportIdentity,
-    address: &Address,
-    has_cluster: bool,
-) -> io::Result<Option<PeerReport>> {
-    let versions: Vec<u32> = (format::FIRST_VERSION..=format::NEWEST).collect();
+    let query = if cluster.is_some() { "1" } else { UNJOINED_QUERY };
     // Omit the cluster id: every node accepts a handshake that has none.
-    let unjoined_identity = TransportIdentity::new(&identity.name, &identity.address);
-    let Some(mut request) =
-        handshake::build_request::<Empty<Bytes>>(&unjoined_identity, &versions, address)
-    else {
-        return Ok(None);
-    };
-    let query = if has_cluster { "1" } else { UNJOINED_QUERY };
-    request.headers_mut().insert(QUERY_HEADER, HeaderValue::from_static(query));
-    let response = send_http_request(identity, address, request).await?;
-    let report = match response.status() {
-        StatusCode::OK => serde_json::from_slice(response.body()).ok(),
-        StatusCode::SWITCHING_PROTOCOLS => {
-            let peer_info =
-                handshake::parse_response(&unjoined_identity, &versions, response.headers());
-            match peer_info {
-                Ok(peer_info) => Some(PeerReport {
-                    known: fetch_legacy_member_record(identity, address).await,
-                    cluster: peer_info.cluster,
-                    ..legacy_report(&peer_info.name)
-                }),
-                Err(_) => None,
-            }
+    let sender = TransportIdentity::new(&identity.name, &identity.address);
+    let report = match send_handshake(identity, &sender, address, Some(query)).await {
+        Ok(response) => (response.status() == StatusCode::OK)
+            .then(|| serde_json::from_slice::<PeerReport>(response.body()).ok())
+            .flatten(),
+        // Only a refusal proves that no process runs there. A running peer's name can fail to resolve.
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            return QueryOutcome::ConnectionRefused;
         }
-        StatusCode::CONFLICT => {
-            let problem: Option<Value> = serde_json::from_slice(response.body()).ok();
-            let code = problem.as_ref().and_then(|problem| problem["code"].as_str());
-            (code == Some("same_name")).then(|| legacy_report(&identity.name))
-        }
-        _ => None,
+        Err(_) => return QueryOutcome::NoResponse,
     };
-    Ok(report)
-}
-
-/// Builds a default response to the startup membership query, on behalf of a kinfold 0.1 peer,
-/// which does not support the query.
-fn legacy_report(name: &str) -> PeerReport {
-    PeerReport {
-        name: name.into(),
-        life: None,
-        serves: true,
-        cluster: None,
-        would_join: Vec::new(),
-        oldest: format::FIRST_VERSION,
-        known: None,
-        could_refill: false,
-        sole_replicas: None,
-        origin: None,
-        abandoned: Vec::new(),
+    let is_known_recent = report
+        .as_ref()
+        .is_some_and(|report| report.newest.unwrap_or(report.oldest) >= format::OLDEST_PEER);
+    if checks_release && !is_known_recent && rejects_wire_versions(identity, address, cluster).await
+    {
+        return QueryOutcome::TooOld { name: report.map(|report| report.name) };
     }
+    report.map_or(QueryOutcome::NoResponse, |report| QueryOutcome::Report(Box::new(report)))
 }
 
-/// Looks up this node's name in the member list of a peer running release 0.1. Returns `None` if
-/// the name is not listed or the request fails. That release does not report incarnations, so the
-/// record cannot show whether the local data directory is stale.
-async fn fetch_legacy_member_record(
+/// Returns whether a node of `cluster` rejects a handshake because it lacks this release's wire versions.
+/// Up to release 0.8, nothing else reveals its release.
+async fn rejects_wire_versions(
     identity: &TransportIdentity,
     address: &Address,
-) -> Option<MemberReport> {
-    let mut request = Request::new(Empty::<Bytes>::new());
-    *request.uri_mut() = Uri::from_static("/v1/cluster");
-    let host = HeaderValue::from_str(address).ok()?;
-    request.headers_mut().insert(HOST, host);
-    let response = send_http_request(identity, address, request).await.ok()?;
-    let cluster_status: Value = serde_json::from_slice(response.body()).ok()?;
-    let mut members = cluster_status["members"].as_array()?.iter();
-    let entry = members.find(|member| member["node"].as_str() == Some(&identity.name))?;
-    Some(MemberReport {
-        address: entry["address"].as_str()?.into(),
-        status: MemberStatus::Up,
-        is_up: entry["up"].as_bool()?,
-        born: 0,
-        incarnation: 0,
-        heartbeat: 0,
-        before: None,
-    })
+    cluster: Option<ClusterId>,
+) -> bool {
+    let sender = TransportIdentity::new(PROBE_NAME, &identity.address);
+    if let Some(cluster) = cluster {
+        sender.cluster.get_or_init(|| cluster);
+    }
+    let Ok(response) = send_handshake(identity, &sender, address, None).await else { return false };
+    serde_json::from_slice::<Value>(response.body())
+        .is_ok_and(|problem| problem["code"] == handshake::NO_COMMON_VERSION_CODE)
+}
+
+/// Sends a handshake in the name of `sender`, and closes the connection after the response.
+async fn send_handshake(
+    identity: &TransportIdentity,
+    sender: &TransportIdentity,
+    address: &Address,
+    query: Option<&'static str>,
+) -> io::Result<Response<Bytes>> {
+    let versions = sender.supported_versions(format::NEWEST);
+    let mut request = handshake::build_request::<Empty<Bytes>>(sender, &versions, address)
+        .ok_or(ErrorKind::InvalidInput)?;
+    if let Some(query) = query {
+        request.headers_mut().insert(QUERY_HEADER, HeaderValue::from_static(query));
+    }
+    timeout(QUERY_TIMEOUT, send_http_request(identity, address, request)).await?
 }
 
 /// Sends one request on a new connection and reads the full response.
@@ -208,12 +171,12 @@ mod tests {
     async fn dns_failure_is_neither_an_absent_peer_nor_a_tls_failure() {
         let mut identity = TransportIdentity::new("a", "127.0.0.1:1");
         // The resolver rejects an empty label without sending a query.
-        let outcome = request_peer_report(&identity, &"b..invalid:1".into(), true).await;
+        let outcome = request_peer_report(&identity, &"b..invalid:1".into(), None, true).await;
         assert_eq!(outcome, QueryOutcome::NoResponse);
 
         let tls = PeerTls::new(PeerTlsPolicy::Optional);
         identity.tls = Some(tls.clone());
-        let outcome = request_peer_report(&identity, &"localhost:no-port".into(), true).await;
+        let outcome = request_peer_report(&identity, &"localhost:no-port".into(), None, true).await;
         assert_eq!((outcome, tls.plaintext_fallback_count()), (QueryOutcome::NoResponse, 0));
     }
 }

@@ -14,7 +14,7 @@ use bytes::{Buf, BytesMut};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kinfold_protocol::format::samples::{module_transfer_message, probe, write_message};
-use kinfold_protocol::format::{FIRST_VERSION, NEWEST, frame};
+use kinfold_protocol::format::{NEWEST, OLDEST_PEER, frame};
 use tokio::runtime::Runtime;
 
 use super::*;
@@ -253,7 +253,7 @@ fn cluster_mismatch_error_names_both_clusters() {
     let mut net = SocketCluster::default();
     net.cluster_ids = BTreeMap::from([("b".into(), 8)]);
     net.start("b");
-    let handshake_request = raw_handshake_request("a", "0000000000000007", "3");
+    let handshake_request = raw_handshake_request("a", "0000000000000007", "10");
     let text = send_raw_request(&net, "b", &handshake_request);
     assert!(text.starts_with("HTTP/1.1 409 "), "{text}");
     assert!(text.contains("application/problem+json"), "{text}");
@@ -263,7 +263,7 @@ fn cluster_mismatch_error_names_both_clusters() {
 #[test]
 fn node_rejects_peer_with_same_name() {
     let net = SocketCluster::with_nodes(&["a"]);
-    let text = send_raw_request(&net, "a", &raw_handshake_request("a", "none", "3"));
+    let text = send_raw_request(&net, "a", &raw_handshake_request("a", "none", "10"));
     assert!(text.starts_with("HTTP/1.1 409 "), "{text}");
 }
 
@@ -313,15 +313,15 @@ fn read_response(stream: &mut TcpStream) -> String {
 fn corrupt_frame_closes_only_its_connection() {
     let mut net = SocketCluster::with_nodes(&["b"]);
     let mut valid_frame = BytesMut::new();
-    frame::encode(&write_message(b"value"), FIRST_VERSION, &mut valid_frame).expect("small");
+    frame::encode(&write_message(b"value"), OLDEST_PEER, &mut valid_frame).expect("small");
     let mut corrupt_frame = valid_frame.clone();
     let last_byte_index = corrupt_frame.len() - 1;
     corrupt_frame[last_byte_index] ^= 1;
     for invalid_bytes in [&corrupt_frame[..], &[0xff; 100], &[0; 100]] {
-        let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "3"));
+        let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "10"));
         let response_head = read_response(&mut stream);
         assert!(response_head.starts_with("HTTP/1.1 101 "), "{response_head}");
-        assert!(response_head.contains("kinfold-wire-version: 3\r\n"), "{response_head}");
+        assert!(response_head.contains("kinfold-wire-version: 10\r\n"), "{response_head}");
         assert!(response_head.contains("kinfold-node: b\r\n"), "{response_head}");
         let peer_info = net.transport("b").address_of(NodeId::from_name("raw"));
         assert_eq!(peer_info.as_deref(), Some("127.0.0.1:1"));
@@ -353,10 +353,10 @@ fn wait_until(condition: impl Fn() -> bool) {
     panic!("timed out waiting for condition");
 }
 
-/// Accepts one connection and completes the handshake as node `name` running release 0.1. Reads no
+/// Accepts one connection and completes the handshake as node `name` running the previous release. Reads no
 /// frames.
 fn accept_raw(listener: &TcpListener, name: &str) -> TcpStream {
-    accept_raw_with_version(listener, name, FIRST_VERSION)
+    accept_raw_with_version(listener, name, OLDEST_PEER)
 }
 
 fn accept_raw_with_version(listener: &TcpListener, name: &str, version: u32) -> TcpStream {
@@ -370,7 +370,7 @@ fn accept_raw_with_version(listener: &TcpListener, name: &str, version: u32) -> 
     }
     let head = String::from_utf8(head).expect("text");
     assert!(head.starts_with("GET /internal/v1/peer HTTP/1.1\r\n"), "{head}");
-    for line in ["upgrade: kinfold-peer/1", "kinfold-cluster: none", "kinfold-wire-versions: 3,"] {
+    for line in ["upgrade: kinfold-peer/1", "kinfold-cluster: none", "kinfold-wire-versions: 10,"] {
         assert!(head.contains(&format!("\r\n{line}")), "{head}");
     }
     let response = format!(
@@ -420,8 +420,8 @@ fn partially_written_messages_are_undelivered_on_disconnect() {
 fn received_bytes_are_acknowledged() {
     let net = SocketCluster::with_nodes(&["b"]);
     let mut frame = BytesMut::new();
-    frame::encode(&probe(1), FIRST_VERSION, &mut frame).expect("small");
-    let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "3"));
+    frame::encode(&probe(1), OLDEST_PEER, &mut frame).expect("small");
+    let mut stream = connect_raw(&net, "b", &raw_handshake_request("raw", "none", "10"));
     read_response(&mut stream);
     for round in 1..=3 {
         stream.write_all(&frame).expect("write succeeds");

@@ -169,10 +169,8 @@ fn check_writes_blocked(
 /// items. An item's Raft group depends on the name of its table.
 fn raise_versions(copier: &ItemCopier<'_>, plan: &CopyPlan) -> Result<(), BackupError> {
     let cluster_client = &copier.cluster_clients[0];
-    if copier.source_table.definition.is_strict()
-        && let Some(version) = cluster_client.highest_version(&plan.from)?
-    {
-        cluster_client.raise_versions(&plan.to, version)?;
+    if copier.source_table.definition.is_strict() {
+        cluster_client.raise_versions(&plan.to, cluster_client.highest_version(&plan.from)?)?;
     }
     Ok(())
 }

@@ -69,11 +69,8 @@ pub fn prepare_target(
     let module = cluster_client.download_table_module(source_table)?;
     let resumed = match existing_table {
         None => {
-            create_table(
-                cluster_client,
-                name,
-                target_definition(source_table, module.as_ref(), run_id),
-            )?;
+            cluster_client
+                .put_table(name, &target_definition(source_table, module.as_ref(), run_id))?;
             false
         }
         Some(existing_table) => {
@@ -130,28 +127,6 @@ fn dropped_settings(
     settings.into_iter().map(|(name, _)| name).collect()
 }
 
-/// Creates the target table. Omits `check_values` and its module while a node runs release 0.3,
-/// whose strict tables do not support them. Such a node responds with `invalid_table`.
-fn create_table(
-    cluster_client: &ClusterClient,
-    name: &str,
-    mut settings: Map<String, Value>,
-) -> Result<(), BackupError> {
-    match cluster_client.put_table(name, &settings) {
-        Err(BackupError::Rejected { problem, .. })
-            if matches!(&*problem.code, "nodes_too_old" | "invalid_table")
-                && settings.get("check_values") == Some(&json!(true)) =>
-        {
-            for setting in ["check_values", "reconciler", "reconciler_digest", "reconciler_options"]
-            {
-                settings.remove(setting);
-            }
-            cluster_client.put_table(name, &settings)
-        }
-        result => result,
-    }
-}
-
 /// Derives the definition of the strict target table from the source table's definition.
 fn target_definition(
     source_table: &TableInfo,
@@ -164,7 +139,7 @@ fn target_definition(
     };
     table_settings.retain(|key, _| is_inherited(key));
     if module.is_none_or(|module| module.is_data_type) {
-        // Only a merge module checks values, and the setting would prevent a downgrade to 0.3.
+        // Only a merge module checks values.
         table_settings.remove("check_values");
     }
     match module {

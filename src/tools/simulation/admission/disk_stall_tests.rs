@@ -10,7 +10,7 @@ use crate::{SimSettings, Simulation};
 const FAULT_DURATION_MS: u64 = 15_000;
 
 fn cluster_with_strict_table() -> Simulation {
-    let settings = SimSettings { mixed_versions: false, ..SimSettings::fault_free(3) };
+    let settings = SimSettings::fault_free(3);
     let mut sim = Simulation::new(1, settings);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     sim.create_strict_table().expect("the cluster is healthy");

@@ -15,7 +15,7 @@ fn cluster_of(sim: &Simulation, node: usize) -> Option<ClusterId> {
 
 /// Stops a cluster, and runs only its wiped first seed and a new node. Returns the cluster's id.
 fn run_wiped_seed_alone() -> (Simulation, ClusterId) {
-    let settings = SimSettings { mixed_versions: false, ..SimSettings::fault_free(3) };
+    let settings = SimSettings::fault_free(3);
     let mut sim = Simulation::new(1, settings);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     let cluster = cluster_of(&sim, 0).expect("a cluster");

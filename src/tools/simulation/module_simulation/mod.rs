@@ -49,7 +49,7 @@ use crate::faults::{FaultKind, FaultSet, Nemesis};
 use crate::module_runner::Scenario;
 use crate::plan::{SimulationPlan, Tempo};
 use crate::random::Choose;
-use crate::{SimSettings, Simulation, Violation};
+use crate::{Simulation, Violation};
 
 /// Maximum simulated duration of one round of a module simulation. Each round uses a new cluster.
 /// The limit lets every fault kind occur several times while keeping write histories cheap to
@@ -239,11 +239,7 @@ pub fn run_round(module_under_test: &ModuleUnderTest, plan: ClusterPlan) -> Roun
         define_tables: Rc::new(catalog_initializer(module_under_test)),
         ledger: Some(ledger),
     };
-    // A node of release 0.1 cannot join a cluster whose module needs a later release.
-    let settings = SimSettings {
-        mixed_versions: false,
-        ..SimulationPlan::new(Tempo::Hectic, plan.node_count).settings
-    };
+    let settings = SimulationPlan::new(Tempo::Hectic, plan.node_count).settings;
     let mut round = SimulationRound {
         module_under_test,
         plan,
@@ -327,12 +323,16 @@ impl SimulationRound<'_> {
         let nemesis =
             nemesis.insert(Nemesis::new(plan.seed, plan.faults, FAULT_INTERVAL_MS, &mut self.sim));
         let deadline_ms = self.sim.now_ms + plan.duration_ms;
+        let mut item_index = 0;
         while self.sim.now_ms < deadline_ms {
             nemesis.step(&mut self.sim);
-            self.send_random_request();
-            // Pick a delay before the next request that is often zero, so that several writes get
-            // the same timestamp.
+            self.send_random_request(item_index);
+            // Pick a delay before the next request that is often zero, so that several writes to
+            // one item get the same timestamp.
             let gap_ms = (self.rng.next_u64() % 32).saturating_sub(16);
+            if gap_ms > 0 {
+                item_index = self.rng.index(self.items.len());
+            }
             self.sim.run(gap_ms);
             self.collect_responses();
             if self.has_failed() {
@@ -361,9 +361,8 @@ impl SimulationRound<'_> {
     }
 
     /// Sends a random request from a random client to a random node, unless that node is down.
-    fn send_random_request(&mut self) {
-        let (client_index, item_index) =
-            (self.rng.index(CLIENT_COUNT), self.rng.index(self.items.len()));
+    fn send_random_request(&mut self, item_index: usize) {
+        let client_index = self.rng.index(CLIENT_COUNT);
         let node = self.rng.index(self.sim.len());
         if !self.sim.is_up(node) {
             return;

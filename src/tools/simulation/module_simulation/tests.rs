@@ -311,7 +311,8 @@ fn audit_reports_no_built_in_module() {
             run_blocking(&sandbox, &request)
         };
         let audited = ModuleUnderTest { module: Rc::new(NativeModule(call)), ..module_under_test };
-        for seed in 0..2 {
+        // A round ends at its first divergence.
+        for seed in (0..20).take_while(|seed| *seed < 2 || audit_count.get() < 50) {
             run_round(&audited, ClusterPlan::from_seed(seed, 3, ROUND_DURATION_MS));
         }
         assert!(audit_count.get() >= 50, "{name} had {} conflicts", audit_count.get());

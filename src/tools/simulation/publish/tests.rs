@@ -21,25 +21,13 @@ const PUBLISH_TIMEOUT_MS: u64 = 10_000;
 const WAIT_TIMEOUT_MS: u64 = 60_000;
 
 fn start_cluster(seed: u64, node_count: usize, loss_percent: u64) -> Simulation {
-    start_cluster_with(seed, node_count, loss_percent, true)
-}
-
-/// Starts a cluster and waits for it to form. With `mixed_versions`, some nodes use the wire
-/// protocol of release 0.1.
-fn start_cluster_with(
-    seed: u64,
-    nodes: usize,
-    loss_percent: u64,
-    mixed_versions: bool,
-) -> Simulation {
     let settings = SimSettings {
-        mixed_versions,
         loss_percent,
         duplication_percent: loss_percent,
         delay_max_ms: 8,
         max_commit_latency_ms: 20,
         repair: NO_REPAIR,
-        ..SimSettings::fault_free(nodes)
+        ..SimSettings::fault_free(node_count)
     };
     let mut sim = Simulation::new(seed, settings);
     assert!(sim.run_until(WAIT_TIMEOUT_MS, Simulation::is_stable));
@@ -212,7 +200,7 @@ fn run_random_catalog_changes(seed: u64) -> Option<String> {
     sim.heal();
     let catalogs_converged = |sim: &Simulation| {
         let catalog_digests: BTreeSet<u64> = (0..nodes)
-            .filter_map(|node| Some(sim.machine(node)?.catalog().legacy_digest()))
+            .filter_map(|node| Some(sim.machine(node)?.catalog().root_digest()))
             .collect();
         sim.is_stable() && catalog_digests.len() == 1
     };
@@ -274,9 +262,12 @@ fn publish_duration_ms(sim: &mut Simulation, change: &CatalogChange) -> u64 {
 
 #[test]
 fn no_live_node_uses_a_module_before_it_has_compiled_it() {
-    for (node_count, loss_percent, compile_delay_ms) in [(3, 0, 300), (3, 5, 2_500), (5, 5, 5_000)]
+    let cases = [(3, 0, 300), (3, 5, 2_500), (5, 5, 2_500), (5, 0, 5_000)];
+    // Each case leaves time for several lost messages before the upload stops waiting.
+    for (seed, (node_count, loss_percent, compile_delay_ms)) in
+        (4..8).flat_map(|seed| cases.map(|case| (seed, case)))
     {
-        let mut sim = start_cluster(7, node_count, loss_percent);
+        let mut sim = start_cluster(seed, node_count, loss_percent);
         let slow_node = node_count - 1;
         sim.nodes[slow_node].compile_delay_ms = compile_delay_ms;
         let request = sim.publish(0, upload_module_change("mine", "one"), PUBLISH_TIMEOUT_MS);

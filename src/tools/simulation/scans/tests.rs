@@ -17,8 +17,7 @@ use crate::{SimSettings, Simulation};
 /// ends before the written key.
 pub fn scan_includes_write_on_single_primary() -> bool {
     const KEY_COUNT: usize = 10;
-    let settings =
-        SimSettings { partitions: 2, mixed_versions: false, ..SimSettings::fault_free(3) };
+    let settings = SimSettings { partitions: 2, ..SimSettings::fault_free(3) };
     let mut sim = Simulation::new(1, settings);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     let is_in_first_partition = |number: &usize| {

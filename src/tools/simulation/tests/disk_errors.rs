@@ -49,12 +49,7 @@ fn set_n_and_w(sim: &mut Simulation, n: u32, w: u32) {
 
 /// Returns a cluster whose table has `n` replicas of each item.
 fn cluster(nodes: usize, n: u32, repair: RepairSettings, expires_in_us: Option<u64>) -> Simulation {
-    let settings = SimSettings {
-        partitions: 8,
-        repair,
-        mixed_versions: false,
-        ..SimSettings::fault_free(nodes)
-    };
+    let settings = SimSettings { partitions: 8, repair, ..SimSettings::fault_free(nodes) };
     let mut sim = Simulation::new(1, settings);
     wait_until(&mut sim, "the cluster is stable", Simulation::is_stable);
     set_n(&mut sim, n);

@@ -11,7 +11,7 @@ use crate::{RAW_TABLE, SimSettings, Simulation};
 
 /// Returns a healthy cluster, and the id of one of its tables.
 fn start_cluster() -> (Simulation, TableId) {
-    let settings = SimSettings { mixed_versions: false, ..SimSettings::fault_free(3) };
+    let settings = SimSettings::fault_free(3);
     let mut sim = Simulation::new(1, settings);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     let table = sim.table_id(RAW_TABLE).expect("the table exists");

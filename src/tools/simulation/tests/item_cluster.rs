@@ -42,7 +42,6 @@ fn run_built_in(request: &ModuleRequest) -> ModuleResponse {
 /// Returns settings without faults, whose latencies depend on the seed.
 pub fn settings(seed: u64, node_count: usize) -> SimSettings {
     SimSettings {
-        mixed_versions: false,
         delay_max_ms: 1 + seed % 4,
         max_commit_latency_ms: seed % 3 * 4,
         ..SimSettings::fault_free(node_count)

@@ -31,12 +31,7 @@ fn with_cluster(test: impl FnOnce(&mut Simulation)) {
     let limits = Limits::PRODUCTION.with(Limit::TreeWidth, 16).with(Limit::BufferedLeaves, 32);
     with_limits(limits, || {
         let repair = RepairSettings { tombstone_grace_ms: MINUTE_MS, ..RepairSettings::default() };
-        let settings = SimSettings {
-            partitions: PARTITIONS,
-            repair,
-            mixed_versions: false,
-            ..SimSettings::fault_free(3)
-        };
+        let settings = SimSettings { partitions: PARTITIONS, repair, ..SimSettings::fault_free(3) };
         let mut sim = Simulation::new(1, settings);
         assert!(sim.run_until(MINUTE_MS, Simulation::is_stable));
         test(&mut sim);

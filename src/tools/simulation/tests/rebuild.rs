@@ -31,7 +31,6 @@ const ITEM_COUNT: usize = 24;
 fn settings(node_count: usize) -> SimSettings {
     SimSettings {
         setup: Setup { table_source: TableSource::Api, ..Setup::default() },
-        mixed_versions: false,
         delay_max_ms: 20,
         ..SimSettings::fault_free(node_count)
     }
@@ -127,7 +126,6 @@ fn replace_every_disk(seed: u64) {
         delay_max_ms: choose(&[1, 5, 20, 60]),
         gossip_interval_ms: choose(&[200, 1_000]),
         setup: if choose(&[0, 1, 2]) == 0 { Setup::default() } else { settings(node_count).setup },
-        mixed_versions: choose(&[0, 1, 2]) == 0,
         ..settings(node_count)
     };
     let mut sim = start_cluster(seed, settings);

@@ -31,7 +31,6 @@ fn filled_cluster(seed: u64, partitions: u32, repair: RepairSettings) -> Simulat
     let settings = SimSettings {
         partitions,
         repair,
-        mixed_versions: false,
         delay_max_ms: [1, 5, 20][seed as usize % 3],
         ..SimSettings::fault_free(3)
     };

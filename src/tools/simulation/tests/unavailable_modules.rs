@@ -30,8 +30,7 @@ fn start_cluster(node_count: usize) -> Simulation {
         let reconciler = Some("unknown".into());
         catalog.propose_table(ORPHAN_TABLE, TableDefinition { reconciler, ..Default::default() });
     });
-    let settings =
-        SimSettings { partitions: 8, mixed_versions: false, ..SimSettings::fault_free(node_count) };
+    let settings = SimSettings { partitions: 8, ..SimSettings::fault_free(node_count) };
     let mut sim = Simulation::with_scenario(1, settings, Scenario { define_tables, ledger: None });
     assert!(sim.run_until(TIMEOUT_MS, Simulation::is_stable));
     sim

@@ -23,7 +23,6 @@ fn start_cluster(zone_count: usize) -> Simulation {
     let settings = SimSettings {
         zone_count,
         cross_zone_delay_ms: ROUND_TRIP_MS / 2,
-        mixed_versions: false,
         ..SimSettings::fault_free(NODE_COUNT)
     };
     let mut sim = Simulation::new(1, settings);

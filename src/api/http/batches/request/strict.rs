@@ -42,7 +42,7 @@ impl EntryFields<'_> {
             }
             EntryKind::Put => {
                 let (value, content_type) = self.put_value(table)?;
-                options()?.put(node, table, key, value, content_type.into())?
+                options()?.put(table, key, value, content_type.into())?
             }
             EntryKind::Delete => options()?.delete(key)?,
             EntryKind::Check => {
@@ -58,7 +58,7 @@ impl EntryFields<'_> {
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
                 let content_type = self.content_type.as_deref().unwrap_or_default();
-                options()?.apply_operation(node, table, key, operation, content_type)?
+                options()?.apply_operation(table, key, operation, content_type)?
             }
         };
         Ok(NodeRequest::Strict(item(kind, attempt), precondition))
@@ -85,7 +85,7 @@ impl EntryFields<'_> {
             retry_info,
             idempotency_key: idempotency_key.map(idempotency::parse_key).transpose()?,
             precondition: Precondition::new(&conditions, key)?,
-            expires: expires.map(|text| expires::parse_if_supported(node, text)).transpose()?,
+            expires: expires.map(|text| expires::parse_item_expiry(node, text)).transpose()?,
         })
     }
 }

@@ -105,8 +105,6 @@ impl RetryModel {
             idempotency: Some(idempotency_record(write_number)),
             expires_at_us: None,
             now_us: 0,
-            #[cfg(feature = "next-release")]
-            next_release: None,
         };
         let mint_params = MintParams {
             node: NodeId(node as u64 + 1),

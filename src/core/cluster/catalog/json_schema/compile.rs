@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::dialects::{Dialect, Dialects};
 use super::graph::{
-    Graph, Keyword, Members, Release, ResourceId, Rule, Subschema, SubschemaId, comparison_cost,
+    Graph, Keyword, Members, ResourceId, Rule, Subschema, SubschemaId, comparison_cost,
 };
 use super::patterns::{Pattern, Patterns};
 use super::references::{self, References};
@@ -74,23 +74,15 @@ struct Compiler<'d> {
 pub(super) fn compile(document: &Value) -> Result<Graph, String> {
     let dialects = Dialects::find(document);
     let compile = |embedding| compile_with(document, &dialects, embedding);
-    if !dialects.has_embedded() {
-        return compile(Embedding::Own);
-    }
-    match (compile(Embedding::Own), compile(Embedding::Root)) {
-        (Ok(graph), Ok(_)) => Ok(graph),
-        (Ok(mut graph), Err(_)) => {
-            graph.require(Release::V0_6, "a json_schema with such a nested $schema");
-            Ok(graph)
-        }
-        // Release 0.5 may have stored this schema.
-        (Err(error), Ok(graph)) => {
-            let mut graph = compile(Embedding::RootIds).unwrap_or(graph);
-            graph.compatibility_warnings.insert(EMBEDDED_DRAFT_IGNORED, error);
-            Ok(graph)
-        }
-        (Err(error), Err(_)) => Err(error),
-    }
+    compile(Embedding::Own).or_else(|error| {
+        // Release 0.5 may have stored a schema whose embedded documents have the root's draft.
+        let Some(Ok(graph)) = dialects.has_embedded().then(|| compile(Embedding::Root)) else {
+            return Err(error);
+        };
+        let mut graph = compile(Embedding::RootIds).unwrap_or(graph);
+        graph.compatibility_warnings.insert(EMBEDDED_DRAFT_IGNORED, error);
+        Ok(graph)
+    })
 }
 
 fn compile_with(
@@ -128,7 +120,6 @@ fn compile_with(
             return Err(error);
         }
         // Release 0.4 did not compile unused subschemas.
-        graph.require(Release::V0_6, "a json_schema with an invalid, unused subschema");
         graph.compatibility_warnings.entry(UNUSED_AND_INVALID).or_insert(error);
     }
     analysis::check_expansion(&graph)?;
@@ -155,20 +146,12 @@ impl<'d> Compiler<'d> {
         result
     }
 
-    /// Notes a feature that release 0.4 lacks.
-    fn uses(&mut self, feature: &'static str) {
-        self.graph.require(Release::V0_5, feature);
-    }
-
     fn warn(&mut self, warning: &'static str) {
         let location = || format!("first at {:?}", self.pointer);
         self.graph.compatibility_warnings.entry(warning).or_insert_with(location);
     }
 
-    fn check_dialect(&mut self, url: &Value) -> Result<(), String> {
-        if url.as_str().is_none_or(|url| !url.starts_with("https://json-schema.org/draft/2020")) {
-            self.uses("a json_schema of an earlier draft");
-        }
+    fn check_dialect(url: &Value) -> Result<(), String> {
         Dialect::from_url(url).map(drop).ok_or_else(|| {
             format!("$schema is {url}; remove it, or name draft 4, 6, 7, 2019-09 or 2020-12")
         })
@@ -218,18 +201,13 @@ impl<'d> Compiler<'d> {
         mut resource: ResourceId,
     ) -> Result<ResourceId, String> {
         if let Some(url) = json.get("$schema") {
-            self.check_dialect(url)?;
+            Self::check_dialect(url)?;
         }
         if let Some(id_keyword) = self.id_keyword(object, id)
             && let Some(url) = json.get(id_keyword)
         {
             let url = self.within(id_keyword, |this| this.string(url))?;
             resource = self.references.add_id(url, json, resource)?;
-            if id > 0 {
-                self.uses("a json_schema with a nested $id");
-            } else if url.len() > references::MAX_URL_BYTES {
-                self.graph.require(Release::V0_6, "a json_schema with such a long $id");
-            }
         }
         // `$recursiveAnchor` works like a dynamic anchor with an empty name.
         let recursive_anchor = (json["$recursiveAnchor"] == true).then_some("");
@@ -307,7 +285,6 @@ impl<'d> Compiler<'d> {
             self.warn(NULLABLE_IGNORED);
             return false;
         }
-        self.uses("a json_schema with nullable");
         let mut rules = keywords.iter().map(|keyword| &keyword.rule);
         if rules.any(|rule| matches!(rule, Rule::Enum(values, _) if !values.contains(&Value::Null)))
         {
@@ -338,13 +315,10 @@ impl<'d> Compiler<'d> {
                 prefix: self.within(name, |this| this.list(argument, resource))?,
                 rest: self.sibling(object, "items", resource),
             },
-            "items" if argument.is_array() => {
-                self.uses("a json_schema with a list as items");
-                Rule::Items {
-                    prefix: self.within(name, |this| this.list(argument, resource))?,
-                    rest: self.sibling(object, "additionalItems", resource),
-                }
-            }
+            "items" if argument.is_array() => Rule::Items {
+                prefix: self.within(name, |this| this.list(argument, resource))?,
+                rest: self.sibling(object, "additionalItems", resource),
+            },
             "items" => {
                 Rule::Items { prefix: Vec::new(), rest: self.sibling(object, name, resource) }
             }
@@ -374,7 +348,6 @@ impl<'d> Compiler<'d> {
             "uniqueItems" if *argument == false => return Ok(Vec::new()),
             // In draft 4 and OpenAPI 3.0, these only modify `minimum` and `maximum`.
             "exclusiveMinimum" | "exclusiveMaximum" if argument.is_boolean() => {
-                self.uses("a json_schema with a boolean exclusive limit");
                 return Ok(Vec::new());
             }
             _ => self.within(name, |this| this.simple_rule(name, argument, object, resource))?,
@@ -471,7 +444,6 @@ impl<'d> Compiler<'d> {
 
     fn pattern(&mut self, source: &str) -> Result<std::sync::Arc<Pattern>, String> {
         let pattern = self.patterns.compile(source)?;
-        self.graph.require(pattern.since, "a json_schema with such a pattern");
         if pattern.is_ambiguous {
             self.warn(AMBIGUOUS_PATTERN);
         }

@@ -18,14 +18,6 @@ pub(super) const ROOT: SubschemaId = 0;
 /// Maximum number of nested subschema applications, so that the recursion fits the stack.
 pub(super) const MAX_DEPTH: usize = 512;
 
-/// The releases that accept different schemas, with their format versions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Release {
-    V0_4 = 6,
-    V0_5 = 7,
-    V0_6 = 8,
-}
-
 /// The subschemas of one document.
 #[derive(Default)]
 pub(super) struct Graph {
@@ -36,8 +28,6 @@ pub(super) struct Graph {
     /// For each subschema that is a branch of a union, the members that identify it.
     pub tags: BTreeMap<SubschemaId, Vec<Tag>>,
     pub has_multiple_of: bool,
-    /// A feature of the document that an earlier release than this one rejects or ignores.
-    pub newest_feature: Option<(&'static str, Release)>,
     /// Describes each way in which a release reads the document differently, with its first location.
     pub compatibility_warnings: BTreeMap<&'static str, String>,
     /// What the author has probably not intended.
@@ -148,13 +138,6 @@ pub(super) struct Members {
 }
 
 impl Graph {
-    /// Notes a feature, which must not be used while a node runs an earlier release.
-    pub fn require(&mut self, release: Release, feature: &'static str) {
-        if release > self.newest_feature.map_or(Release::V0_4, |(_, newest)| newest) {
-            self.newest_feature = Some((feature, release));
-        }
-    }
-
     /// Returns the subschemas that `rule` may apply to a value or its parts.
     pub fn children(&self, rule: &Rule) -> Vec<SubschemaId> {
         match rule {

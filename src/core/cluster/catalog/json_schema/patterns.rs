@@ -18,11 +18,10 @@ use regex_automata::meta;
 use regex_syntax::ast::Ast;
 use regex_syntax::ast::parse::ParserBuilder;
 
-use self::ecmascript::{Irregular, Translation};
+use self::ecmascript::Translation;
 use self::legacy::LegacyPattern;
 use self::program::Program;
 use super::evaluate::{Budget, STEP_COST, TooComplex};
-use super::graph::Release;
 
 /// Maximum total size of a schema's patterns, in atoms with counted repetitions expanded.
 const MAX_SIZE: usize = 400_000;
@@ -49,8 +48,6 @@ pub(super) struct Pattern {
     pub source: String,
     /// An approximation in Rust's syntax, from which samples are generated.
     pub regular: String,
-    /// The release from which on all accept the pattern.
-    pub since: Release,
     /// Whether release 0.4 parsed the pattern differently.
     pub is_ambiguous: bool,
     engine: Engine,
@@ -103,28 +100,23 @@ impl Patterns {
     fn compile_in_any_syntax(&mut self, source: &str) -> Result<Pattern, String> {
         let translation = ecmascript::translate(source).map_err(str::to_owned);
         let Some(legacy) = LegacyPattern::parse(source) else {
-            return self.build(source, translation?, Release::V0_5);
+            return self.build(source, translation?);
         };
         match translation {
             // Only Rust's parser knows the comments that this flag allows.
             Ok(translation)
                 if translation.flags.contains('x') && parse(&translation.regular).is_ok() =>
             {
-                self.build(source, legacy.translate(), Release::V0_4)
+                self.build(source, legacy.translate())
             }
             _ => translation
-                .and_then(|translation| self.build(source, translation, Release::V0_4))
+                .and_then(|translation| self.build(source, translation))
                 .map(|pattern| Pattern { is_ambiguous: legacy.is_ambiguous, ..pattern })
-                .or_else(|_| self.build(source, legacy.translate(), Release::V0_6)),
+                .or_else(|_| self.build(source, legacy.translate())),
         }
     }
 
-    fn build(
-        &mut self,
-        source: &str,
-        translation: Translation,
-        since: Release,
-    ) -> Result<Pattern, String> {
+    fn build(&mut self, source: &str, translation: Translation) -> Result<Pattern, String> {
         let regular = &translation.regular;
         let ast = parse(regular)?;
         let atom_count = size::expanded_size(&ast, &|_| 1);
@@ -138,7 +130,6 @@ impl Patterns {
         let is_regular = translation.irregular.is_empty() && !regular.contains(r"(?-u:\B)");
         let automaton =
             (has_capacity && is_regular).then(|| build_automaton(regular, state_count)).flatten();
-        let fits = if is_regular { automaton.is_some() } else { has_capacity };
         let mut program = || program::compile(&translation, &ast, &mut self.remaining_instructions);
         let engine = match automaton {
             Some(regex) => {
@@ -150,12 +141,9 @@ impl Patterns {
             None => Engine::Backtracker(program()?),
         };
 
-        let needs_0_6 =
-            !fits || translation.has_syntax_of_0_6 || has_structure_of_0_6(&translation, &ast);
         Ok(Pattern {
             source: source.to_owned(),
             regular: translation.regular,
-            since: if needs_0_6 { Release::V0_6 } else { since },
             is_ambiguous: false,
             engine,
         })
@@ -175,51 +163,6 @@ fn build_automaton(pattern: &str, state_count: usize) -> Option<meta::Regex> {
         .dfa(false)
         .onepass(false);
     meta::Builder::new().configure(config).build(pattern).ok()
-}
-
-/// Looks for what the backtracker of release 0.5 may reject: a lookbehind of variable length, a
-/// repeated lookaround or empty group, or the inline flag `u`.
-fn has_structure_of_0_6(translation: &Translation, ast: &Ast) -> bool {
-    let recurse = |ast: &Ast| has_structure_of_0_6(translation, ast);
-    let irregular =
-        |ast: &Ast| translation.irregular.range(ast.span().start.offset..ast.span().end.offset);
-    let is_variable =
-        |ast: &Ast| size::fixed_length(ast).is_none() || irregular(ast).next().is_some();
-    match ast {
-        _ if translation.irregular.is_empty() => false,
-        _ if translation.flags.contains('u') => true,
-        Ast::Concat(concat) => concat.asts.iter().any(recurse),
-        Ast::Alternation(alternation) => alternation.asts.iter().any(recurse),
-        Ast::Repetition(repetition) => {
-            !is_repeatable_in_0_5(translation, &repetition.ast) || recurse(&repetition.ast)
-        }
-        Ast::Group(group) => {
-            let kind = translation.irregular.get(&group.span.start.offset);
-            let branches = match &*group.ast {
-                Ast::Alternation(alternation) => &alternation.asts,
-                only => std::slice::from_ref(only),
-            };
-            matches!(kind, Some(Irregular::Lookaround { is_behind: true, .. }))
-                && branches.iter().any(is_variable)
-                || recurse(&group.ast)
-        }
-        _ => false,
-    }
-}
-
-fn is_repeatable_in_0_5(translation: &Translation, ast: &Ast) -> bool {
-    match ast {
-        Ast::Group(group) => match translation.irregular.get(&group.span.start.offset) {
-            Some(part) => matches!(part, Irregular::Backreference(_)),
-            None => group.is_capturing() || is_repeatable_in_0_5(translation, &group.ast),
-        },
-        Ast::Concat(concat) => {
-            size::fixed_length(ast) != Some(0)
-                || concat.asts.iter().all(|part| is_repeatable_in_0_5(translation, part))
-        }
-        Ast::Empty(_) | Ast::Flags(_) => false,
-        _ => true,
-    }
 }
 
 impl Pattern {

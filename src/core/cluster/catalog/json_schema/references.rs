@@ -11,7 +11,7 @@ use super::graph::ResourceId;
 /// The base URL of a document without `$id`.
 const BASE_URL: &str = "kinfold:/json_schema";
 /// Maximum length of a nested `$id` in absolute form. Each one holds a copy of its base.
-pub(super) const MAX_URL_BYTES: usize = 2_048;
+const MAX_URL_BYTES: usize = 2_048;
 
 /// The document, or a subschema that has an `$id`.
 struct Resource<'d> {

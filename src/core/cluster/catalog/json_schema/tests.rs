@@ -84,12 +84,6 @@ fn dialects_of_generators_are_accepted() {
     let openapi =
         json!({"type": "number", "nullable": true, "minimum": 0, "exclusiveMinimum": true});
     assert_verdicts(&openapi, &["null", "1"], &["0", "\"\""]);
-    for schema in [pair, alias, forest, openapi, json!({"pattern": "(?=a)"})] {
-        assert!(JsonSchema::from(schema).newest_feature().is_some());
-    }
-    let released =
-        json!({"$schema": "https://json-schema.org/draft/2020-12/schema", "pattern": r"^\d+$"});
-    assert_eq!(JsonSchema::from(released).newest_feature(), None);
 }
 
 #[test]
@@ -175,18 +169,6 @@ fn reference_into_an_embedded_document_keeps_its_dialect() {
     let embedded = json!({"$schema": DRAFT_2020, "items": {"$ref": "#/any", "minimum": 0}});
     let schema = json!({"$schema": DRAFT_7, "$ref": "#/list/items", "list": embedded, "any": {}});
     assert_verdicts(&schema, &["0"], &["-1"]);
-}
-
-#[test]
-fn schemas_that_0_5_rejects_require_format_8() {
-    let version =
-        |pattern| JsonSchema::from(json!({"pattern": pattern})).newest_feature().unwrap().1;
-    for pattern in [r"(?<=\d+)a", r"\ud800", r"(?<$>a)", r"[\s\S]{65535}", "[](]", "(?:(?=a))?"] {
-        assert_eq!(version(pattern), 8, "{pattern}");
-    }
-    for pattern in [r"(?<=a|bc)d", r"(a)\1+", r"(?<x>a)\k<x>", r"^((?!a).){1,2000}$"] {
-        assert_eq!(version(pattern), 7, "{pattern}");
-    }
 }
 
 proptest::proptest! {

@@ -55,11 +55,12 @@ fn member_report(incarnation: u64, heartbeat: u64) -> MemberReport {
 fn report_from_b(member: Option<MemberReport>) -> PeerReport {
     PeerReport {
         name: "b".into(),
-        life: Some(process(2, false, 0)),
+        life: process(2, false, 0),
         serves: true,
         cluster: Some(ClusterId(7)),
         would_join: Vec::new(),
-        oldest: format::FIRST_VERSION,
+        oldest: format::OLDEST_PEER,
+        newest: None,
         known: member,
         could_refill: true,
         sole_replicas: None,
@@ -157,33 +158,28 @@ fn running_node_keeps_its_name() {
     let local_cluster = Some(ClusterId(7));
     let reject_decision = AdmissionDecision::Reject(name_in_use_fault.clone());
     assert_eq!(
-        decide_with_report(same_name_report(Some(process(9, true, 99)), local_cluster), false),
+        decide_with_report(same_name_report(process(9, true, 99), local_cluster), false),
         reject_decision
     );
-    // A same-named node running kinfold 0.1 also causes rejection, although it reports only its
-    // name.
-    assert_eq!(decide_with_report(same_name_report(None, None), false), reject_decision);
     // If two same-named nodes are both running, the one with a moved data directory or the later
-    // start withdraws. A node whose directory was not moved never withdraws in favour of a kinfold
-    // 0.1 node.
+    // start withdraws.
     assert_eq!(
-        decide_with_report(same_name_report(Some(process(9, true, 0)), local_cluster), true),
+        decide_with_report(same_name_report(process(9, true, 0), local_cluster), true),
         START_UP_TO_DATE
     );
     assert_eq!(
-        decide_with_report(same_name_report(Some(process(9, false, 0)), local_cluster), true),
+        decide_with_report(same_name_report(process(9, false, 0), local_cluster), true),
         reject_decision
     );
-    assert_eq!(decide_with_report(same_name_report(None, None), true), START_UP_TO_DATE);
     // There is no conflict if the report comes from this process under another address, or from
     // another cluster.
     assert_eq!(
-        decide_with_report(same_name_report(Some(process(1, false, 10)), local_cluster), false),
+        decide_with_report(same_name_report(process(1, false, 10), local_cluster), false),
         START_UP_TO_DATE
     );
     let peer_cluster = Some(ClusterId(8));
     assert_eq!(
-        decide_with_report(same_name_report(Some(process(9, false, 0)), peer_cluster), false),
+        decide_with_report(same_name_report(process(9, false, 0), peer_cluster), false),
         START_UP_TO_DATE
     );
     // This node waits if the other process with its name does not respond but peers still see that
@@ -338,4 +334,30 @@ fn single_node_never_joins_the_cluster_of_its_seed() {
     let fault =
         MembershipFault::ClusterIdMismatch { address: address.into(), peer_cluster, local_cluster };
     assert_eq!(decide(true, Some(member_report(3, 3))), AdmissionDecision::Wait(fault));
+}
+
+#[test]
+fn older_member_holds_back_only_a_node_that_is_starting_or_joining() {
+    let (name, address) = (Some("b".into()), Address::from("10.0.0.2:1"));
+    let outcomes = [(address.clone(), QueryOutcome::TooOld { name: name.clone() })].into();
+    let wait = AdmissionDecision::Wait(MembershipFault::PeerTooOld { name, address });
+    let joining = StoredIdentity { cluster: None, ..stored_identity() };
+    assert_eq!(decide_from_query_outcomes(None, false, &outcomes), wait);
+    assert_eq!(decide_from_query_outcomes(Some(&stored_identity()), false, &outcomes), wait);
+    assert_eq!(decide_from_query_outcomes(Some(&joining), true, &outcomes), wait);
+    assert_eq!(
+        decide_from_query_outcomes(Some(&stored_identity()), true, &outcomes),
+        START_UP_TO_DATE
+    );
+}
+
+#[test]
+fn node_without_a_cluster_says_that_it_is_too_old_for_its_seed() {
+    let report = PeerReport { oldest: format::NEWEST + 1, ..report_from_b(None) };
+    let outcomes = outcomes_from(vec![("10.0.0.2:1", report)]);
+    let wait =
+        AdmissionDecision::Wait(MembershipFault::ReleaseTooOld { address: "10.0.0.2:1".into() });
+    let joining = StoredIdentity { cluster: None, ..stored_identity() };
+    assert_eq!(decide_from_query_outcomes(None, false, &outcomes), wait);
+    assert_eq!(decide_from_query_outcomes(Some(&joining), true, &outcomes), wait);
 }

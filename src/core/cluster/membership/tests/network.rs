@@ -38,7 +38,7 @@ fn identity(name: &str, seeds: &[&str]) -> NodeIdentity {
         address: format!("{name}:1").into(),
         weight_milli: 1_000,
         zone: "z".into(),
-        wire_version: 1,
+        wire_version: crate::format::NEWEST,
         seeds: seeds
             .iter()
             .map(
@@ -191,6 +191,11 @@ impl TestCluster {
         self.host(name).identity.weight_milli = weight_milli;
     }
 
+    /// Sets the release, by its format version, that a node runs from its next start.
+    pub fn set_release(&mut self, name: &str, wire_version: u32) {
+        self.host(name).identity.wire_version = wire_version;
+    }
+
     pub fn set_clock_skew_us(&mut self, name: &str, skew_us: u64) {
         self.host(name).clock_skew_us = skew_us;
     }
@@ -314,12 +319,7 @@ impl TestCluster {
         let first_node = self.node(names[0]);
         let cluster_state_of = |node: &Membership| {
             let layout = node.layout()?;
-            Some((
-                node.cluster()?,
-                layout.version(),
-                layout.digest(),
-                node.catalog().legacy_digest(),
-            ))
+            Some((node.cluster()?, layout.version(), layout.digest(), node.catalog().root_digest()))
         };
         names.iter().all(|name| {
             let node = self.node(name);

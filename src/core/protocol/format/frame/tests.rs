@@ -108,16 +108,6 @@ fn oversized_message_leaves_buffer_unchanged() {
 }
 
 #[test]
-fn earlier_formats_keep_their_frame_size_limit() {
-    let message = samples::module_transfer_message(LEGACY_MAX_FRAME_BYTES);
-    let version = LARGE_FRAMES_MIN_VERSION - 1;
-    assert_eq!(encode(&message, version, &mut BytesMut::new()), Err(FrameError::TooLarge));
-    let header = &encode_frames(&[message])[..HEADER_BYTES];
-    assert_eq!(decode_one(header, LARGE_FRAMES_MIN_VERSION), Ok(None));
-    assert!(matches!(decode_one(header, version), Err(FrameError::BadLength { .. })));
-}
-
-#[test]
 fn declared_length_does_not_preallocate() {
     let mut decoder = Decoder::new(NEWEST);
     let header = u32::try_from(MAX_FRAME_BYTES).expect("small").to_be_bytes();
@@ -171,17 +161,6 @@ fn unknown_message_is_skipped_without_closing_stream() {
         matches!(error, FrameError::UndecodableMessage { kind: 99, id: decoded_id, .. } if decoded_id == id)
     );
     assert_eq!(decoder.next_message(), Ok(Some(samples::probe(1))));
-}
-
-#[test]
-fn message_too_new_for_peer_is_not_encoded() {
-    let too_new_message =
-        Message::UnsupportedMessage { id: MessageId(1), kind: 99, reason: "".into() };
-    let mut buffer = encode_frames(&[samples::probe(1)]);
-    let original_buffer = buffer.clone();
-    let encode_result = encode(&too_new_message, FIRST_VERSION, &mut buffer);
-    assert_eq!(encode_result, Err(FrameError::TooNew(RequiresNewerFormat { since: 4 })));
-    assert_eq!(buffer, original_buffer);
 }
 
 #[test]

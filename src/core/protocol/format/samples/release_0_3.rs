@@ -47,6 +47,7 @@ fn catalog() -> Catalog {
         let apply_result = catalog.apply(&change, &ChangeOrigin { at_us, node_name });
         apply_result.expect("a valid change");
     }
+    catalog.require_format_version(5);
     catalog
 }
 

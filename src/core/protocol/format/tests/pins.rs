@@ -1,8 +1,8 @@
 //! Golden tests that compare all encodings with the bytes that earlier releases produced.
 //!
-//! Release 0.1 wrote `pinned/3.txt`, and each later file comes from the release that introduced its
-//! version. Each line has a sample in hex, or an id or hash that all nodes must compute
-//! identically.
+//! Each file in `pinned/` comes from the release that introduced its version. Each line has a sample
+//! in hex, or an id or hash that all nodes must compute identically. The files before the previous
+//! release keep only the samples that can be stored.
 
 mod release_0_4;
 mod release_0_5;
@@ -19,7 +19,8 @@ use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::Epoch;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
+use kinfold_cluster::access::KeyId;
+use kinfold_cluster::catalog::Catalog;
 use kinfold_cluster::config_file::{ConfigReport, Difference, SectionName};
 
 use crate::anti_entropy::{AntiEntropyRequest, AntiEntropyResponse, RootComparison};
@@ -27,7 +28,7 @@ use crate::config_reports::ConfigReportRequest;
 use crate::data_loss::DataLoss;
 use crate::effect::StoreError;
 use crate::format::frame::{self, FrameError};
-use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
+use crate::format::{FIRST_VERSION, NEWEST, OLDEST_PEER, record, row, samples, token};
 use crate::jobs::{JobProgress, JobState, JobStatus, JobsRequest};
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
@@ -66,8 +67,6 @@ fn golden_rows() -> Vec<(&'static str, Row)> {
             idempotency: None,
             expires_at_us: None,
             now_us: 0,
-            #[cfg(feature = "next-release")]
-            next_release: None,
         };
     let plain_write = client_write(Context::new(), Some(b"value"), "text/plain");
     let (single_value_row, write_result) =
@@ -220,39 +219,32 @@ fn config_report_messages() -> [Message; 2] {
     ]
 }
 
-/// Returns the name and encoding of every sample in this format version.
-fn encode_samples(version: u32) -> Vec<(String, String)> {
+/// The samples that this release still reads, but writes in another form.
+const READ_ONLY_SAMPLES: [&str; 6] =
+    ["record 0.4", "record 0.6", "documents catalog", "keys", "config-tables", "config-tables 0.4"];
+
+/// Returns the name and encoding of every sample that only peers exchange.
+fn encode_wire_samples(version: u32) -> Vec<(String, String)> {
+    // Each group of messages has its own first number, so that adding one changes no other's id.
+    let groups: [(u32, Vec<Message>); 13] = [
+        (0, samples::all_message_kinds()),
+        (500, samples::release_0_3::messages()),
+        (600, release_0_4::messages()),
+        (700, job_messages().into()),
+        (710, release_0_5::messages()),
+        (800, config_report_messages().into()),
+        (810, storage_messages().into()),
+        (820, group_commit_messages().into()),
+        (830, file_pull_messages().into()),
+        (840, release_0_6::messages()),
+        (900, proposal_messages().into()),
+        (910, release_0_7::messages()),
+        (1_000, release_0_8::messages().into()),
+    ];
     let mut lines = Vec::new();
-    let mut messages: Vec<_> = (0..).zip(samples::all_message_kinds()).collect();
-    if version >= 5 {
-        // Number the sample messages of release 0.3 starting at 500, so that their ids stay stable
-        // when other samples are added.
-        messages.extend((500..).zip(samples::release_0_3::messages()));
-    }
-    if version >= 6 {
-        messages.extend((600..).zip(release_0_4::messages()));
-    }
-    if version >= 7 {
-        messages.extend((700..).zip(job_messages()));
-        messages.extend((710..).zip(release_0_5::messages()));
-    }
-    if version >= 8 {
-        messages.extend((800..).zip(config_report_messages()));
-        messages.extend((810..).zip(storage_messages()));
-        messages.extend((820..).zip(group_commit_messages()));
-        messages.extend((830..).zip(file_pull_messages()));
-        messages.extend((840..).zip(release_0_6::messages()));
-    }
-    if version >= 9 {
-        messages.extend((900..).zip(proposal_messages()));
-        messages.extend((910..).zip(release_0_7::messages()));
-    }
-    if version >= 10 {
-        messages.extend((1_000..).zip(release_0_8::messages()));
-    }
-    for (index, message) in &messages {
+    for (index, message) in groups.into_iter().flat_map(|(first, group)| (first..).zip(group)) {
         let mut frame = BytesMut::new();
-        match frame::encode(message, version, &mut frame) {
+        match frame::encode(&message, version, &mut frame) {
             Ok(()) => {}
             Err(FrameError::TooNew(_)) => continue,
             Err(error) => panic!("{error}"),
@@ -261,82 +253,58 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let name = text.split([' ', '(']).next().unwrap_or_default();
         lines.push((format!("frame {index} {name}"), hex(&frame)));
     }
-    let persisted_membership = samples::persisted_membership();
-    let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
-    record.extend(
-        crate::format::encode(&persisted_membership, version)
-            .expect("the sample is representable in this version"),
-    );
-    lines.push(("record".into(), hex(&record)));
-    if version >= 6 {
-        let membership = release_0_4::persisted_membership();
-        lines.push(("record 0.4".into(), hex(&record::write_membership(&membership))));
-        lines.push(("parts 0.4".into(), format!("{:x?}", membership.catalog.entry_digests())));
-        let file = record::write_config_tables(&release_0_4::tables());
-        lines.push(("config-tables 0.4".into(), hex(&file)));
-        lines.push(("backup-stream".into(), hex(&release_0_4::backup_stream())));
+    for (name, membership) in [
+        ("parts", samples::persisted_membership()),
+        ("parts 0.4", release_0_4::persisted_membership()),
+        ("parts 0.6", release_0_6::persisted_membership()),
+    ] {
+        lines.push((name.into(), format!("{:x?}", membership.catalog.entry_digests())));
+    }
+    lines.extend(release_0_7::documents(version).map(|(name, bytes)| (name.into(), hex(&bytes))));
+    lines
+}
+
+fn encode_row(name: &str, row: &Row) -> (String, String) {
+    let mut bytes = Vec::new();
+    row::encode(&sample_key(), row, row.set.hash(), &mut bytes);
+    (format!("row {name}"), hex(&bytes))
+}
+
+/// Returns the name and encoding of every sample that this release writes as that version did.
+fn encode_samples(version: u32) -> Vec<(String, String)> {
+    let (key, persisted_membership) = (sample_key(), samples::persisted_membership());
+    let mut lines = Vec::new();
+    if version >= OLDEST_PEER {
+        lines.extend(encode_wire_samples(version));
+        let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
+        record.extend(crate::format::encode(&persisted_membership, version).expect("it encodes"));
+        lines.push(("record".into(), hex(&record)));
     }
     if version >= 10 {
         lines.extend(release_0_8::records(version).map(|(name, text)| (name.into(), text)));
     }
     if version >= 9 {
-        let row = row_with_changed_expiry();
-        let mut bytes = Vec::new();
-        row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
-        lines.push(("row changed-expiry".into(), hex(&bytes)));
-        lines.extend(
-            release_0_7::documents(version).map(|(name, bytes)| (name.into(), hex(&bytes))),
-        );
+        lines.push(encode_row("changed-expiry", &row_with_changed_expiry()));
     }
     if version >= 8 {
-        let membership = release_0_6::persisted_membership();
-        lines.push(("record 0.6".into(), hex(&record::write_membership(&membership))));
-        lines.push(("parts 0.6".into(), format!("{:x?}", membership.catalog.entry_digests())));
         let row = release_0_6::recreated_row();
-        let mut bytes = Vec::new();
-        row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
-        lines.push(("row recreated".into(), hex(&bytes)));
-        let token = token::encode_for_read(&sample_key(), row.set.context());
-        lines.push(("token recreated".into(), token));
+        lines.push(encode_row("recreated", &row));
+        lines.push(("token recreated".into(), token::encode_for_read(&key, row.set.context())));
+    }
+    if version >= 6 {
+        lines.push(("backup-stream".into(), hex(&release_0_4::backup_stream())));
     }
     if version > FIRST_VERSION {
-        let digests = persisted_membership.catalog.entry_digests();
-        lines.push(("parts".into(), format!("{digests:x?}")));
-        let encoded_access_keys = crate::format::encode(&samples::access_keys(), version)
-            .expect("this version supports access keys");
-        lines.push(("keys".into(), hex(&encoded_access_keys)));
-        let row = expiring_row();
-        let mut bytes = Vec::new();
-        row::encode(&sample_key(), &row, row.set.hash(), &mut bytes);
-        lines.push(("row expiring".into(), hex(&bytes)));
+        lines.push(encode_row("expiring", &expiring_row()));
         return lines;
     }
-    let key = sample_key();
     lines.push(("key".into(), hex(key.as_bytes())));
     for (name, row) in golden_rows() {
-        let mut bytes = Vec::new();
-        row::encode(&key, &row, row.set.hash(), &mut bytes);
-        lines.push((format!("row {name}"), hex(&bytes)));
+        lines.push(encode_row(name, &row));
         lines.push((format!("state {name}"), row.set.hash().to_string()));
         let token = token::encode_for_read(&key, row.set.context());
         lines.push((format!("token {name}"), token));
     }
-    let tables = persisted_membership.catalog.tables();
-    let tables: BTreeMap<String, TableDefinition> =
-        tables.map(|(name, definition)| (name.to_string(), definition.clone())).collect();
-    let file = record::write_config_tables(&tables);
-    lines.push(("config-tables".into(), hex(&file)));
-    for (name, definition) in &tables {
-        let value = crate::format::encode(
-            &Some(crate::format::definition::TableDefinitionV3::from(definition)),
-            FIRST_VERSION,
-        );
-        let tie_break_digest =
-            Digest::of(&value.expect("the sample is representable in this version"));
-        lines.push((format!("order {name}"), tie_break_digest.to_string()));
-    }
-    let digest = persisted_membership.catalog.legacy_digest();
-    lines.push(("catalog".into(), format!("{digest:016x}")));
     let digest = persisted_membership.layouts[0].digest();
     lines.push(("layout".into(), format!("{digest:032x}")));
     lines.push(("node".into(), NodeId::from_name("a").to_string()));
@@ -372,16 +340,16 @@ fn load_golden_file(version: u32) -> BTreeMap<String, String> {
     text.lines().map(line).collect()
 }
 
-/// Returns the format versions that have a golden file. The `next-release` feature adds none.
+/// Returns the format versions that have a golden file.
 fn golden_format_versions() -> std::ops::RangeInclusive<u32> {
-    FIRST_VERSION..=if cfg!(feature = "next-release") { NEWEST - 1 } else { NEWEST }
+    FIRST_VERSION..=NEWEST
 }
 
 #[test]
 fn closed_store_reaches_peers_as_an_io_error() {
     let bytes = crate::format::encode(&Rejection::from(StoreError::Closed), NEWEST).unwrap();
     let expected = Rejection::Storage(StoreError::Io(StoreError::Closed.to_string()));
-    assert_eq!(crate::format::decode(&bytes, FIRST_VERSION), Ok(expected));
+    assert_eq!(crate::format::decode(&bytes, OLDEST_PEER), Ok(expected));
 }
 
 #[test]
@@ -399,7 +367,12 @@ fn encodings_match_golden_files() {
                  while no release has version {version}: {REGENERATE_ENV}=1 cargo test -p kinfold-protocol format"
             );
         }
-        assert_eq!(lines.len(), golden_encodings.len(), "a sample of version {version} is missing");
+        let is_written = |name: &&String| {
+            !READ_ONLY_SAMPLES.contains(&name.as_str())
+                && (*name != "record" || version >= OLDEST_PEER)
+        };
+        let written_count = golden_encodings.keys().filter(is_written).count();
+        assert_eq!(lines.len(), written_count, "a sample of version {version} is missing");
     }
 }
 
@@ -433,9 +406,6 @@ fn golden_files_of_all_versions_decode() {
                 "record" => {
                     let decoded =
                         record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
-                    let reencoded =
-                        crate::format::encode(&decoded, version).expect("the sample re-encodes");
-                    assert_eq!(hex(&reencoded), encoded[2..], "{name} of version {version}");
                     let expected = samples::persisted_membership();
                     assert!(decoded.catalog.tables().eq(expected.catalog.tables()));
                     assert_eq!(
@@ -446,7 +416,15 @@ fn golden_files_of_all_versions_decode() {
                 "keys" => {
                     let decoded: Catalog = crate::format::decode(&from_hex(&encoded), version)
                         .expect("the sample decodes");
-                    assert_eq!(decoded, samples::access_keys());
+                    let key = |number| decoded.key(KeyId([number; 10])).expect("a key");
+                    assert_eq!((&*key(1).name, key(1).is_revoked), ("shop", false));
+                    assert!(key(2).is_revoked);
+                    assert_eq!(hex(&crate::format::encode(&decoded, NEWEST).unwrap()), encoded);
+                }
+                "documents" if sample_name == "catalog" => {
+                    let decoded =
+                        record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
+                    assert_eq!(decoded.catalog, release_0_7::catalog());
                 }
                 "row" => {
                     let decoded = row::decode(&sample_key(), &from_hex(&encoded))
@@ -467,7 +445,13 @@ fn golden_files_of_all_versions_decode() {
                 "config-tables" => {
                     let decoded = record::read_config_tables(&from_hex(&encoded))
                         .expect("the sample decodes");
-                    assert_eq!(hex(&record::write_config_tables(&decoded)), encoded);
+                    let catalog = samples::persisted_membership().catalog;
+                    let of_0_1 = catalog.tables().map(|(name, it)| (name.to_string(), it.clone()));
+                    let is_of_0_1 = sample_name.is_empty();
+                    assert_eq!(
+                        decoded,
+                        if is_of_0_1 { of_0_1.collect() } else { release_0_4::tables() }
+                    );
                 }
                 _ => {}
             }

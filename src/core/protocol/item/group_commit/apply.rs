@@ -2,7 +2,7 @@
 //! deletes without a context. They change the local row, joined with a quorum read.
 
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::outcomes::{OUTCOME_FORMAT_VERSION, Outcome};
+use kinfold_causality::outcomes::Outcome;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
@@ -30,9 +30,8 @@ fn outcome_record(
 ) -> Option<IdempotencyRecord> {
     let change = cx.requests.writes.get(&member)?.change();
     let (key, outcome) = (change.idempotency?, final_outcome(response)?);
-    let is_supported = cx.io.cluster.membership.all_support_format(OUTCOME_FORMAT_VERSION)
-        && !is_planted(PlantedBug::OutcomeNotRecorded);
-    is_supported.then(|| key.with_outcome(change.operation.client_context(), outcome))
+    (!is_planted(PlantedBug::OutcomeNotRecorded))
+        .then(|| key.with_outcome(change.operation.client_context(), outcome))
 }
 
 impl Group {

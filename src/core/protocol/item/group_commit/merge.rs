@@ -171,7 +171,7 @@ impl Group {
                     merged_content_type(&siblings, value)
                 }
             }
-            None if unmerged.is_empty() => tombstone_media_type(cx.io, table, inputs.context()),
+            None if unmerged.is_empty() => tombstone_media_type(table, inputs.context()),
             None => Arc::from(""),
         };
         let (expires, limits) = (merged_expiry(table, &inputs), cx.io.cluster.context_limits(key));

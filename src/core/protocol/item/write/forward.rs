@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kinfold_causality::id::NodeId;
-use kinfold_causality::outcomes::OUTCOME_FORMAT_VERSION;
 use kinfold_cluster::membership::DiskHealth;
 
 use super::{Next, SharedState, Stage, Write};
@@ -135,7 +134,7 @@ impl Write {
         // With small quorums, only a single coordinator or the module can detect an operation's retry.
         let needs_single_coordinator = self.change.idempotency.is_some()
             && self.change.operation.is_operation()
-            && !self.is_exactly_once(io)
+            && !self.is_exactly_once()
             && !self.is_deduplicated_by_module(io);
         let preference_list = if needs_single_coordinator {
             preference_list.into()
@@ -236,12 +235,9 @@ impl Write {
                     true
                 }
                 // An attempt that finds no item must be able to record that.
-                ItemOperation::Delete { client_context: None } => {
-                    self.is_exactly_once(io)
-                        && io.cluster.membership.all_support_format(OUTCOME_FORMAT_VERSION)
-                }
+                ItemOperation::Delete { client_context: None } => self.is_exactly_once(),
                 ItemOperation::Restore { .. } => false,
-                _ => self.is_proposed(io) || self.is_deduplicated_by_module(io),
+                _ => self.is_proposed() || self.is_deduplicated_by_module(io),
             }
     }
 

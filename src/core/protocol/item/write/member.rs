@@ -8,7 +8,7 @@ use kinfold_causality::siblings::SiblingSet;
 use super::{Ack, Next, SharedState, Stage, Write};
 use crate::editing;
 use crate::io::Io;
-use crate::item::claims::{GROUP_READ_MIN_VERSION, PROPOSAL_MIN_VERSION, lease_ms};
+use crate::item::claims::lease_ms;
 use crate::item::envelope::{PendingRequestId, Target};
 use crate::item::operations::Operation;
 use crate::item::replication::{Plan, unknown_ring};
@@ -48,7 +48,7 @@ impl Write {
 
     /// Returns whether the write's group runs an [attempt](crate::item::attempt). That needs a key, and
     /// quorums that include another replica.
-    pub fn is_proposed(&self, io: &Io<'_>) -> bool {
+    pub fn is_proposed(&self) -> bool {
         let target = &self.envelope.target;
         let bug = if self.change.reads_item() {
             PlantedBug::OperationStoredLocallyFirst
@@ -59,13 +59,12 @@ impl Write {
             && target.r.min(target.w) > 1
             && !target.is_read_optional()
             && !is_planted(bug)
-            && io.cluster.membership.all_support_format(PROPOSAL_MIN_VERSION)
     }
 
     /// Returns whether at most one attempt is stored, whichever nodes coordinate them.
-    pub fn is_exactly_once(&self, io: &Io<'_>) -> bool {
+    pub fn is_exactly_once(&self) -> bool {
         let target = &self.envelope.target;
-        self.is_proposed(io) && 2 * target.r > target.table.replicas.read()
+        self.is_proposed() && 2 * target.r > target.table.replicas.read()
     }
 
     /// Returns whether this is an operation that has conflicted so often that it is now stored beside
@@ -80,10 +79,9 @@ impl Write {
         // is the sole new write in its version.
         let is_groupable = |write: &Write| {
             write.change.idempotency.is_none()
-                || io.cluster.membership.all_support_format(GROUP_READ_MIN_VERSION)
-                    && (!write.change.reads_item()
-                        || write.is_proposed(io)
-                        || write.is_deduplicated_by_module(io))
+                || !write.change.reads_item()
+                || write.is_proposed()
+                || write.is_deduplicated_by_module(io)
         };
         let needs = |write: &Write| {
             let target = &write.envelope.target;
@@ -93,7 +91,7 @@ impl Write {
                 target.w,
                 target.strict_quorum,
                 write.change.reads_item(),
-                write.change.reads_item() && write.is_proposed(io),
+                write.change.reads_item() && write.is_proposed(),
             )
         };
         needs(self) == needs(other) && is_groupable(self) && is_groupable(other)

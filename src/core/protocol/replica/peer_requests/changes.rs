@@ -6,12 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_causality::id::NodeId;
-
 use super::{PeerRequestHandler, PendingOperation, RequestSender};
 use crate::anti_entropy::{
-    AntiEntropyResponse, MerkleRoot, NO_INDEX_MIN_VERSION, PartitionLogPositions, RootComparison,
-    sync_points,
+    AntiEntropyResponse, MerkleRoot, PartitionLogPositions, RootComparison, sync_points,
 };
 use crate::changes::{self, ChangeBatch};
 use crate::effect::{StoreRequest, StoreResult};
@@ -98,17 +95,13 @@ fn send_response(io: &mut Io<'_>, sender: RequestSender, response: Result<Change
 pub(super) fn compare_roots(
     io: &mut Io<'_>,
     trees: &MerkleTrees,
-    (peer, tree_width): (NodeId, u32),
+    tree_width: u32,
     roots: &[MerkleRoot],
     peer_positions: Option<PartitionLogPositions>,
     pulled_trees: &BTreeSet<TreeId>,
 ) -> AntiEntropyResponse {
-    let peer = io.cluster.membership.member(peer);
-    let can_pull_only = peer.is_some_and(|peer| peer.wire_version >= NO_INDEX_MIN_VERSION);
     let comparisons = roots.iter().map(|root| match compare_root(trees, tree_width, root) {
-        RootComparison::Unknown if can_pull_only && trees.is_blocked(root.partition) => {
-            RootComparison::NoIndex
-        }
+        RootComparison::Unknown if trees.is_blocked(root.partition) => RootComparison::NoIndex,
         RootComparison::Differs { .. } if pulled_trees.contains(&(root.partition, root.class)) => {
             RootComparison::Unknown
         }

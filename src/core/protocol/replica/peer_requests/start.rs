@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::limits::Limit;
 use kinfold_causality::merkle::{FANOUT, MerkleHash};
 use kinfold_causality::siblings::StateHash;
 
-use super::{PendingOperation, RequestSender, changes, vote_response};
+use super::{PendingOperation, changes, vote_response};
 use crate::anti_entropy::{
-    self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
-    MAX_BATCH_ROWS, MAX_BRANCHES_PER_MESSAGE, MAX_LEVEL,
+    self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_ROWS,
+    MAX_BRANCHES_PER_MESSAGE, MAX_LEVEL,
 };
 use crate::effect::{ALL_ROW_IDS, StoreRequest};
 use crate::io::Io;
@@ -43,21 +43,13 @@ pub(super) fn trees_missing() -> AntiEntropyResult {
 pub(super) fn respond_from_trees(
     io: &mut Io<'_>,
     trees: &MerkleTrees,
-    sender: RequestSender,
     request: &AntiEntropyRequest,
     pulled_trees: impl FnOnce() -> BTreeSet<TreeId>,
 ) -> Option<AntiEntropyResult> {
     Some(match *request {
-        AntiEntropyRequest::CompareRoots { width, ref roots, ref log_positions } => {
-            Ok(changes::compare_roots(
-                io,
-                trees,
-                (sender.0, width),
-                roots,
-                log_positions.clone(),
-                &pulled_trees(),
-            ))
-        }
+        AntiEntropyRequest::CompareRoots { width, ref roots, ref log_positions } => Ok(
+            changes::compare_roots(io, trees, width, roots, log_positions.clone(), &pulled_trees()),
+        ),
         AntiEntropyRequest::CompareBranches { partition, class, level, ref nodes }
             if !(trees.depth()..MAX_LEVEL).contains(&level) =>
         {
@@ -162,23 +154,4 @@ pub(super) fn start_gc_vote(
         ),
         None => Action::Respond(Ok(vote_response(false, Vec::new()))),
     }
-}
-
-pub(super) fn legacy_scan(
-    io: &Io<'_>,
-    table: TableId,
-    partition: Partition,
-    after: Option<ItemKey>,
-    include_single_versions: bool,
-) -> Action {
-    // In a partition that is being rebuilt, a row not copied yet would be reported as absent.
-    if !io.cluster.has_complete_replica(table, partition) {
-        return Action::Respond(not_ready("the replica does not hold its data yet"));
-    }
-    let after = after.or_else(|| ItemKey::before_table(table));
-    let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, MAX_BATCH_BYTES);
-    Action::Submit(
-        PendingOperation::LegacyScan { table, include_single_versions },
-        StoreRequest::Scan { partition, scan },
-    )
 }

@@ -1,5 +1,7 @@
 //! Tests the bound on pending peer requests, and that responses wait for the store.
 
+use kinfold_causality::id::TableId;
+
 use super::*;
 use crate::io::tests::test_node::TestNode;
 use crate::message::Message;

@@ -46,7 +46,8 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let table = TestNode::new().cluster.tables()["t"].clone();
-        let max_row_bytes = crate::replica::large_rows::max_row_bytes(crate::format::FIRST_VERSION);
+        // Lower than the real limit, so that exceeding it takes less memory.
+        let max_row_bytes = 58 << 20;
         let site =
             Site { table, partitions: 1, replicas: 3, are_all_nodes_up: true, max_row_bytes };
         Cluster { site, items: BTreeMap::new(), log: Vec::new(), needed_replicas: 1 }
@@ -280,26 +281,26 @@ fn messages_and_checkpoints_are_pinned() {
     let position_hex = format!("01 01 02 010000 03 0104 0506 010801 {key_hex} 00");
     let item = ListedItem { key, hash: StateHash([7; 16]), replaceable_after_us: 9 };
     let item_hex = format!("{key_hex} {} 09", "07".repeat(16));
-    assert_pinned(SourceRequest::List(Some(position.clone())), &format!("06 00 01 {position_hex}"));
+    assert_pinned(SourceRequest::List(Some(position.clone())), &format!("0a 00 01 {position_hex}"));
     assert_pinned(
         SourceRequest::Fetch(vec![(item.clone(), SiblingSet::new())]),
-        &format!("06 01 01 {item_hex} 0000"),
+        &format!("0a 01 01 {item_hex} 0000"),
     );
     assert_pinned(
         SourceResponse::Page { items: vec![item], position, backlog_us: Some(10) },
-        &format!("06 00 01 {item_hex} {position_hex} 010a"),
+        &format!("0a 00 01 {item_hex} {position_hex} 010a"),
     );
-    assert_pinned(SourceResponse::Sets(vec![None, Some(SiblingSet::new())]), "06 01 02 00 010000");
+    assert_pinned(SourceResponse::Sets(vec![None, Some(SiblingSet::new())]), "0a 01 02 00 010000");
     let checkpoint =
         Checkpoint { source_retention_ms: Some(2), purge_before_us: 4, ..Checkpoint::new(3) };
-    assert_pinned(checkpoint, "06 00 0102 03 04");
+    assert_pinned(checkpoint.clone(), "0a 00 0102 03 04");
+    // Earlier releases have stored it in format 6.
+    assert_eq!(wire::decode(&[6, 0, 1, 2, 3, 4]), Some(checkpoint));
 }
 
 #[test]
-fn changes_of_expiry_are_sent_only_to_destinations_that_can_decode_them() {
+fn changes_of_expiry_reach_the_destination() {
     let response = |set| SourceResponse::Sets(vec![Some(set)]);
     let sent = response(crate::format::samples::set_with_changed_expiry());
     assert_eq!(wire::decode(&wire::encode_for(&sent, 200)).as_ref(), Some(&sent));
-    let without_change = response(crate::format::samples::expiring_set());
-    assert_eq!(wire::encode_for(&sent, 0), wire::encode(&without_change));
 }

@@ -59,8 +59,7 @@ impl LeaderLoad {
         self.transfer_count
     }
 
-    /// Records the rate that a peer's message carried. Releases before 0.5 report none, and so receive
-    /// no transfers.
+    /// Records the rate that a peer's message carried.
     pub fn on_peer_report(&mut self, peer: NodeId, rate: Option<Rate>, now_ms: u64) {
         match rate {
             Some(rate) => self.peer_rates.insert(peer, (rate, now_ms)),

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_causality::format;
 use kinfold_causality::id::{NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +34,6 @@ pub(crate) struct ReplicaReport {
     /// True if the replica has all items.
     pub has_full_state: bool,
     /// `None` in reports from release 0.3.
-    #[serde(
-        skip_serializing_if = "format::before::<6, _>",
-        deserialize_with = "format::since::<6, _, _>"
-    )]
     pub health: Option<ReplicaHealth>,
 }
 

@@ -1,9 +1,9 @@
 //! Pins the serialized form of everything that strict tables store or send.
 //!
-//! `5.txt` holds the bytes that release 0.3 produces for the samples, one per line. Postcard encodes
-//! variants and fields by position, so reordering either fails this test, while renaming does not.
-//! The fuzzer in `tests/fuzz/` starts from the same file. `6.txt` holds the samples that are new
-//! or encoded differently in release 0.4; all others must have the same bytes in both versions.
+//! `10.txt` holds the bytes of the samples in the previous release's format, one per line. The stored
+//! ones have not changed since release 0.3. Postcard encodes variants and fields by position, so
+//! reordering either fails this test, while renaming does not. The fuzzer in `tests/fuzz/` starts from
+//! the same file.
 //!
 //! A pinned line never changes. A new variant goes at the end of its enum and of its sample list;
 //! the failing test prints the line to add. Fields of the same type hold different values in a
@@ -119,9 +119,9 @@ impl<'de> Deserializer<'de> for VariantNames<'_> {
     }
 }
 
-/// Compares the samples in a format version with the pinned files. A line in a later file replaces
-/// the line with the same name in an earlier one.
-fn assert_samples_match(version: u32, files: &[&str]) {
+#[test]
+fn strict_formats_match_the_previous_release() {
+    let version = format::OLDEST_PEER;
     let mut golden_samples = PinnedSamples { version, encodings: Vec::new() };
     attributes::add_samples(&mut golden_samples);
     requests::add_samples(&mut golden_samples);
@@ -129,13 +129,11 @@ fn assert_samples_match(version: u32, files: &[&str]) {
     rows::add_samples(&mut golden_samples);
     crate::raft::tests::samples::add_samples(&mut golden_samples);
     crate::groups::tests::samples::add_samples(&mut golden_samples);
-    if version >= 6 {
-        release_0_4::add_samples(&mut golden_samples);
-        crate::groups::tests::samples::add_format_6_samples(&mut golden_samples);
-    }
+    release_0_4::add_samples(&mut golden_samples);
+    crate::groups::tests::samples::add_format_6_samples(&mut golden_samples);
 
     let release = format::release_name(version);
-    let lines = files.iter().flat_map(|file| file.lines());
+    let lines = include_str!("10.txt").lines();
     let mut expected_encodings: BTreeMap<&str, &str> =
         lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
     let mut missing_lines = String::new();
@@ -151,14 +149,4 @@ fn assert_samples_match(version: u32, files: &[&str]) {
     }
     assert!(missing_lines.is_empty(), "add these lines to {version}.txt:\n{missing_lines}");
     assert!(expected_encodings.is_empty(), "samples were removed: {expected_encodings:?}");
-}
-
-#[test]
-fn strict_formats_match_release_0_3() {
-    assert_samples_match(5, &[include_str!("5.txt")]);
-}
-
-#[test]
-fn strict_formats_match_release_0_4() {
-    assert_samples_match(6, &[include_str!("5.txt"), include_str!("6.txt")]);
 }

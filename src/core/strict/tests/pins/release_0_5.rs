@@ -1,4 +1,4 @@
-//! Pins the fields that release 0.5 added. Each one follows the bytes of release 0.4.
+//! Pins the fields that release 0.5 added. Each one ends its message.
 
 use std::fmt::Debug;
 
@@ -16,9 +16,9 @@ use crate::standby::successor::{SuccessorRecord, combined_version};
 use crate::storage::{ChangeRecord, StorageFailure};
 
 fn assert_appends<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, suffix: &[u8]) {
-    let bytes = encode(value, 7);
-    assert_eq!(bytes, [&encode(value, 6), suffix].concat());
-    assert_eq!(format::decode(&bytes, 7).as_ref(), Ok(value));
+    let bytes = encode(value, format::OLDEST_PEER);
+    assert!(bytes.ends_with(suffix), "{bytes:?}");
+    assert_eq!(format::decode(&bytes, format::OLDEST_PEER).as_ref(), Ok(value));
 }
 
 #[test]
@@ -31,7 +31,8 @@ fn source_version_follows_a_deletion() {
         new_state: ItemAfterChange::Deleted,
         source_version,
     };
-    assert_appends(&change, &[1, 3]);
+    // Backups have these records in format 5, without the field.
+    assert_eq!(encode(&change, format::OLDEST_PEER), [encode(&change, 5), vec![1, 3]].concat());
     assert_appends(&ChangeRecord { source_version, ..page().change_records.remove(0) }, &[1, 3]);
 }
 
@@ -48,7 +49,8 @@ fn leader_rate_follows_a_message() {
 
 #[test]
 fn group_size_follows_a_snapshot_page() {
-    assert_appends(&crate::groups::tests::samples::page_with_group_size(99), &[1, 99]);
+    // The last byte is `is_partial`.
+    assert_appends(&crate::groups::tests::samples::page_with_group_size(99), &[1, 99, 0]);
 }
 
 #[test]

@@ -14,8 +14,6 @@ use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, RequestKind, Respon
 
 use crate::strict_client::{StrictClient, background_request, table_request};
 
-/// The first format version whose leaders reject a cursor that has lost records.
-const TRIM_STATE_FORMAT_VERSION: u32 = 6;
 /// How long a table change waits for the Raft groups, in milliseconds: enough for a leader election.
 const MAX_SYNC_WAIT_MS: u64 = 5_000;
 /// Number of Raft groups from which a record, which may be large, is read at the same time.
@@ -55,9 +53,6 @@ impl StrictClient<'_> {
     ) -> Result<bool, Rejection> {
         if expires_at_us > self.0.cluster.cluster_time_us() {
             return Ok(false);
-        }
-        if !self.0.cluster.all_members_support(TRIM_STATE_FORMAT_VERSION) {
-            return Ok(true);
         }
         let states = self.history_trim_states(table, groups).await?;
         Ok(states
@@ -135,8 +130,7 @@ impl StrictClient<'_> {
     ) -> Result<bool, Rejection> {
         let Some(history) = history_definition(table) else { return Ok(true) };
         let states = self.history_trim_states(table, groups).await?;
-        Ok(states.iter().all(|state| state.retention_us == history.retention_us)
-            || !self.0.cluster.all_members_support(TRIM_STATE_FORMAT_VERSION))
+        Ok(states.iter().all(|state| state.retention_us == history.retention_us))
     }
 }
 

@@ -150,7 +150,7 @@ out of date.
         writeln!(page, "| [{title}](#{anchor}) | {law} | {hint} |").expect("a string");
         let heading = name.replace('_', " ");
         let file = format!("reconcilers/prebuilt/test/mistakes/{name}.wasm");
-        let text = counterexample.tell(&format!("kinfold reconciler check {file}"));
+        let text = counterexample.report(&format!("kinfold reconciler check {file}"));
         // Show the production fuel limit instead of the test's lower one.
         let default_fuel = SandboxLimits::default().fuel;
         let text = text.replace(&format!("limit {FUEL_LIMIT}"), &format!("limit {default_fuel}"));

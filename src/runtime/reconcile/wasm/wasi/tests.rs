@@ -264,30 +264,18 @@ fn other_imports_are_still_rejected() {
 }
 
 #[test]
-fn proposals_that_release_0_7_lacks_are_rejected() {
+fn features_that_the_previous_release_rejects_are_recognized() {
     let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
     let wide_product = "(drop (drop (i64.mul_wide_u (i64.const 2) (i64.const 3))))";
     // The encoding of `(component (type (map u8 u8)))`.
     let map_type = b"\0asm\x0d\0\x01\0\x07\x04\x01\x63\x7d\x7d".to_vec();
-    for (module, proposal) in
-        [(core_module("", wide_product), "wide arithmetic support"), (map_type, "map feature")]
+    for (module, is_new) in
+        [(core_module("", wide_product), true), (map_type, true), (core_module("", ""), false)]
     {
-        let error = sandbox.prepare(&module).err().expect("rejected").to_string();
-        assert!(error.contains(proposal) && error.contains("build it without"), "{error}");
+        let error =
+            sandbox.prepare(&module).err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(!error.contains("does not compile"), "{error}");
+        let linked = LinkedModule { bytes: module.into(), stubbed_imports: BTreeSet::new() };
+        assert_eq!(linked.uses_new_feature(), is_new);
     }
-}
-
-#[test]
-fn limits_of_earlier_releases_are_recognized() {
-    let limit = |instances: u8, padding_bytes: usize| {
-        // A component's header, and a section that instantiates the first module several times.
-        let mut bytes = b"\0asm\x0d\0\x01\0".to_vec();
-        bytes.extend([2, 1 + 3 * instances, instances]);
-        bytes.resize(bytes.len() + 3 * usize::from(instances) + padding_bytes, 0);
-        LinkedModule { bytes: bytes.into(), stubbed_imports: BTreeSet::new() }
-            .exceeded_legacy_limit()
-    };
-    assert_eq!(limit(16, 1), None);
-    assert_eq!(limit(17, 1), Some("16 core instances"));
-    assert_eq!(limit(1, 16 << 20), Some("16 MiB"));
 }

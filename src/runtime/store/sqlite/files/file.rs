@@ -25,8 +25,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kinfold_base::shared_file::SharedFile;
-use kinfold_causality::expiry::EXPIRY_CHANGE_FORMAT_VERSION;
-use kinfold_causality::format::FIRST_VERSION;
 use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi};
@@ -38,15 +36,10 @@ use crate::sqlite::{Durability, OpenError};
 
 /// Schema version of newly created files. Older files are migrated when opened.
 pub const SCHEMA_VERSION: i64 = 2;
-/// Schema version set once a file contains rows that kinfold 0.1 cannot decode. The SQL tables are
-/// unchanged; the higher version makes 0.1 reject the file instead of reporting the rows as
-/// corrupt.
-pub const SCHEMA_VERSION_EXTENDED_ROWS: i64 = 3;
-/// Schema version of the first database file in a store with strict tables. The SQL tables are
-/// unchanged; the higher version makes kinfold 0.2, which lacks Raft, reject the store.
+/// Schema version of the first database file in a store with strict tables, which means that the
+/// strict store must exist. This and version 3, which earlier releases set, have the same SQL tables.
 pub const SCHEMA_VERSION_STRICT_TABLES: i64 = 4;
-/// Added to the schema version once a file contains rows in format 9, so that kinfold 0.6 and earlier
-/// reject it. It is a flag, because a higher version would imply strict tables.
+/// A flag that releases 0.7 and 0.8 add to the schema version. It is ignored.
 const FORMAT_9_ROWS_FLAG: i64 = 8;
 
 /// SQLite `application_id` of kinfold's databases: ASCII `knfd`.
@@ -347,46 +340,18 @@ pub fn create_schema(connection: &Connection, properties: &[(&str, u64)]) -> rus
     transaction.commit()
 }
 
-/// Raises the schema version to at least `version`, so that older releases reject the file. Call it
-/// in the transaction that first writes data they cannot read.
+/// Raises the schema version to at least `version`.
 pub fn raise_schema_version(connection: &Connection, version: i64) -> rusqlite::Result<()> {
-    let current = user_version(connection)?;
-    let flag = (current | version) & FORMAT_9_ROWS_FLAG;
-    let raised = flag | (current & !FORMAT_9_ROWS_FLAG).max(version & !FORMAT_9_ROWS_FLAG);
-    if raised == current { Ok(()) } else { connection.pragma_update(None, "user_version", raised) }
-}
-
-/// Raises the schema version, so that the releases that cannot decode a row in `format_version`
-/// reject the file.
-pub fn require_row_format(connection: &Connection, format_version: u32) -> rusqlite::Result<()> {
-    match format_version {
-        ..=FIRST_VERSION => Ok(()),
-        EXPIRY_CHANGE_FORMAT_VERSION.. => {
-            raise_schema_version(connection, SCHEMA_VERSION_EXTENDED_ROWS | FORMAT_9_ROWS_FLAG)
-        }
-        _ => raise_schema_version(connection, SCHEMA_VERSION_EXTENDED_ROWS),
+    if schema_version(connection)? >= version {
+        return Ok(());
     }
-}
-
-/// Returns the format version that [`require_row_format`] has recorded.
-pub fn row_format(connection: &Connection) -> rusqlite::Result<u32> {
-    let version = user_version(connection)?;
-    Ok(if version & FORMAT_9_ROWS_FLAG != 0 {
-        EXPIRY_CHANGE_FORMAT_VERSION
-    } else {
-        FIRST_VERSION + u32::from(version >= SCHEMA_VERSION_EXTENDED_ROWS)
-    })
-}
-
-/// Returns the database's schema version, with its flag.
-pub fn user_version(connection: &Connection) -> rusqlite::Result<i64> {
-    let mut statement = connection.prepare_cached("PRAGMA user_version")?;
-    statement.query_row([], |row| row.get(0))
+    connection.pragma_update(None, "user_version", version)
 }
 
 /// Returns the database's schema version.
 pub fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {
-    Ok(user_version(connection)? & !FORMAT_9_ROWS_FLAG)
+    let mut statement = connection.prepare_cached("PRAGMA user_version")?;
+    Ok(statement.query_row([], |row| row.get::<_, i64>(0))? & !FORMAT_9_ROWS_FLAG)
 }
 
 /// Returns the number of pages on the database's freelist.

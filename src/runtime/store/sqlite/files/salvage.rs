@@ -123,7 +123,7 @@ impl Source {
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -{CACHE_KIB}"
         ))?;
         file::create_schema(target, &[])?;
-        file::raise_schema_version(target, file::user_version(&self.connection)?)?;
+        file::raise_schema_version(target, file::schema_version(&self.connection)?)?;
         let transaction = target.unchecked_transaction()?;
 
         let mut damage = Damage::default();

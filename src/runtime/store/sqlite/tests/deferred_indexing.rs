@@ -99,7 +99,6 @@ impl TestDatabase {
         TestDatabase {
             connection,
             shared: SharedStoreState {
-                row_format: Default::default(),
                 key_check: Default::default(),
                 file_count: 1,
                 incarnation: AtomicU64::new(7),

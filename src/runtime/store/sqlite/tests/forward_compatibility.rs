@@ -55,29 +55,12 @@ fn row_from_newer_release_is_reported_and_preserved() {
     put(&*store, 0, "b", "unaffected");
 }
 
-/// A file's schema version rises only once the file contains a row that an earlier release cannot
-/// decode. The higher version makes that release reject the file.
+/// Release 0.8 adds a flag to the schema version, which must not be taken for strict tables.
 #[test]
-fn schema_version_rises_with_rows_that_0_1_cannot_read() {
+fn file_with_the_row_flag_of_an_earlier_release_opens() {
     let (dir, store) = new_store(1);
     put(&*store, 0, "a", "lasts");
-    let read_schema_version = || -> i64 {
-        let row = |row: &rusqlite::Row<'_>| row.get(0);
-        external_connection(&dir, 0).query_row("PRAGMA user_version", [], row).expect("a number")
-    };
-    assert_eq!(read_schema_version(), 2);
-    let expiring_write = Mutation::Sync {
-        set: kinfold_protocol::format::samples::expiring_set(),
-        limits: ContextLimits::new(20),
-    };
-    execute(&*store, update(0, "b", expiring_write, vec![])).expect("it is stored");
-    assert_eq!(read_schema_version(), 3);
-
-    // Release 0.6 rejects versions above 4, and this one must not take them for strict tables.
-    let set = kinfold_protocol::format::samples::set_with_changed_expiry();
-    let write = Mutation::Sync { set, limits: ContextLimits::NONE };
-    execute(&*store, update(0, "c", write, vec![])).expect("it is stored");
-    assert_eq!(read_schema_version(), 11);
     store.close();
+    external_connection(&dir, 0).pragma_update(None, "user_version", 11).expect("it is written");
     open_store(&dir, 1).close();
 }

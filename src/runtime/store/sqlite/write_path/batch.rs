@@ -463,7 +463,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         )?;
         let first_new_row_id = self.writer.next_row_id;
         let mut inserted_rows = Vec::with_capacity(self.row_cache.len());
-        let mut newest_row_format = 0;
         let mut leaf_index = shared.lock_leaf_index(self.file_index);
         let (mut storage, mut row_changes) =
             (FileStorage::new(self.connection()), std::mem::take(&mut self.row_changes));
@@ -496,7 +495,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             }
             let WriterState { statements, encode_buffer, next_row_id, .. } = &mut *self.writer;
             row::encode(&key, row, *state_hash, encode_buffer);
-            newest_row_format = newest_row_format.max(row::format_version(encode_buffer));
             shared.large_rows.record_write(&key, encode_buffer.len());
             let row_id = cached_row.id.unwrap_or(*next_row_id);
             let is_update = cached_row.id.is_some();
@@ -528,8 +526,6 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
             self.delete_row(id, partition, &key, shared)?;
         }
         self.remove_dropped_rows(strict_changes.dropped_rows, first_new_row_id, shared)?;
-        file::require_row_format(self.connection(), newest_row_format)?;
-        shared.row_format.fetch_max(newest_row_format, std::sync::atomic::Ordering::Relaxed);
         self.writer.release_oversized_buffer();
         Ok(CommitEffects {
             inserted_rows,

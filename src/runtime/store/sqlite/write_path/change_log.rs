@@ -98,11 +98,6 @@ pub fn apply_retention(
     retention: &ChangeRetention,
 ) -> rusqlite::Result<StoreReply> {
     let connection = writer.statements.connection;
-    if writer.change_feed_tables.is_empty() && !retention.retention_us_by_table.is_empty() {
-        // Raise the schema version to lock out older releases, which would write items without
-        // recording them in the change log.
-        file::raise_schema_version(connection, file::SCHEMA_VERSION_EXTENDED_ROWS)?;
-    }
     writer.change_feed_tables =
         retention.retention_us_by_table.iter().map(|(table, _)| *table).collect();
     let read_period_start_times = |table: i64| -> rusqlite::Result<Vec<i64>> {

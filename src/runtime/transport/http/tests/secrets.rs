@@ -99,7 +99,7 @@ fn auth_proof_cannot_be_reflected_or_replayed() {
     net.authenticators.insert("b".into(), authenticator(AuthMode::Enforce, &[1]));
     net.start("b");
     let nonce = "00".repeat(16);
-    let initial_request = raw_handshake_request("a", "none", "3,4")
+    let initial_request = raw_handshake_request("a", "none", "10,11")
         .replace("\r\n\r\n", &format!("\r\nKinfold-Nonce: {nonce}\r\n\r\n"));
     let mut stream = connect_raw(&net, "b", &initial_request);
     let challenge = read_response(&mut stream);
@@ -132,7 +132,7 @@ fn auth_proof_cannot_be_reflected_or_replayed() {
         b"b",
         b"none",
         b"none",
-        b"4",
+        b"11",
         b"",
     ];
     let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&hmac_inputs)[0]);

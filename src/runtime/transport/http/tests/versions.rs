@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn peers_connect_only_with_common_wire_version() {
     let mut net = SocketCluster::default();
-    net.start_with_max_version("old", FIRST_VERSION);
+    net.start_with_max_version("old", OLDEST_PEER);
     net.start("both");
     net.start("new");
     // Simulate a cluster that requires the newest wire version.
@@ -27,7 +27,7 @@ fn peers_connect_only_with_common_wire_version() {
 #[test]
 fn connection_closes_when_min_wire_version_rises() {
     let mut net = SocketCluster::default();
-    net.start_with_max_version("old", FIRST_VERSION);
+    net.start_with_max_version("old", OLDEST_PEER);
     net.start("new");
     net.send("new", "old", probe(1));
     assert_eq!(net.receive("old").len(), 1);
@@ -43,7 +43,7 @@ fn unknown_message_gets_not_understood_and_keeps_connection() {
     let mut net = SocketCluster::with_nodes(&["b"]);
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let versions = format!("{FIRST_VERSION},{NEWEST}");
+    let versions = format!("{OLDEST_PEER},{NEWEST}");
     let handshake_request =
         raw_handshake_request("raw", "none", &versions).replace("127.0.0.1:1", &address);
     let mut stream = connect_raw(&net, "b", &handshake_request);

@@ -48,8 +48,8 @@ pub(crate) fn start_cluster() -> Simulation {
 /// Like [`start_cluster`], with this retention time for every change feed.
 pub(crate) fn start_cluster_with_retention(retention_ms: u64) -> Simulation {
     let settings = SimSettings {
-        mixed_versions: false,
         repair: RepairSettings::default(),
+        change_feeds: true,
         ..SimSettings::fault_free(3)
     };
     let define_tables = Rc::new(move |catalog: &mut Catalog| define_tables(catalog, retention_ms));

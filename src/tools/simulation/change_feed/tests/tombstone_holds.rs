@@ -4,7 +4,6 @@ use kinfold_causality::planted_bugs::with_bug;
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_protocol::changes::TOMBSTONE_EXTRA_RETENTION_MS;
 use kinfold_protocol::planted_bugs::PlantedBug;
-use kinfold_protocol::replication_reports::REPLICATION_FORMAT_VERSION;
 
 use super::expiry::put;
 use crate::Simulation;
@@ -33,11 +32,7 @@ fn is_purged_after_acknowledgement(sim: &mut Simulation) -> bool {
 #[test]
 fn tombstone_is_purged_only_after_linked_clusters_have_applied_it() {
     let run = || {
-        let settings = SimSettings {
-            mixed_versions: false,
-            repair: FAST_REPAIR,
-            ..SimSettings::fault_free(3)
-        };
+        let settings = SimSettings { repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
         let mut sim = Simulation::new(7, settings);
         assert!(sim.run_until(60_000, Simulation::is_stable));
         // The second acknowledgement allows the removal of the expired item. It is later than the
@@ -52,8 +47,7 @@ fn tombstone_is_purged_only_after_linked_clusters_have_applied_it() {
 
 #[test]
 fn acknowledgement_from_a_clock_that_was_ahead_releases_no_tombstone() {
-    let settings =
-        SimSettings { mixed_versions: false, repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
+    let settings = SimSettings { repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
     let mut sim = Simulation::new(7, settings);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     let ahead_ms = 20 * FAST_REPAIR.tombstone_grace_ms;
@@ -67,7 +61,6 @@ fn acknowledgement_from_a_clock_that_was_ahead_releases_no_tombstone() {
 #[test]
 fn tombstone_is_kept_until_the_node_has_read_the_replications() {
     let settings = SimSettings {
-        mixed_versions: false,
         repair: FAST_REPAIR,
         partitions: 2,
         tick_ms: 100,
@@ -82,7 +75,6 @@ fn tombstone_is_kept_until_the_node_has_read_the_replications() {
             RAW_TABLE,
             TableDefinition { changes: Some(60_000), ..TableDefinition::default() },
         );
-        catalog.require_format_version(REPLICATION_FORMAT_VERSION)
     });
     sim.execute_effects(0, effects);
     put(&mut sim, 0, (RAW_TABLE, "k"), Some(1_000));
@@ -93,8 +85,7 @@ fn tombstone_is_kept_until_the_node_has_read_the_replications() {
 
 #[test]
 fn expired_item_keeps_its_value_until_linked_clusters_have_caught_up() {
-    let settings =
-        SimSettings { mixed_versions: false, repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
+    let settings = SimSettings { repair: FAST_REPAIR, ..SimSettings::fault_free(3) };
     let mut sim = Simulation::new(7, settings);
     assert!(sim.run_until(60_000, Simulation::is_stable));
     let has_value_after_a_minute = |sim: &mut Simulation| {

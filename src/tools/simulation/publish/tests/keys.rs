@@ -32,7 +32,7 @@ fn run_random_key_changes(seed: u64) -> Option<String> {
     let mut random_below = move |bound: u64| rng.next_u64() % bound;
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     // Release 0.1 does not support access keys, so do not mix releases.
-    let mut sim = start_cluster_with(seed, nodes, 5, false);
+    let mut sim = start_cluster(seed, nodes, 5);
     let mut revoked_keys: BTreeSet<u8> = BTreeSet::new();
     for round in 0..30u64 {
         match random_below(6) {
@@ -110,7 +110,7 @@ fn revoked_key_stays_revoked_across_partitions() {
 /// The response to an access key change lists the nodes that have not confirmed it.
 #[test]
 fn key_change_reports_unreachable_nodes() {
-    let mut sim = start_cluster_with(4, 3, 0, false);
+    let mut sim = start_cluster(4, 3, 0);
     let create_key = |number| CatalogChange::SetKey {
         id: key_id(number),
         key: access_key(number, 0),

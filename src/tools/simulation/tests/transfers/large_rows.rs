@@ -27,12 +27,7 @@ const ITEMS: usize = 100;
 fn with_cluster(repair: RepairSettings, test: impl FnOnce(&mut Simulation, [usize; 4])) {
     let limits = Limits::PRODUCTION.with(Limit::RowBytes, ROW_BYTES);
     with_limits(limits.with(Limit::TransferBytes, ROW_BYTES), || {
-        let settings = SimSettings {
-            partitions: 1,
-            repair,
-            mixed_versions: false,
-            ..SimSettings::fault_free(4)
-        };
+        let settings = SimSettings { partitions: 1, repair, ..SimSettings::fault_free(4) };
         let mut sim = Simulation::new(0, settings);
         assert!(sim.run_until(TIMEOUT_MS, Simulation::is_stable));
         let preference_list = sim.preference_list(RAW_TABLE, &key(0));

@@ -36,8 +36,6 @@ pub(super) struct Translation {
     pub groups: BTreeMap<String, Vec<u32>>,
     /// The letters of all inline flags, such as `(?ms)`.
     pub flags: String,
-    /// Whether it has an escape or a group name that release 0.5 may reject.
-    pub has_syntax_of_0_6: bool,
 }
 
 /// A part of a pattern that needs backtracking.
@@ -205,7 +203,6 @@ impl<'p> Translator<'p> {
             if !name.starts_with(|first: char| !first.is_ascii_digit()) || name.contains('-') {
                 return Err("invalid group name");
             }
-            self.output.has_syntax_of_0_6 |= self.output.groups.contains_key(&name);
             self.capturing_group(Some(name));
         } else if self.skip("?") {
             let flags = self.take(leading_flags(self.rest).len());
@@ -244,7 +241,6 @@ impl<'p> Translator<'p> {
             if !is_plain && character.is_ascii() && character != '$' {
                 return Err("invalid group name");
             }
-            self.output.has_syntax_of_0_6 |= is_escaped || !is_plain;
             name.push(character);
         }
         Ok(name)
@@ -256,8 +252,6 @@ impl<'p> Translator<'p> {
             Ok(offset @ ..0) => (i64::from(self.group_count) + 1 + offset).to_string(),
             _ => name,
         };
-        self.output.has_syntax_of_0_6 |=
-            name.parse::<u32>().is_err() && !self.output.groups.contains_key(&name);
         self.push_irregular(Irregular::Backreference(name), "(?:)");
     }
 
@@ -317,7 +311,6 @@ impl<'p> Translator<'p> {
         if code_point > char::MAX.into() {
             return Err("an escape is not a Unicode character");
         }
-        self.output.has_syntax_of_0_6 |= SURROGATES.contains(&code_point);
         Ok(Atom::CodePoint(code_point))
     }
 
@@ -341,7 +334,6 @@ impl<'p> Translator<'p> {
             (is_negated != has_caret, self.take_through('}')?.trim_end_matches('}'));
         let value = name.rsplit('=').next().unwrap_or(name).to_lowercase();
         let substitute = PROPERTIES.iter().find(|(names, _)| names.contains(&value.as_str()));
-        self.output.has_syntax_of_0_6 |= has_caret || substitute.is_some();
         Ok(match substitute {
             Some((_, items)) => bracket(is_negated, items),
             None => format!(r"\{}{{{name}}}", if is_negated { 'P' } else { 'p' }),

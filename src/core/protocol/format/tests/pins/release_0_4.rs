@@ -75,6 +75,7 @@ fn catalog() -> Catalog {
         let origin = ChangeOrigin { at_us, node_name: Arc::from("a") };
         catalog.apply(&change, &origin).expect("a valid change");
     }
+    catalog.require_format_version(6);
     catalog
 }
 

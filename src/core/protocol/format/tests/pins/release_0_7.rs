@@ -3,19 +3,19 @@
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo, ModuleInterfaces, ModuleKind};
-use kinfold_cluster::membership::{DiskHealth, MembershipRecord};
+use kinfold_cluster::membership::DiskHealth;
 use serde_json::json;
 
 use super::sample_key;
 use crate::data_loss::{DataLoss, DataLossLog};
 use crate::editing::documents::BodyFormat;
-use crate::format::{self, record, samples};
+use crate::format::{self, samples};
 use crate::message::{Message, MessageId, Rejection, Response};
 use crate::rpc::PeerResponse;
 use crate::storage_reports::StorageReport;
 
-/// Returns the name and the bytes of each sample about JSON documents.
-pub(super) fn documents(version: u32) -> [(&'static str, Vec<u8>); 3] {
+/// Returns a catalog with a table of documents.
+pub(super) fn catalog() -> Catalog {
     let module = ModuleInfo {
         interfaces: ModuleInterfaces { options: true, document: true, ..Default::default() },
         ..ModuleInfo::new(Digest::of(b"json"), 300, ModuleKind::EditableType, "1.0")
@@ -24,12 +24,16 @@ pub(super) fn documents(version: u32) -> [(&'static str, Vec<u8>); 3] {
     let mut catalog = Catalog::default();
     catalog.set_reconciler("json", module);
     catalog.set_table("players", serde_json::from_value(table).expect("a definition"));
-    let membership = MembershipRecord { catalog, ..samples::persisted_membership() };
+    catalog.require_format_version(9);
+    catalog
+}
+
+/// Returns the encodings of the rejections and body formats of documents.
+pub(super) fn documents(version: u32) -> [(&'static str, Vec<u8>); 2] {
     let rejections =
         [Rejection::PatchConflict("why".into()), Rejection::VersionTooOld, Rejection::ItemDeleted];
     let formats = [BodyFormat::Whole, BodyFormat::MergePatch, BodyFormat::JsonPatch];
     [
-        ("documents catalog", record::write_membership(&membership)),
         ("documents rejections", format::encode(&rejections, version).expect("they encode")),
         ("documents formats", formats.map(|format| format.tag(b"{}")).concat()),
     ]

@@ -91,7 +91,7 @@ fn index_lag_grows_until_delivery_succeeds() {
 }
 
 #[test]
-fn replica_health_is_omitted_for_release_0_3() {
+fn replica_health_keeps_its_encoding() {
     let store_fault = Some(StoreFault::Stalled);
     let report = ReplicaReport {
         group: Partition(7),
@@ -108,7 +108,5 @@ fn replica_health_is_omitted_for_release_0_3() {
         }),
     };
     let bytes = [7, 2, 10, 0, 0, 0, 1, 1, 9, 8, 0, 1, 1];
-    assert_eq!(format::encode(&report, 6), Ok(bytes.to_vec()));
-    assert_eq!(format::encode(&report, 5), Ok(bytes[..7].to_vec()));
-    assert_eq!(format::decode(&bytes[..7], 5), Ok(ReplicaReport { health: None, ..report }));
+    assert_eq!(format::encode(&report, format::NEWEST), Ok(bytes.to_vec()));
 }

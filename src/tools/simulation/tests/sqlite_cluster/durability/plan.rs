@@ -59,7 +59,6 @@ impl Plan {
                 anti_entropy_interval_ms: random.choose(&[1_000, 10_000]),
                 ..FAST_REPAIR
             },
-            mixed_versions: false,
             ..SimSettings::default()
         };
         let remedy = random.choose(&[Join, Decommission, DropTable, Expiry, ExpiryWithoutIndex]);
