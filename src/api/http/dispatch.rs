@@ -178,7 +178,6 @@ impl Api {
             Err(problem) if has_no_effect => problem,
             Err(problem) => problem.with_prefix("the response was dropped").with_unknown_outcome(),
         };
-        self.limiter.count_rejected();
         *response = self.rejection_response(parts, problem).map(ResponseBody::from);
     }
 }

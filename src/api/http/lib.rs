@@ -64,7 +64,6 @@ pub mod json_body;
 mod large_items;
 mod large_responses;
 pub mod limiter;
-mod log_throttle;
 mod lookup_errors;
 pub mod openapi;
 mod pagination;
@@ -117,7 +116,6 @@ pub use self::dispatch::NoEffect;
 use self::endpoint::{Endpoint, EndpointCategory};
 use self::headers::HeaderFlags;
 use self::limiter::ConcurrencyLimiter;
-use self::log_throttle::LogThrottle;
 use self::path::PathSegments;
 use self::problem::{ErrorCode, Problem, ProblemCode};
 use self::request_ids::RequestIdGenerator;
@@ -256,8 +254,6 @@ pub struct Api {
     /// Prebuilt overload responses for reads and for writes, so that load shedding costs almost
     /// nothing.
     overloaded_responses: [Response<Body>; 2],
-    overload_log_throttle: LogThrottle,
-    unknown_header_log_throttle: LogThrottle,
 }
 
 /// Records a request's status and latency on drop, so that cancelled requests are also counted.
@@ -334,8 +330,6 @@ impl Api {
             access_control: AccessControl::default(),
             idle_timeout: IDLE_TIMEOUT,
             overloaded_responses,
-            overload_log_throttle: LogThrottle::default(),
-            unknown_header_log_throttle: LogThrottle::default(),
         }
     }
 
@@ -469,7 +463,7 @@ impl Api {
             }
         });
         if code == OVERLOADED_CODE {
-            self.log_overload();
+            log_overload();
         }
         // Log authentication and authorization failures. The DynamoDB API reports them as status
         // 400, so recognize those by the reason attached to the error code.
@@ -485,7 +479,7 @@ impl Api {
         // ones.
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
         if header_flags.has(HeaderFlags::UNKNOWN) && !is_peer {
-            self.log_unknown_header(&parts);
+            log_unknown_header(&parts);
             response.headers_mut().append(headers::WARNING, UNKNOWN_HEADER_WARNING);
         }
         let response_headers = response.headers_mut();
@@ -566,9 +560,8 @@ impl Api {
         kind: EndpointKind,
     ) -> Response<ResponseBody> {
         self.reject_unread(request, |parts| {
-            self.limiter.count_rejected();
             self.metrics.request_rejected(kind, OVERLOADED_CODE);
-            self.log_overload();
+            log_overload();
             let is_write = !matches!(parts.method, Method::GET | Method::HEAD);
             match self.dynamodb_for(parts.uri.path()) {
                 Some(dynamodb) => dynamodb.reject(overloaded_problem()),
@@ -599,28 +592,20 @@ impl Api {
         browser_policy.add_headers(cors_origin, response.headers_mut());
         response.map(ResponseBody::from)
     }
+}
 
-    /// Logs the number of requests shed because of overload, at most once a second.
-    fn log_overload(&self) {
-        if self.overload_log_throttle.should_log(self.clock.now().monotonic_ms).is_some() {
-            let refused = self.limiter.take_rejected() + self.background_limiter.take_rejected();
-            tracing::warn!(refused, "overloaded: requests were rejected");
-        }
-    }
+fn log_overload() {
+    tracing::warn!("overloaded: requests were rejected");
+}
 
-    /// Logs an unknown `Kinfold-*` request header, at most once a second.
-    fn log_unknown_header(&self, parts: &Parts) {
-        let now_ms = self.clock.now().monotonic_ms;
-        if self.unknown_header_log_throttle.should_log(now_ms).is_none() {
-            return;
-        }
-        let mut names = parts.headers.keys().map(HeaderName::as_str);
-        let header = names.find(|name| headers::is_unknown_kinfold_header(name));
-        tracing::warn!(
-            header = path::truncate(header.unwrap_or("?")),
-            "a client sent an unknown header; is it a misspelt Kinfold-Context?"
-        );
-    }
+/// Logs the first unknown `Kinfold-*` header of a request.
+fn log_unknown_header(parts: &Parts) {
+    let mut names = parts.headers.keys().map(HeaderName::as_str);
+    let header = names.find(|name| headers::is_unknown_kinfold_header(name));
+    tracing::warn!(
+        header = path::truncate(header.unwrap_or("?")),
+        "a client sent an unknown header; is it a misspelt Kinfold-Context?"
+    );
 }
 
 /// Returns the error for a request that is rejected by load shedding.

@@ -33,7 +33,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryFutureExt;
 use hyper::http::request::Parts;
 use kinfold_base::clock::Stopwatch;
 use tokio::sync::futures::OwnedNotified;
@@ -80,7 +79,6 @@ pub struct ConcurrencyLimiter {
     capacity_freed: Arc<Notify>,
     max_requests: u64,
     in_flight_requests: AtomicU64,
-    rejected_count: AtomicU64,
 }
 
 /// The capacity held by an admitted request. It is released on drop, including when the client
@@ -115,7 +113,6 @@ impl ConcurrencyLimiter {
             max_requests: (ITEM_REQUESTS_PER_CORE * cores as u64)
                 .clamp(MIN_CONCURRENCY_LIMIT, MAX_CONCURRENCY_LIMIT),
             in_flight_requests: AtomicU64::new(0),
-            rejected_count: AtomicU64::new(0),
         }
     }
 
@@ -159,7 +156,8 @@ impl ConcurrencyLimiter {
             reservation: MemoryReservation::default(),
         };
         if in_flight >= self.max_requests {
-            return Err(self.reject(
+            return Err(Problem::new(
+                ErrorCode::Overloaded,
                 "this node is at its limit of concurrent requests; retry shortly or on another \
                  node",
             ));
@@ -173,22 +171,6 @@ impl ConcurrencyLimiter {
         permit.expected_kib = self.large_responses.expected_kib(parts);
         Ok(permit)
     }
-
-    /// Increments the overload rejection counter. Also called for requests that are shed without
-    /// trying to acquire a permit.
-    pub fn count_rejected(&self) {
-        self.rejected_count.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn reject(&self, detail: &str) -> Problem {
-        self.count_rejected();
-        Problem::new(ErrorCode::Overloaded, detail)
-    }
-
-    /// Returns and resets the number of overload rejections.
-    pub fn take_rejected(&self) -> u64 {
-        self.rejected_count.swap(0, Ordering::Relaxed)
-    }
 }
 
 impl<'a> RequestPermit<'a> {
@@ -198,11 +180,7 @@ impl<'a> RequestPermit<'a> {
         body: &mut RequestBody,
         limit_bytes: u64,
     ) -> Result<Bytes, Problem> {
-        let mut read = pin!(body.read(limit_bytes).inspect_err(|problem| {
-            if problem.code() == ErrorCode::Overloaded {
-                self.limiter.count_rejected();
-            }
-        }));
+        let mut read = pin!(body.read(limit_bytes));
         if let Poll::Ready(result) =
             poll_fn(|context| Poll::Ready(read.as_mut().poll(context))).await
         {
@@ -260,7 +238,8 @@ impl<'a> RequestPermit<'a> {
         let (stopwatch, max_wait) = (Stopwatch::start(), max_memory_wait(*timeout_ms));
         let Ok(Ok(reservation)) = self.wait(timeout(max_wait, budget.acquire_many(permits))).await
         else {
-            return Err(self.limiter.reject(
+            return Err(Problem::new(
+                ErrorCode::Overloaded,
                 "this node is at its limit of concurrent batches, pages and large responses; \
                  nothing was done; retry shortly or on another node",
             ));
@@ -291,9 +270,6 @@ impl<'a> RequestPermit<'a> {
         }
         let reservation =
             self.wait(self.limiter.large_item_budget.reserve(size_bytes, timeout_ms)).await;
-        if reservation.is_err() {
-            self.limiter.count_rejected();
-        }
         self.reservation = reservation?;
         Ok(())
     }
@@ -320,7 +296,8 @@ impl<'a> RequestPermit<'a> {
             }
         };
         if timeout(MAX_ADMISSION_WAIT, acquire_future).await.is_err() {
-            return Err(limiter.reject(
+            return Err(Problem::new(
+                ErrorCode::Overloaded,
                 "this node is at its limit of concurrent requests; nothing was done; retry \
                  shortly or on another node",
             ));
@@ -355,7 +332,6 @@ mod tests {
         assert!(limiter.try_acquire().is_err(), "a rejection does not change the in-flight count");
         permits.pop();
         assert!(limiter.try_acquire().is_ok());
-        assert_eq!(limiter.take_rejected(), 2);
         drop(permits);
         assert_eq!(limiter.in_flight_requests.load(Ordering::Relaxed), 0);
     }

@@ -21,7 +21,6 @@ mod dial;
 mod frame_age;
 mod handshake;
 mod link;
-mod log_throttle;
 mod peer_auth;
 pub mod peer_report;
 #[cfg(test)]
@@ -47,7 +46,6 @@ use tracing::{debug, warn};
 
 use crate::{DeliverFn, Transport};
 use link::{EnqueueResult, Link, QueuedMessage};
-use log_throttle::LogThrottle;
 
 pub use connector::{PeerTls, PeerTlsPolicy};
 pub use handshake::{HandshakeError, PEER_PATH, PEER_PROTOCOL};
@@ -178,7 +176,6 @@ struct TransportState {
     /// The connection id and handshake information of each peer connected to this node.
     connected_peers: Mutex<BTreeMap<NodeId, (u64, HandshakeIdentity)>>,
     next_connection_id: AtomicU64,
-    log_throttle: LogThrottle,
     incoming_connection_permits: Arc<Semaphore>,
     /// Messages that could not be queued, waiting for a task to report them as undelivered.
     rejected_messages: Mutex<Vec<Input>>,
@@ -213,7 +210,6 @@ impl HttpTransport {
             links: RwLock::default(),
             connected_peers: Mutex::default(),
             next_connection_id: AtomicU64::new(0),
-            log_throttle: LogThrottle::default(),
             incoming_connection_permits: Arc::new(Semaphore::new(MAX_INCOMING_CONNECTIONS)),
             rejected_messages: Mutex::default(),
             rejection_signal: Notify::new(),

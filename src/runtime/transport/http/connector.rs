@@ -14,8 +14,6 @@ use kinfold_cluster::access::PEER_TLS_FORMAT_VERSION;
 use kinfold_net::{DialTarget, Stream, TrustStore};
 use tracing::{debug, warn};
 
-use super::log_throttle::LogThrottle;
-
 /// What a node demands of its peer connections.
 #[derive(Clone, Debug)]
 pub enum PeerTlsPolicy {
@@ -36,7 +34,6 @@ pub struct PeerTls {
     policy: PeerTlsPolicy,
     all_members_have_tls: Arc<AtomicBool>,
     plaintext_fallback_count: Arc<AtomicU64>,
-    log_throttle: Arc<LogThrottle>,
 }
 
 impl PeerTls {
@@ -46,7 +43,6 @@ impl PeerTls {
             policy,
             all_members_have_tls: Arc::default(),
             plaintext_fallback_count: Arc::default(),
-            log_throttle: Arc::default(),
         }
     }
 
@@ -123,9 +119,7 @@ pub(super) async fn connect_to_peer(
             return Err(error);
         }
         if !tls.allows_plaintext() {
-            if tls.log_throttle.should_log(&format!("{address} {error}")) {
-                warn!(address, %error, "TLS handshake with peer failed, not connecting; {}", tls.remedy());
-            }
+            warn!(address, %error, "TLS handshake with peer failed, not connecting; {}", tls.remedy());
             return Err(error);
         }
         if tls.plaintext_fallback_count.fetch_add(1, Ordering::Relaxed).is_power_of_two() {

@@ -132,9 +132,7 @@ pub(super) async fn run(shared: Arc<TransportState>, link: Arc<Link>) {
                 @ (DialError::Rejected { .. } | DialError::Handshake(_) | DialError::Proof(_)),
             ) => {
                 let address = link.address();
-                if shared.log_throttle.should_log(&format!("{address} {error}")) {
-                    warn!(%address, %error, "handshake with peer failed");
-                }
+                warn!(%address, %error, "handshake with peer failed");
             }
             // Debug level is enough: the failure detector logs when it marks an unreachable node as
             // down.

@@ -33,7 +33,6 @@ use kinfold_net::ChannelBinding;
 use tracing::warn;
 
 use super::handshake::{CLUSTER_HEADER, NODE_HEADER, VERSION_HEADER, problem};
-use super::log_throttle::LogThrottle;
 
 const NONCE_HEADER: HeaderName = HeaderName::from_static("kinfold-nonce");
 const PROOF_HEADER: HeaderName = HeaderName::from_static("kinfold-proof");
@@ -53,7 +52,6 @@ pub struct PeerAuthenticator {
     /// The cluster secrets; `None` if authentication is off.
     pub secrets: Option<SharedSecrets>,
     unauthenticated_count: Arc<AtomicU64>,
-    log_throttle: Arc<LogThrottle>,
 }
 
 /// Peer authentication state that persists across the requests on one inbound connection.
@@ -209,12 +207,7 @@ impl PeerAuthenticator {
 
     /// Creates an authenticator with the given access mode and cluster secrets.
     pub fn new(mode: AuthMode, secrets: Option<SharedSecrets>) -> Self {
-        PeerAuthenticator {
-            mode,
-            secrets,
-            unauthenticated_count: Arc::default(),
-            log_throttle: Arc::default(),
-        }
+        PeerAuthenticator { mode, secrets, unauthenticated_count: Arc::default() }
     }
 
     /// Returns the number of inbound and outbound peer connections that failed authentication,
@@ -247,9 +240,7 @@ impl PeerAuthenticator {
             return Ok(());
         };
         let reject = |error: PeerAuthError| {
-            if self.log_throttle.should_log(&error.to_string()) {
-                warn!(%error, "rejected peer connection");
-            }
+            warn!(%error, "rejected peer connection");
             Box::new(error.to_response())
         };
         let describe_peer = || {
