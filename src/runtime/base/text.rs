@@ -6,9 +6,7 @@
 
 use std::borrow::Cow;
 
-const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
-const UTF16_LE_BOM: &[u8] = b"\xff\xfe";
-const UTF16_BE_BOM: &[u8] = b"\xfe\xff";
+use encoding_rs::{Encoding, UTF_8};
 
 /// A text decoding error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -21,34 +19,22 @@ pub enum TextError {
 
 /// Whether the bytes begin with a byte-order mark.
 pub fn has_bom(bytes: &[u8]) -> bool {
-    let boms = [UTF8_BOM, UTF16_LE_BOM, UTF16_BE_BOM];
-    boms.iter().any(|bom| bytes.starts_with(bom))
+    Encoding::for_bom(bytes).is_some()
 }
 
 /// Converts `text` to UTF-8 and strips its BOM. Detecting UTF-16 without a BOM assumes that the
 /// first character is ASCII, as in JSON and TOML.
 pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
-    if let Some(rest) = text.strip_prefix(UTF8_BOM) {
-        return Ok(Cow::Borrowed(rest));
-    }
-    let decode_unit: fn([u8; 2]) -> u16 = if text.starts_with(UTF16_LE_BOM) {
-        u16::from_le_bytes
-    } else if text.starts_with(UTF16_BE_BOM) {
-        u16::from_be_bytes
-    } else if matches!(text, [0, _, ..] | [_, 0, ..]) {
+    match Encoding::for_bom(text) {
+        Some((encoding, bom_length)) if encoding == UTF_8 => Ok(Cow::Borrowed(&text[bom_length..])),
+        Some((encoding, bom_length)) => encoding
+            .decode_without_bom_handling_and_without_replacement(&text[bom_length..])
+            .map(|decoded| Cow::Owned(decoded.into_owned().into_bytes()))
+            .ok_or(TextError::Malformed),
         // A zero in the first two bytes indicates an ASCII character encoded as UTF-16.
-        return Err(TextError::Utf16WithoutBom);
-    } else {
-        return Ok(Cow::Borrowed(text));
-    };
-    let (code_units, rest) = text[2..].as_chunks::<2>();
-    if !rest.is_empty() {
-        return Err(TextError::Malformed);
+        None if matches!(text, [0, _, ..] | [_, 0, ..]) => Err(TextError::Utf16WithoutBom),
+        None => Ok(Cow::Borrowed(text)),
     }
-    let decoded_text: Result<String, _> =
-        char::decode_utf16(code_units.iter().copied().map(decode_unit)).collect();
-    let decoded_text = decoded_text.map_err(|_| TextError::Malformed)?;
-    Ok(Cow::Owned(decoded_text.into_bytes()))
 }
 
 #[cfg(test)]
@@ -65,7 +51,7 @@ mod tests {
     fn bom_selects_encoding() {
         let text = r#"{"add":"äpple 🍎"}"#;
         let with_bom = [
-            [UTF8_BOM, text.as_bytes()].concat(),
+            format!("\u{feff}{text}").into_bytes(),
             utf16(text, u16::to_le_bytes, true),
             utf16(text, u16::to_be_bytes, true),
         ];

@@ -1,14 +1,14 @@
 //! Turns a file into a stream of UTF-8 text: decompresses gzip and converts UTF-16.
 
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, BufRead, BufReader};
 
+use encoding_rs::{UTF_16BE, UTF_16LE};
+use encoding_rs_rw::{DecodingReader, MalformedError};
 use flate2::bufread::MultiGzDecoder;
-use kinfold_base::text::{self, TextError};
+use kinfold_base::text::TextError;
 
 pub const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 pub const NOT_UTF8: &str = "the text is not valid UTF-8; save the file as UTF-8";
-/// The number of UTF-16 bytes that are converted at once. Must be even.
-const UTF16_CHUNK_BYTES: u64 = 8 << 10;
 
 /// The first bytes of unsupported formats, with the error for each.
 const UNSUPPORTED_FORMATS: [(&[u8], &str); 7] = [
@@ -38,13 +38,14 @@ pub fn decode(file: std::fs::File) -> Result<Box<dyn BufRead>, String> {
     {
         return Err((*error).to_owned());
     }
-    let bom = match start {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => [start[0], start[1]],
+    let encoding = match start {
+        [0xff, 0xfe, ..] => UTF_16LE,
+        [0xfe, 0xff, ..] => UTF_16BE,
         [0, 0, ..] => return Err("the file contains binary data instead of JSON or CSV".to_owned()),
         [_, 0, ..] | [0, ..] => return Err(TextError::Utf16WithoutBom.to_string()),
         _ => return Ok(file),
     };
-    Ok(Box::new(BufReader::new(Utf16Reader { file, bom, converted: Cursor::default() })))
+    Ok(Box::new(BufReader::new(DecodingReader::new(file, encoding.new_decoder()))))
 }
 
 fn read_error(error: io::Error) -> String {
@@ -52,31 +53,8 @@ fn read_error(error: io::Error) -> String {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput => {
             format!("the gzip data is truncated or corrupt ({error}); copy the file again")
         }
+        _ if MalformedError::wrapped_in(&error).is_some() => TextError::Malformed.to_string(),
         _ => error.to_string(),
-    }
-}
-
-/// Converts UTF-16 to UTF-8, one chunk at a time.
-struct Utf16Reader {
-    file: Box<dyn BufRead>,
-    bom: [u8; 2],
-    converted: Cursor<Vec<u8>>,
-}
-
-impl Read for Utf16Reader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.converted.fill_buf()?.is_empty() {
-            let mut chunk = self.bom.to_vec();
-            self.file.by_ref().take(UTF16_CHUNK_BYTES).read_to_end(&mut chunk)?;
-            // Do not split a surrogate pair.
-            let high_byte = chunk[chunk.len() - if self.bom[0] == 0xff { 1 } else { 2 }];
-            if (0xd8..0xdc).contains(&high_byte) {
-                self.file.by_ref().take(2).read_to_end(&mut chunk)?;
-            }
-            self.converted =
-                Cursor::new(text::as_utf8(&chunk).map_err(io::Error::other)?.into_owned());
-        }
-        self.converted.read(buffer)
     }
 }
 
