@@ -9,6 +9,7 @@ use std::ops::Deref;
 pub use kinfold_net::path::{item_path, segment};
 
 use kinfold_causality::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
+use kinfold_cluster::percent;
 
 use crate::problem::{ErrorCode, Problem};
 
@@ -66,26 +67,12 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if !segment.as_bytes().contains(&b'%') {
         return Ok(Cow::Borrowed(segment.as_bytes()));
     }
-    let malformed_error = || {
+    percent::decode(segment).ok_or_else(|| {
         Problem::bad_request(format_args!(
             "{:?} has a '%' without two hex digits after it; a literal one is written %25",
             truncate(segment)
         ))
-    };
-    let mut bytes = Vec::with_capacity(segment.len());
-    let mut rest = segment.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let parse_hex_digit = |byte: Option<u8>| {
-            byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or_else(malformed_error)
-        };
-        let (high, low) = (parse_hex_digit(rest.next())?, parse_hex_digit(rest.next())?);
-        bytes.push((high * 16 + low) as u8);
-    }
-    Ok(Cow::Owned(bytes))
+    })
 }
 
 /// Percent-decodes a path segment or query component as text. Returns `None` if it is not UTF-8.

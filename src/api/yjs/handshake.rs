@@ -16,6 +16,7 @@ use kinfold_api::problem::{ErrorCode, Problem};
 use kinfold_api::query::Query;
 use kinfold_api::{ApiRequest, ApiResult, Body, items, path};
 use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::percent;
 use kinfold_node::Node;
 use kinfold_protocol::effect::SyncCall;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -79,8 +80,7 @@ fn escape_percent_signs(room: &str) -> String {
     let mut parts = room.split('%');
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |escaped, part| {
-        let is_escape = part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-        escaped + if is_escape { "%" } else { "%25" } + part
+        escaped + if percent::completes_escape(part) { "%" } else { "%25" } + part
     })
 }
 

@@ -19,6 +19,7 @@ pub mod detector;
 pub mod format;
 pub mod layout;
 pub mod membership;
+pub mod percent;
 pub mod planted_bugs;
 pub mod preference;
 pub mod ring;

@@ -13,7 +13,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use kinfold_causality::id::MAX_PARTITION_KEY_BYTES;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::catalog::table_spec::{self, NAME_RULE};
 
@@ -130,16 +130,6 @@ pub enum GrantError {
 /// clients send.
 const PREFIX_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
-/// Decodes percent-encoded text. Returns `None` if a `%` is not followed by two hex digits.
-fn decode_percent(text: &str) -> Option<Vec<u8>> {
-    let mut escapes = text.split('%').skip(1);
-    let is_valid_escape = |after_percent: &str| {
-        let digits = after_percent.as_bytes().get(..2);
-        digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-    };
-    escapes.all(is_valid_escape).then(|| percent_decode_str(text).collect())
-}
-
 impl FromStr for Grant {
     type Err = GrantError;
 
@@ -171,7 +161,7 @@ impl FromStr for Grant {
         if !is_valid {
             return Err(GrantError::InvalidTablePattern(tables.to_owned()));
         }
-        let bytes = decode_percent(prefix).filter(|bytes| {
+        let bytes = crate::percent::decode(prefix).map(Vec::from).filter(|bytes| {
             // Reject an overlong partition key prefix or a trailing `*`. The `*` is redundant:
             // `t1`, for example, already matches as a prefix.
             bytes.len() <= MAX_PARTITION_KEY_BYTES && !prefix.ends_with('*')
