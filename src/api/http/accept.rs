@@ -6,71 +6,37 @@
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderValue};
+use kinfold_net::headers::media_type;
+use mediatype::names::{_STAR, Q};
+use mediatype::{MediaType, MediaTypeList, ReadParams};
 
 /// Maximum number of media ranges parsed. Browsers send fewer than ten.
 const MAX_MEDIA_RANGES: usize = 64;
 
-/// A media range from an `Accept` header, with its q-value in thousandths.
-struct MediaRange<'a> {
-    main_type: &'a str,
-    subtype: &'a str,
-    quality: u32,
+/// Returns each valid media range with its q-value.
+fn parse_ranges(headers: &HeaderMap) -> Vec<(MediaType<'_>, f32)> {
+    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let ranges = values.flat_map(MediaTypeList::new).flatten().filter_map(|range| {
+        let quality = range.get_param(Q).map_or(Some(1.0), |value| value.as_str().parse().ok())?;
+        let is_valid =
+            (0.0..=1.0).contains(&quality) && (range.ty != _STAR || range.subty == _STAR);
+        is_valid.then_some((range, quality))
+    });
+    ranges.take(MAX_MEDIA_RANGES).collect()
 }
 
-fn parse_ranges(headers: &HeaderMap) -> Vec<MediaRange<'_>> {
-    headers
-        .get_all(ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(parse_range)
-        .take(MAX_MEDIA_RANGES)
-        .collect()
-}
-
-fn parse_range(text: &str) -> Option<MediaRange<'_>> {
-    let mut parts = text.split(';').map(str::trim);
-    let (main_type, subtype) = parts.next()?.split_once('/')?;
-    if main_type.is_empty() || subtype.is_empty() || (main_type == "*" && subtype != "*") {
-        return None;
-    }
-    let mut quality = 1000;
-    for parameter in parts {
-        if let Some((name, value)) = parameter.split_once('=')
-            && name.trim().eq_ignore_ascii_case("q")
-        {
-            let value: f64 = value.trim().parse().ok()?;
-            if !(0.0..=1.0).contains(&value) {
-                return None;
-            }
-            quality = (value * 1000.0).round() as u32;
-        }
-    }
-    Some(MediaRange { main_type, subtype, quality })
-}
-
-/// Returns the q-value of the most specific range that matches `media_type`, or `None` if none
+/// Returns the q-value of the most specific range that matches `content_type`, or `None` if none
 /// matches.
-fn quality(ranges: &[MediaRange<'_>], media_type: &str) -> Option<u32> {
-    let type_without_params = media_type.split(';').next().unwrap_or_default().trim();
-    let (main_type, subtype) =
-        type_without_params.split_once('/').unwrap_or((type_without_params, ""));
-    ranges
-        .iter()
-        .filter_map(|range| {
-            let type_matches = range.main_type.eq_ignore_ascii_case(main_type);
-            if type_matches && range.subtype.eq_ignore_ascii_case(subtype) {
-                Some((2, range.quality))
-            } else if type_matches && range.subtype == "*" {
-                Some((1, range.quality))
-            } else if range.main_type == "*" {
-                Some((0, range.quality))
-            } else {
-                None
-            }
-        })
-        .max_by_key(|(specificity, _)| *specificity)
-        .map(|(_, quality)| quality)
+fn quality(ranges: &[(MediaType<'_>, f32)], content_type: &str) -> Option<f32> {
+    let offered = MediaType::parse(media_type(content_type)).ok();
+    let specificity = |range: &MediaType<'_>| match &offered {
+        Some(offered) if range.essence() == *offered => Some(2),
+        Some(offered) if range.ty == offered.ty && range.subty == _STAR => Some(1),
+        _ => (range.ty == _STAR).then_some(0),
+    };
+    let matches =
+        ranges.iter().filter_map(|(range, quality)| Some((specificity(range)?, *quality)));
+    matches.max_by_key(|(specificity, _)| *specificity).map(|(_, quality)| quality)
 }
 
 /// Returns the offered type that the client prefers, or `None` if it accepts none. Without an
@@ -82,8 +48,8 @@ pub fn best_match<'a>(headers: &HeaderMap, offered_types: &[&'a str]) -> Option<
     }
     let mut best_match = None;
     for media_type in offered_types {
-        let q_value = quality(&ranges, media_type).unwrap_or(0);
-        if q_value > best_match.map_or(0, |(_, best_q_value)| best_q_value) {
+        let q_value = quality(&ranges, media_type).unwrap_or(0.0);
+        if q_value > best_match.map_or(0.0, |(_, best_q_value)| best_q_value) {
             best_match = Some((*media_type, q_value));
         }
     }
@@ -99,7 +65,7 @@ pub fn is_excluded(headers: &HeaderMap, media_type: &str) -> bool {
     // Fast path: a header without `;` cannot contain `q=0`.
     let has_parameters = |value: &HeaderValue| value.as_bytes().contains(&b';');
     headers.get_all(ACCEPT).iter().any(has_parameters)
-        && quality(&parse_ranges(headers), media_type) == Some(0)
+        && quality(&parse_ranges(headers), media_type) == Some(0.0)
 }
 
 #[cfg(test)]
@@ -126,6 +92,11 @@ mod tests {
             ("multipart/mixed;q=0.3, */*;q=0.1", Some("multipart/mixed")),
             ("*/*;q=0", None),
             ("text/html", None),
+            ("text/html, *; q=.2, */*; q=.2", Some("application/json")),
+            (
+                "multipart/mixed; boundary=\"a,b\"; q=0.1, application/json; Q=0.2",
+                Some("application/json"),
+            ),
             ("application/json; charset=utf-8", Some("application/json")),
             ("application/json;q=7, multipart/mixed;q=0.1", Some("multipart/mixed")),
         ] {

@@ -53,7 +53,7 @@ impl NodeNames {
 /// Returns a value as inline JSON if it has a JSON content type and parses, and otherwise as
 /// base64. The flag is true for base64.
 pub fn value_as_json(bytes: &[u8], content_type: &str) -> (Value, bool) {
-    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    let media_type = kinfold_net::headers::media_type(content_type);
     let parsed = (media_type.eq_ignore_ascii_case("application/json"))
         .then(|| serde_json::from_slice(bytes).ok())
         .flatten();

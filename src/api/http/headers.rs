@@ -209,7 +209,7 @@ pub fn require_content_type(headers: &HeaderMap, expected: &[&str]) -> Result<()
     let Some(declared_type) = request_content_type(headers)? else {
         return Ok(());
     };
-    let type_without_params = declared_type.split(';').next().unwrap_or_default().trim();
+    let type_without_params = kinfold_net::headers::media_type(declared_type);
     let accepted_types = expected.iter().chain(&GENERIC_MEDIA_TYPES);
     if accepted_types
         .into_iter()

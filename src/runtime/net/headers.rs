@@ -34,9 +34,15 @@ pub const MERGE_PATCH: &str = "application/merge-patch+json";
 /// The media type of RFC 6902.
 pub const JSON_PATCH: &str = "application/json-patch+json";
 
+/// Returns the type and subtype of a `Content-Type`. Its parameters need not be well-formed, because a
+/// stored value can have any.
+pub fn media_type(content_type: &str) -> &str {
+    content_type.split(';').next().unwrap_or_default().trim()
+}
+
 /// Returns true for `application/json` and for media types with the `+json` suffix (RFC 6839).
 pub fn is_json(content_type: &str) -> bool {
-    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    let media_type = media_type(content_type);
     let ends_with = |suffix: &str| {
         let start = media_type.len().checked_sub(suffix.len());
         start

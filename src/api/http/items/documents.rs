@@ -36,7 +36,7 @@ pub fn check_operation(
         return Err(Problem::method_not_allowed(write_checks::allowed_methods(table), ADVICE));
     }
     let content_type = headers::request_content_type(&request.parts.headers)?.unwrap_or_default();
-    match content_type.split(';').next().unwrap_or_default().trim() {
+    match kinfold_net::headers::media_type(content_type) {
         given if given.eq_ignore_ascii_case(MERGE_PATCH) => Ok(Some(BodyFormat::MergePatch)),
         given if given.eq_ignore_ascii_case(JSON_PATCH) => Ok(Some(BodyFormat::JsonPatch)),
         given if given.eq_ignore_ascii_case(JSON) => Ok(None),
