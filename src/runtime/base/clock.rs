@@ -132,6 +132,11 @@ impl SeededRng {
         self.0.next_u64()
     }
 
+    /// Draws a value from `distribution`.
+    pub fn sample<T>(&mut self, distribution: impl rand::distr::Distribution<T>) -> T {
+        distribution.sample(&mut self.0)
+    }
+
     /// Returns `N` random bytes. They are suitable for secrets if the generator was created by
     /// [`SeededRng::from_system`].
     pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
