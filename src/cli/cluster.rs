@@ -303,9 +303,8 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
         cell(&response["under_replicated"]),
         cell(&response["strays"]),
     ))?;
-    let mut awaited: Vec<String> =
+    let awaited: Vec<String> =
         array_field(response, "upgrade_waits_for").iter().map(cell).collect();
-    awaited.sort();
     if !awaited.is_empty() {
         output.line(&format!(
             "the upgrade waits for {}; until it is complete, any node can go back to {}",

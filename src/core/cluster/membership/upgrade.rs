@@ -20,15 +20,19 @@ impl Membership {
         self.catalog.min_format_version() >= NEWEST
     }
 
-    /// Returns the members that the upgrade waits for, or `None` if it is complete. A member that is
-    /// down counts, because it may be going back to the previous release.
+    /// Returns the members that the upgrade waits for, by name, or `None` if it is complete. A member
+    /// that is down counts, because it may be going back to the previous release.
     pub fn pending_upgrade(&self) -> Option<Vec<Arc<str>>> {
         let is_awaited = |member: &&Member| {
             member.status != MemberStatus::Removed
                 && (member.wire_version < NEWEST || !self.is_up(member.node))
         };
-        let awaited = self.members().filter(is_awaited).map(|member| member.name.clone());
-        (!self.is_upgraded()).then(|| awaited.collect())
+        (!self.is_upgraded()).then(|| {
+            let awaited = self.members().filter(is_awaited).map(|member| member.name.clone());
+            let mut names: Vec<Arc<str>> = awaited.collect();
+            names.sort();
+            names
+        })
     }
 
     /// Completes the upgrade if it waits for no member. A stored entry may be stale, so each peer must
