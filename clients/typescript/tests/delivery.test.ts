@@ -376,8 +376,8 @@ test("a batch retries only transient failures", async () => {
 test("a batch error uses the caller's request index", async () => {
   const { client, sent } = mockClient(({ body }) => {
     const { requests } = JSON.parse(String(body)) as { requests: object[] };
-    if (sent.length > 1)
-      return problem(400, "bad_request", { request: 1, detail: "request 1: too large" });
+    const fields = { request: 1, detail: "request 1: too large", request_detail: "too large" };
+    if (sent.length > 1) return problem(400, "bad_request", fields);
     const answers = requests.map(() => ({ status: 204, context: "c" }));
     return new Response(JSON.stringify({ answers }));
   });
