@@ -5,8 +5,7 @@ use kinfold_replication::description::IDENTITY_HEADER;
 use super::release::Release;
 use crate::common::http::with_header;
 use crate::common::{
-    Cluster, HttpClient, Request, ResponseExt, item_url, retry_server_errors, wait_for_response,
-    wait_until,
+    HttpClient, Request, ResponseExt, item_url, retry_server_errors, wait_for_response,
 };
 use crate::replication::{Link, add, prepare_site, start_site, wait_caught_up};
 

@@ -6,13 +6,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::common::http::with_header;
 use crate::common::{
-    Cluster, ClusterConfig, DEFAULT_PARTITIONS, Reply, Request, ResponseExt,
-    assert_no_logged_errors, eventually, item_url, wait_fully_replicated, wait_until,
+    Cluster, Reply, Request, ResponseExt, eventually, item_url, wait_fully_replicated, wait_until,
 };
 
 /// The tables that a linked site replicates.

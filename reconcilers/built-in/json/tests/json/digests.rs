@@ -1,7 +1,7 @@
 //! The log keeps digests of removed strings, which changes no result.
 
 use kinfold_document::{Document, Rule};
-use kinfold_reconciler::document::{Details, DocumentType, Format, WriteError};
+use kinfold_reconciler::document::{DocumentType, Format, WriteError};
 use kinfold_reconciler::{SampleRng, SemanticEq, testing};
 use serde_json::{Value, json};
 
