@@ -1,6 +1,6 @@
 //! Tests a node that meets a running member which is older than the previous release.
 //!
-//! Only the previous release's binary is available, so a stand-in gives that member's two responses.
+//! Only the previous release's binary is available, so a mock gives that member's two responses.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};

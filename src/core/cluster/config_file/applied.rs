@@ -116,7 +116,7 @@ impl AppliedFile {
         Ok(serde_json::from_slice::<SectionsRecord>(record)?.tables)
     }
 
-    /// Converts complete definitions, which do not tell a default from an explicit value. `tables`
+    /// Converts complete definitions, in which defaults look like explicit values. `tables`
     /// is the current file.
     pub fn from_definitions(definitions: &ConfigTables, tables: &TableSections) -> Self {
         let sections = definitions.iter().map(|(name, definition)| {
