@@ -1,5 +1,6 @@
 //! A blocking HTTP client for tests, and assertions on its responses.
 
+use std::io::ErrorKind::TimedOut;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -68,10 +69,18 @@ impl HttpClient {
 
     #[track_caller]
     pub fn send(&self, request: Request) -> Reply {
-        let request_text = format!("{request:?}");
-        match self.try_send(request) {
+        // On a busy machine, a handshake can outlast the client's timeout. Nothing was sent then.
+        let result = super::eventually("the node accepts a connection", || {
+            match self.try_send(request.clone()) {
+                Err(ClientError::Unreachable { source, .. }) if source.kind() == TimedOut => {
+                    Err(source.to_string())
+                }
+                result => Ok(result),
+            }
+        });
+        match result {
             Ok(response) => response,
-            Err(error) => panic!("no response: {error}\n{}", truncate(&request_text)),
+            Err(error) => panic!("no response: {error}\n{}", truncate(&format!("{request:?}"))),
         }
     }
 
