@@ -11,6 +11,7 @@
 //! keys are never labels.
 
 pub(crate) mod exporter;
+mod family;
 mod jobs;
 pub mod legacy_format;
 mod machine;
@@ -19,7 +20,6 @@ mod state;
 mod tables;
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 
 use kinfold_causality::id::TableId;
@@ -28,13 +28,15 @@ use kinfold_cluster::catalog::{Catalog, Digest, Table};
 use kinfold_reconcile::ModuleStats;
 use kinfold_reconcile::quarantine::ModuleHealth;
 use kinfold_store::{COMMIT_LATENCY_BUCKETS_MS, StoreStats};
-use prometheus_client::encoding::text::{encode_eof, encode_registry};
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use self::family::Families;
+pub use self::family::{Labels, MetricFamily, MetricSamples, gauge};
 pub use self::jobs::job_metrics;
 pub use self::machine::{protocol_metrics, strict_metrics};
 pub use self::requests::EndpointKind;
@@ -217,99 +219,16 @@ impl Metrics {
     }
 
     /// Renders all metrics, including `extra_families`, as OpenMetrics text.
-    pub fn render(&self, extra_families: &[MetricFamily]) -> String {
-        let collector = self.collector.get().map(|collector| collector()).unwrap_or_default();
+    pub fn render(&self, mut extra_families: Vec<MetricFamily>) -> String {
+        extra_families.extend(self.collector.get().into_iter().flat_map(|collector| collector()));
+        let mut extra = Registry::default();
+        extra.register_collector(Box::new(Families(extra_families)));
         let mut text = String::new();
         encode_registry(&mut text, &self.registry)
-            .and_then(|()| {
-                extra_families
-                    .iter()
-                    .chain(&collector)
-                    .try_for_each(|family| family.encode(&mut text))
-            })
-            .and_then(|()| encode_eof(&mut text))
+            .and_then(|()| encode(&mut text, &extra))
             .expect("writing to a String does not fail");
         text
     }
-}
-
-/// A metric maintained outside the registry, with its current samples.
-#[derive(Clone, PartialEq, Debug)]
-pub struct MetricFamily {
-    /// The full metric name, without the `_total` suffix.
-    pub name: &'static str,
-    pub help: &'static str,
-    pub samples: MetricSamples,
-}
-
-/// The type and labelled values of a metric family.
-#[derive(Clone, PartialEq, Debug)]
-pub enum MetricSamples {
-    Counter(Vec<(Labels, u64)>),
-    Gauge(Vec<(Labels, f64)>),
-    /// A histogram. Each bucket has an upper bound and a non-cumulative count; `overflow_count`
-    /// counts the values above all bounds.
-    Histogram {
-        buckets: Vec<(f64, u64)>,
-        overflow_count: u64,
-        sum: f64,
-    },
-}
-
-/// A sample's label names and values.
-pub type Labels = Vec<(&'static str, String)>;
-
-fn escape_label_value(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-fn write_labels(out: &mut String, labels: &Labels) -> std::fmt::Result {
-    for (index, (name, value)) in labels.iter().enumerate() {
-        let separator = if index == 0 { '{' } else { ',' };
-        write!(out, "{separator}{name}=\"{}\"", escape_label_value(value))?;
-    }
-    out.write_str(if labels.is_empty() { "" } else { "}" })
-}
-
-impl MetricFamily {
-    fn encode(&self, out: &mut String) -> std::fmt::Result {
-        let MetricFamily { name, help, .. } = self;
-        let kind = match self.samples {
-            MetricSamples::Counter(_) => "counter",
-            MetricSamples::Gauge(_) => "gauge",
-            MetricSamples::Histogram { .. } => "histogram",
-        };
-        writeln!(out, "# HELP {name} {help}.")?;
-        writeln!(out, "# TYPE {name} {kind}")?;
-        match &self.samples {
-            MetricSamples::Counter(samples) => samples.iter().try_for_each(|(labels, value)| {
-                write!(out, "{name}_total")?;
-                write_labels(out, labels)?;
-                writeln!(out, " {value}")
-            }),
-            MetricSamples::Gauge(samples) => samples.iter().try_for_each(|(labels, value)| {
-                out.write_str(name)?;
-                write_labels(out, labels)?;
-                writeln!(out, " {value}")
-            }),
-            MetricSamples::Histogram { buckets, overflow_count, sum } => {
-                let mut count = 0;
-                for (bound, bucket_count) in buckets {
-                    count += bucket_count;
-                    writeln!(out, "{name}_bucket{{le=\"{bound:?}\"}} {count}")?;
-                }
-                count += overflow_count;
-                writeln!(out, "{name}_bucket{{le=\"+Inf\"}} {count}")?;
-                writeln!(out, "{name}_sum {sum}")?;
-                writeln!(out, "{name}_count {count}")
-            }
-        }
-    }
-}
-
-/// Builds a gauge without labels.
-pub fn gauge(name: &'static str, help: &'static str, value: u64) -> MetricFamily {
-    MetricFamily { name, help, samples: MetricSamples::Gauge(vec![(Vec::new(), value as f64)]) }
 }
 
 fn commit_latency_metric(stats: &StoreStats) -> MetricFamily {
@@ -536,7 +455,7 @@ mod tests {
             help: "Dropped",
             samples: MetricSamples::Counter(vec![(Vec::new(), 5)]),
         });
-        let text = metrics.render(&extra_families);
+        let text = metrics.render(extra_families);
         for line in [
             "kinfold_requests_total{kind=\"put\",status=\"503\",code=\"quorum_unmet\"} 1",
             "kinfold_request_seconds_bucket{le=\"0.025\",kind=\"put\"} 1",

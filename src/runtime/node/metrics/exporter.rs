@@ -93,6 +93,6 @@ impl MetricsExporter {
             samples: MetricSamples::Counter(vec![(Vec::new(), logging::dropped_lines())]),
         });
         families.extend(member_families);
-        self.metrics.render(&families)
+        self.metrics.render(families)
     }
 }
