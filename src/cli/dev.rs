@@ -421,8 +421,8 @@ fn announcement(sites: &[ReadySite], data_dir: &Path, args: &DevArgs) -> String 
     text
 }
 
-/// Waits until every node is ready, sees all other nodes, and reports no under-replicated
-/// partitions.
+/// Waits until every node is ready, has its tables, sees all other nodes, and reports no
+/// under-replicated partitions.
 async fn wait_until_all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError> {
     let mut last_reason = String::new();
     let poll_all_nodes = async {
@@ -447,6 +447,12 @@ async fn check_ready(client: &Client, count: usize) -> Result<(), String> {
     let readiness = client.get("/readyz").await.map_err(|error| error.to_string())?;
     if readiness.status != StatusCode::OK {
         return Err(readiness.problem().detail);
+    }
+    // A node can be ready before it has created all tables of its config. Until then, it responds to
+    // an unknown table with 503 instead of 404.
+    let lookup = client.get("/v1/tables/unknown").await.map_err(|error| error.to_string())?;
+    if lookup.status == StatusCode::SERVICE_UNAVAILABLE {
+        return Err(lookup.problem().detail);
     }
     let cluster = client.get("/v1/cluster").await.map_err(|error| error.to_string())?;
     let view: Value = cluster.json().map_err(|error| error.to_string())?;
