@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::Args;
 use kinfold_base::clock::{Clock, SeededRng, SystemClock};
 use kinfold_base::text;
+use kinfold_bench::report::format_thousands;
 use kinfold_cluster::catalog::{ModuleKind, ModuleOptions};
 use kinfold_reconcile::laws::{
     self, Counterexample, DEFAULT_CASES, Report, Samples, SamplesError, Settings, Verdict,
@@ -292,48 +293,22 @@ impl LawCheckResult<'_> {
         let report = &self.report;
         let mut lines = vec![format!(
             "  {} cases tried in {:.1} s ({} per second), {} calls",
-            with_thousands_separators(report.tried),
+            format_thousands(report.tried),
             self.elapsed_us as f64 / 1e6,
-            with_thousands_separators(self.cases_per_second()),
-            with_thousands_separators(report.calls),
+            format_thousands(self.cases_per_second()),
+            format_thousands(report.calls),
         )];
         if let Some(usage) = &report.usage {
             lines.push(format!(
                 "  maximum per call: fuel {} of {}, memory {} of {} KiB, output {} of {} bytes",
-                with_thousands_separators(usage.fuel_peak),
-                with_thousands_separators(usage.fuel_limit),
-                with_thousands_separators(usage.memory_peak_bytes >> 10),
-                with_thousands_separators(usage.memory_limit_bytes >> 10),
-                with_thousands_separators(report.largest_output_bytes),
-                with_thousands_separators(usage.output_limit_bytes),
+                format_thousands(usage.fuel_peak),
+                format_thousands(usage.fuel_limit),
+                format_thousands(usage.memory_peak_bytes >> 10),
+                format_thousands(usage.memory_limit_bytes >> 10),
+                format_thousands(report.largest_output_bytes),
+                format_thousands(usage.output_limit_bytes),
             ));
         }
         lines
-    }
-}
-
-/// Formats a number with commas as thousands separators.
-fn with_thousands_separators(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_get_thousands_separators() {
-        for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000")] {
-            assert_eq!(with_thousands_separators(number), text);
-        }
-        assert_eq!(with_thousands_separators(4_000_000_000), "4,000,000,000");
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kinfold_base::backoff::Backoff;
 use kinfold_base::clock::Stopwatch;
 
 use super::client::{BenchClient, CallResult, ValuePool};
@@ -15,11 +16,9 @@ use super::key_format::KeyFormatter;
 use super::recorder::Outcome;
 use super::{BenchError, BenchPlan, workers};
 
-/// Maximum number of attempts to read or write one item during the load phase.
-const MAX_ATTEMPTS: u32 = 10;
-/// Delay before the first retry. Doubles with each retry, up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Maximum number of retries of one read or write during the load phase.
+const MAX_RETRIES: usize = 9;
+const RETRY_DELAYS: Backoff = Backoff::from_millis(50, 2_000);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of the load phase.
@@ -90,22 +89,16 @@ fn is_retryable(outcome: Outcome) -> bool {
     )
 }
 
-/// Returns the exponential backoff after the given number of attempts.
-fn backoff(attempts: u32) -> Duration {
-    MAX_BACKOFF.min(INITIAL_BACKOFF.saturating_mul(1 << (attempts - 1).min(8)))
-}
-
 /// Sends a HEAD request for an item, retrying transient failures.
 async fn head_with_retry(client: &mut BenchClient, key: u64) -> CallResult {
-    let mut attempts = 1;
-    loop {
+    for delay in RETRY_DELAYS.take(MAX_RETRIES) {
         let reply = client.head(key).await;
-        if !is_retryable(reply.outcome) || attempts == MAX_ATTEMPTS {
+        if !is_retryable(reply.outcome) {
             return reply;
         }
-        tokio::time::sleep(backoff(attempts)).await;
-        attempts += 1;
+        tokio::time::sleep(delay).await;
     }
+    client.head(key).await
 }
 
 /// Writes an item unless it already has a value of `length_bytes` bytes. Skips the existence check
@@ -117,7 +110,7 @@ async fn ensure_item(
     may_exist: bool,
 ) -> LoadOutcome {
     let mut may_exist = may_exist;
-    let mut attempts = 1;
+    let mut delays = RETRY_DELAYS.take(MAX_RETRIES);
     loop {
         let mut context = None;
         if may_exist {
@@ -134,12 +127,14 @@ async fn ensure_item(
         let reply = client.write(key, context).await;
         match reply.outcome {
             Outcome::Ok => return LoadOutcome::Written,
-            outcome if is_retryable(outcome) && attempts < MAX_ATTEMPTS => {
+            outcome
+                if is_retryable(outcome)
+                    && let Some(delay) = delays.next() =>
+            {
                 // Check whether the item exists before retrying, because the failed write may still
                 // have been stored.
                 may_exist = true;
-                tokio::time::sleep(backoff(attempts)).await;
-                attempts += 1;
+                tokio::time::sleep(delay).await;
             }
             _ => return LoadOutcome::Failed(reply),
         }
