@@ -1,7 +1,5 @@
 //! Tests item expiry (TTL) on real server processes.
 
-use std::time::UNIX_EPOCH;
-
 use kinfold_client::Reply;
 use serde_json::json;
 
@@ -34,9 +32,8 @@ expire_after = \"1h\"
 /// Parses the `Kinfold-Expires` header as Unix seconds. Returns `None` if the item has no expiry
 /// time.
 fn expires_at_s(response: &Reply) -> Option<u64> {
-    let expires_at = humantime::parse_rfc3339(response.header("kinfold-expires")?).expect("a time");
-    let since_epoch = expires_at.duration_since(UNIX_EPOCH).expect("after 1970");
-    Some(since_epoch.as_secs())
+    let expires_at: jiff::Timestamp = response.header("kinfold-expires")?.parse().expect("a time");
+    Some(expires_at.as_second().try_into().expect("after 1970"))
 }
 
 #[test]

@@ -9,7 +9,7 @@ use kinfold_backup::cluster_client::ClusterClient;
 use kinfold_backup::run::BackupPlan;
 use kinfold_backup::{Progress, verify};
 use kinfold_base::clock::{Clock, Stopwatch, SystemClock};
-use kinfold_causality::expiry::parse_duration_ms;
+use kinfold_causality::duration;
 use kinfold_client::Client;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -86,7 +86,7 @@ pub enum BackupCommand {
 
 /// Parses the duration given for `flag`, such as `30d`, into milliseconds.
 fn parse_duration_flag(flag: &str, text: &str) -> Result<u64, CliError> {
-    parse_duration_ms(text).ok_or_else(|| {
+    duration::parse_ms(text).ok_or_else(|| {
         CliError::Usage(format!(
             "invalid {flag} {text:?}; expected a duration with a unit, such as 30d or 26h"
         ))
@@ -301,7 +301,7 @@ async fn verify_backup(
         Some(limit_ms) if age.as_millis() > u128::from(limit_ms) => Err(CliError::StaleBackup {
             file: display_path(&file),
             table,
-            age: humantime::format_duration(age).to_string(),
+            age: duration::format(age),
             most: max_age.unwrap_or_default().to_owned(),
         }),
         _ => Ok(()),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::Subcommand;
 use kinfold_base::logging;
+use kinfold_causality::duration;
 use kinfold_client::path::segment;
 use kinfold_client::{Client, Request};
 use serde_json::Value;
@@ -380,7 +381,7 @@ fn job_row(job: &Value) -> Vec<String> {
     });
     let [remaining, stalled] = ["remaining_seconds", "stalled_seconds"].map(|key| {
         let seconds = job[key].as_u64().filter(|seconds| *seconds > 0)?;
-        Some(humantime::format_duration(Duration::from_secs(seconds)).to_string())
+        Some(duration::format(Duration::from_secs(seconds)))
     });
     let mut row = ["name", "subject", "node", "state"].map(|key| cell(&job[key])).to_vec();
     row.extend([progress, remaining, stalled].map(|text| cell(&text.into())));

@@ -73,7 +73,7 @@ pub struct SimulateArgs {
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     seeds: Option<Range<u64>>,
     /// Run random seeds for this duration, such as 90s or 8h [default: 1m]
-    #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long = "for", value_name = "TIME", value_parser = crate::config::units::parse_duration)]
     time: Option<Duration>,
     /// Simulated minutes per run
     #[arg(long)]

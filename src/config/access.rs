@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kinfold_api::access::cors::WebOrigin;
+use kinfold_causality::duration;
 use kinfold_cluster::access::AuthMode;
 use serde::{Deserialize, Serialize};
 
@@ -114,7 +115,7 @@ impl AccessConfig {
             AuthMode::Off
         });
         if self.stale_after.is_some_and(|after| after < MIN_STALE_AFTER) {
-            let minimum = humantime::format_duration(MIN_STALE_AFTER);
+            let minimum = duration::format(MIN_STALE_AFTER);
             return invalid("stale_after", format!("must be at least {minimum}"));
         }
         for (key, names) in [("origins", &self.origins), ("hosts", &self.hosts)] {

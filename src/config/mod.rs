@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_base::logging;
+use kinfold_causality::duration;
 use kinfold_cluster::catalog::{MAX_TABLES, TableDefinition, table_spec};
 use kinfold_protocol::effect::Address;
 use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, DEFAULT_TRANSFER_BYTES_PER_SECOND};
@@ -32,7 +33,7 @@ mod serving;
 mod show;
 #[cfg(test)]
 mod tests;
-mod units;
+pub(crate) mod units;
 
 pub use access::{AccessConfig, TlsConfig};
 use locate::KeyLocations;
@@ -342,7 +343,7 @@ impl Config {
             };
             ConfigError::Invalid { location, key: dotted_key, reason }
         })?;
-        let mut warnings = units::month_unit_warnings(&document);
+        let mut warnings = Vec::new();
         if config.node.data_dir.starts_with("~") {
             let warning = "data_dir begins with ~, which only a shell expands; use the full path";
             warnings.push(warning.to_owned());
@@ -581,7 +582,7 @@ fn check_cluster(cluster: &ClusterConfig) -> Result<(), InvalidSetting> {
     if cluster.reap_after < MIN_REAP_AFTER {
         let reason = format!(
             "must be at least {}, or a delayed write could resurrect a deleted item",
-            humantime::format_duration(MIN_REAP_AFTER)
+            duration::format(MIN_REAP_AFTER)
         );
         return Err(invalid_setting(&["cluster", "reap_after"], reason));
     }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use kinfold_api::IDLE_TIMEOUT;
+use kinfold_causality::duration;
 use serde::{Deserialize, Serialize};
 
 use super::{InvalidSetting, invalid_setting, units};
@@ -66,14 +67,13 @@ impl ServingConfig {
         if self.threads > MAX_SERVING_THREADS {
             return invalid("threads", format!("must be at most {MAX_SERVING_THREADS}"));
         }
-        let format_duration = humantime::format_duration;
         if self.stop_delay > MAX_STOP_DELAY {
-            let maximum = format_duration(MAX_STOP_DELAY);
+            let maximum = duration::format(MAX_STOP_DELAY);
             return invalid("stop_delay", format!("must be at most {maximum}"));
         }
         let [shortest, longest] = IDLE_TIMEOUT_BOUNDS;
         if !(shortest..=longest).contains(&self.idle_timeout) {
-            let (shortest, longest) = (format_duration(shortest), format_duration(longest));
+            let (shortest, longest) = (duration::format(shortest), duration::format(longest));
             let reason = format!("must be from {shortest} to {longest}");
             return invalid("idle_timeout", reason);
         }

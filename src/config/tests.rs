@@ -230,11 +230,12 @@ fn tilde_path_and_curly_quotes_get_hints() {
 }
 
 #[test]
-fn month_unit_in_duration_causes_warning() {
-    let config = parse("node = { name = '1M' }\ncluster.exchange_interval = '1M'").unwrap();
-    assert_eq!(config.warnings.len(), 1);
-    let warning = &config.warnings[0];
-    assert!(warning.contains("cluster.exchange_interval") && warning.contains("months"));
+fn unit_that_may_mean_months_or_minutes_is_rejected() {
+    let error = parse("node.name = 'a'\ncluster.exchange_interval = '1M'").unwrap_err().to_string();
+    assert!(
+        error.contains("\"1M\" is not a duration") && error.contains("minutes as m"),
+        "{error}"
+    );
     let config = parse("node.name = 'a'\ncluster.exchange_interval = '1m'").unwrap();
     assert_eq!(config.warnings, [""; 0]);
 }

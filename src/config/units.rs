@@ -4,8 +4,19 @@ use std::fmt;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use kinfold_causality::duration;
 use serde::de::{Deserializer, Error, Visitor};
 use serde::ser::Serializer;
+
+/// Parses the duration in a setting or a flag.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    duration::parse(text).ok_or_else(|| {
+        format!(
+            "{text:?} is not a duration, like \"500ms\", \"10s\", \"1h 30m\" or \"30d\"; write \
+             the largest unit first, and minutes as m"
+        )
+    })
+}
 
 /// Deserializes a duration such as `"500ms"` or `"1h 30m"`. Rejects a bare number, because its unit
 /// would be ambiguous.
@@ -19,11 +30,7 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
-            humantime::parse_duration(text).map_err(|error| {
-                E::custom(format!(
-                    "{text:?} is not a duration, like \"500ms\", \"10s\" or \"1h\": {error}"
-                ))
-            })
+            parse_duration(text).map_err(E::custom)
         }
     }
     deserializer.deserialize_any(DurationVisitor)
@@ -31,7 +38,7 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
 
 /// Serializes a duration as text with units, such as `"1h 30m"`.
 pub fn as_text<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&humantime::format_duration(*duration))
+    serializer.serialize_str(&duration::format(*duration))
 }
 
 /// Serializes an optional duration as text with units.
@@ -51,30 +58,6 @@ pub fn as_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Er
     let unit = units.iter().find(|(unit, _)| bytes.is_multiple_of(*unit));
     let (unit, name) = unit.unwrap_or(&(1, "B"));
     serializer.collect_str(&format_args!("{}{name}", bytes / unit))
-}
-
-/// The config sections that contain duration settings.
-const SECTIONS_WITH_DURATIONS: [&str; 4] = ["access", "cluster", "sandbox", "serving"];
-
-/// Returns a warning for each duration with the unit `M`, which means months but is usually
-/// intended as minutes.
-pub fn month_unit_warnings(document: &toml::Table) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for section in SECTIONS_WITH_DURATIONS {
-        let keys = document.get(section).and_then(toml::Value::as_table);
-        for (key, value) in keys.into_iter().flatten() {
-            let text = value.as_str().filter(|text| text.contains('M'));
-            if let Some(text) = text
-                && let Ok(duration) = humantime::parse_duration(text)
-            {
-                warnings.push(format!(
-                    "{section}.{key} = {text:?} is {}, because M stands for months; minutes are m",
-                    humantime::format_duration(duration)
-                ));
-            }
-        }
-    }
-    warnings
 }
 
 /// Deserializes a size from text such as `"64MiB"` or from a number of bytes.

@@ -38,7 +38,7 @@ fn restore_point(node: &HttpClient) -> String {
     #[expect(clippy::disallowed_methods, reason = "the nodes have the same clock")]
     let now = SystemTime::now();
     read_all();
-    humantime::format_rfc3339_micros(now).to_string()
+    format!("{:.6}", jiff::Timestamp::try_from(now).expect("a time"))
 }
 
 fn accounts() -> impl Iterator<Item = (&'static str, u64)> {

@@ -277,7 +277,7 @@ impl<'a> Scenario<'a> {
 }
 
 fn parse_duration(text: &str) -> Duration {
-    humantime::parse_duration(text).expect("a duration")
+    kinfold_causality::duration::parse(text).expect("a duration")
 }
 
 fn random_step(rng: &mut SeededRng, state: Option<&TableState>) -> Step {

@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use hyper::HeaderMap;
 use hyper::header::{DATE, HeaderValue};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::{DateTimeParser, DateTimePrinter};
 use tokio::time::Instant;
 
 use crate::headers::{ATTEMPT, SENT};
@@ -73,8 +75,8 @@ impl ClusterTime {
             return;
         }
         clock.date_header = date.cloned();
-        let node_time = date.and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        if let Some(node_time) = node_time {
+        let node_time = date.and_then(|date| DateTimeParser::new().parse_timestamp(date).ok());
+        if let Some(Ok(node_time)) = node_time.map(SystemTime::try_from) {
             clock.date = Some((node_time, now()));
         }
     }
@@ -131,11 +133,8 @@ impl AttemptCounter {
 
 /// Formats a time as an HTTP date. Returns `None` if it is out of range.
 fn to_http_date(time: SystemTime) -> Option<HeaderValue> {
-    /// Unix time of the start of the year 9999.
-    const MAX_HTTP_DATE_SECS: u64 = 253_370_764_800;
-    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-    let text =
-        (since_epoch.as_secs() < MAX_HTTP_DATE_SECS).then(|| httpdate::fmt_http_date(time))?;
+    let time = Timestamp::try_from(time).ok()?;
+    let text = DateTimePrinter::new().timestamp_to_rfc9110_string(&time).ok()?;
     HeaderValue::from_str(&text).ok()
 }
 
@@ -155,6 +154,10 @@ mod tests {
 
     fn advance(reading: ClockReading, by: Duration) -> ClockReading {
         ClockReading { monotonic: reading.monotonic + by, wall: reading.wall + by }
+    }
+
+    fn http_date(time: SystemTime) -> String {
+        Timestamp::try_from(time).expect("a time").strftime("%a, %d %b %Y %T GMT").to_string()
     }
 
     fn observe(time: &ClusterTime, endpoint_index: usize, date: &str, now: ClockReading) {
@@ -178,11 +181,11 @@ mod tests {
         let (time, start) = (ClusterTime::new(3), fixed_reading());
         // The clock of the second node is wrong.
         for (endpoint_index, ahead) in [HOUR, HOUR * 9, HOUR].into_iter().enumerate() {
-            observe(&time, endpoint_index, &httpdate::fmt_http_date(start.wall + ahead), start);
+            observe(&time, endpoint_index, &http_date(start.wall + ahead), start);
         }
         let started_at = advance(start, SECOND * 100);
         let attempts = AttemptCounter::new(started_at);
-        let expected = httpdate::fmt_http_date(started_at.wall + HOUR);
+        let expected = http_date(started_at.wall + HOUR);
         for number in 1..4 {
             let now = advance(started_at, SECOND * number);
             let headers = next_attempt_headers(&attempts, &time, now);
@@ -199,8 +202,8 @@ mod tests {
             observe(&time, 0, date, start);
             assert_eq!(next_attempt_headers(&attempts, &time, start).1, None);
         }
-        observe(&time, 0, &httpdate::fmt_http_date(start.wall), advance(start, SECOND));
-        let expected = httpdate::fmt_http_date(start.wall - SECOND);
+        observe(&time, 0, &http_date(start.wall), advance(start, SECOND));
+        let expected = http_date(start.wall - SECOND);
         assert_eq!(
             next_attempt_headers(&attempts, &time, advance(start, SECOND)).1,
             Some(expected)

@@ -31,9 +31,8 @@ pub enum ClientError {
     )]
     Untrusted { endpoints: String, source: std::io::Error },
     #[error(
-        "{endpoint} did not respond within {}; a write may still have been stored, so read \
-         before you retry it",
-        humantime::format_duration(*after)
+        "{endpoint} did not respond within {after:?}; a write may still have been stored, so read \
+         before you retry it"
     )]
     TimedOut { endpoint: String, after: Duration },
     #[error(

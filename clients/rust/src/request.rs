@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use jiff::fmt::friendly::SpanParser;
 
 use crate::ClientError;
 use crate::endpoint_health::{QuorumFailures, RequestClass};
@@ -65,7 +66,8 @@ impl Request {
     pub(crate) fn long_poll_duration(&self) -> Duration {
         let mut parts = self.path.split(['?', '&']);
         let wait = parts.find_map(|part| part.strip_prefix("wait="));
-        let wait = wait.and_then(|duration| humantime::parse_duration(duration).ok());
+        let wait =
+            wait.and_then(|duration| SpanParser::new().parse_unsigned_duration(duration).ok());
         wait.unwrap_or_default().min(MAX_LONG_POLL)
     }
 

@@ -57,6 +57,5 @@ pub fn epoch_seconds(at_us: u64) -> f64 {
 
 /// Formats microseconds since the Unix epoch as RFC 3339, with millisecond precision.
 pub fn format_rfc3339(at_us: u64) -> String {
-    let at = std::time::UNIX_EPOCH + std::time::Duration::from_micros(at_us);
-    humantime::format_rfc3339_millis(at).to_string()
+    kinfold_causality::timestamp::format(at_us, 3)
 }

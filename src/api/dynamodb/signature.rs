@@ -7,12 +7,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
-use std::time::UNIX_EPOCH;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit, Mac};
 use kinfold_api::ApiRequest;
 use kinfold_api::access::Caller;
+use kinfold_causality::timestamp;
 use kinfold_cluster::access::KeyId;
 use kinfold_cluster::catalog::Catalog;
 use kinfold_node::Node;
@@ -236,25 +236,15 @@ fn canonical_request(call: &ApiRequest<'_>, signed_headers: &str, body: &[u8]) -
 /// Converts an HTTP date such as `Sun, 31 Jan 2027 12:00:00 GMT` to the format of `X-Amz-Date`.
 /// Returns any other text unchanged.
 fn to_amz_date(date: &str) -> Cow<'_, str> {
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let parts: Vec<&str> = date.splitn(6, ' ').collect();
-    if let [_, day, month, year, time, "GMT" | "+0000" | "-0000"] = parts[..]
-        && let Some(month) = MONTHS.iter().position(|name| *name == month)
-    {
-        return format!("{year}{:02}{day:0>2}T{}Z", month + 1, time.replace(':', "")).into();
-    }
-    date.into()
+    timestamp::parse_http_date(date).map_or(date.into(), |time_us| format_amz_date(time_us).into())
+}
+
+fn format_amz_date(time_us: u64) -> String {
+    timestamp::to_utc(time_us).strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 /// Parses a timestamp such as `20270131T120000Z` into microseconds since the Unix epoch. Returns
 /// `None` if it is malformed.
 fn parse_amz_date(time: &str) -> Option<u64> {
-    if time.len() != 16 || !time.is_ascii() {
-        return None;
-    }
-    let parts =
-        [&time[..4], "-", &time[4..6], "-", &time[6..11], ":", &time[11..13], ":", &time[13..]];
-    let at = humantime::parse_rfc3339(&parts.concat()).ok()?;
-    u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_micros()).ok()
+    timestamp::parse(time).filter(|time_us| format_amz_date(*time_us) == time)
 }

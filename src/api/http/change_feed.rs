@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use hyper::Response;
 use hyper::http::request::Parts;
-use kinfold_causality::expiry::parse_duration_ms;
+use kinfold_causality::duration;
 use kinfold_causality::id::Partition;
 use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::Table;
@@ -423,7 +423,7 @@ pub fn parse_wait_ms(query: &Query) -> Result<u64, Problem> {
     let Some(text) = query.get("wait").filter(|text| !text.is_empty()) else {
         return Ok(0);
     };
-    let wait_ms = parse_duration_ms(text).filter(|ms| *ms <= MAX_WAIT_MS);
+    let wait_ms = duration::parse_ms(text).filter(|ms| *ms <= MAX_WAIT_MS);
     wait_ms.ok_or_else(|| {
         Problem::bad_request(format_args!(
             "wait is {:?}; expected a duration of up to a minute, like 30s",

@@ -5,13 +5,11 @@
 //! probably confused milliseconds with seconds.
 
 use std::borrow::Cow;
-use std::time::UNIX_EPOCH;
 
 use hyper::HeaderMap;
-use kinfold_causality::expiry::{self, KEEP_EXPIRY_US, MAX_TTL_MS, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::{KEEP_EXPIRY_US, MAX_TTL_MS, NEVER_EXPIRES_US};
+use kinfold_causality::{duration, timestamp};
 use kinfold_node::Node;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::path::truncate;
 use crate::problem::Problem;
@@ -35,7 +33,7 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
             truncate(text)
         ))
     };
-    let expires_at_us = match expiry::parse_duration_ms(text) {
+    let expires_at_us = match duration::parse_ms(text) {
         Some(duration_ms) => now_us.saturating_add(duration_ms.saturating_mul(1_000)),
         None => parse_timestamp(text)
             .ok_or_else(|| expiry_error("which is neither a duration nor a time"))?,
@@ -57,12 +55,7 @@ pub fn parse_timestamp(text: &str) -> Option<u64> {
         Some((time, offset)) if time.contains('T') => Cow::Owned(format!("{time}+{offset}")),
         _ => Cow::Borrowed(text),
     };
-    if let Ok(time) = OffsetDateTime::parse(&text, &Rfc3339) {
-        return u64::try_from(time.unix_timestamp_nanos() / 1_000).ok();
-    }
-    let time = humantime::parse_rfc3339_weak(&text).ok()?;
-    let since_epoch = time.duration_since(UNIX_EPOCH).ok()?;
-    u64::try_from(since_epoch.as_micros()).ok()
+    timestamp::parse(&text)
 }
 
 /// Returns a write's `expires` parameter, both raw and parsed, or `None` if it is absent.

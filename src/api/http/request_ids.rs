@@ -10,8 +10,6 @@ use crate::headers::{self, HeaderFlags};
 
 /// Maximum length of a client-supplied request id, which appears in every log line for the request.
 const MAX_REQUEST_ID_BYTES: usize = 128;
-/// The length of the largest u64 in decimal.
-const MAX_U64_DIGITS: usize = 20;
 
 /// Generates request ids from the node's name, its start time and a sequence number.
 pub(super) struct RequestIdGenerator {
@@ -37,9 +35,8 @@ impl RequestIdGenerator {
         {
             return id.clone();
         }
-        let mut digits = [0; MAX_U64_DIGITS];
-        let number =
-            format_decimal(self.next_sequence.fetch_add(1, Ordering::Relaxed), &mut digits);
+        let mut digits = itoa::Buffer::new();
+        let number = digits.format(self.next_sequence.fetch_add(1, Ordering::Relaxed)).as_bytes();
         let mut id = Vec::with_capacity(self.prefix.len() + number.len());
         id.extend_from_slice(self.prefix.as_bytes());
         id.extend_from_slice(number);
@@ -49,28 +46,17 @@ impl RequestIdGenerator {
     }
 }
 
-/// Formats a number without the overhead of `format!`, because this runs for every request.
-fn format_decimal(mut number: u64, digits: &mut [u8; MAX_U64_DIGITS]) -> &[u8] {
-    let mut start = digits.len();
-    loop {
-        start -= 1;
-        digits[start] = b'0' + (number % 10) as u8;
-        number /= 10;
-        if number == 0 {
-            return &digits[start..];
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_in_decimal() {
-        for number in [0, 9, 10, 1_234_567_890, u64::MAX] {
-            let mut digits = [0; MAX_U64_DIGITS];
-            assert_eq!(format_decimal(number, &mut digits), number.to_string().as_bytes());
-        }
+    fn generated_ids_are_numbered_in_decimal() {
+        let generator = RequestIdGenerator::new("a-".to_owned());
+        let headers = HeaderMap::new();
+        let next_id = || generator.for_request(HeaderFlags::from_headers(&headers), &headers);
+        assert_eq!(next_id(), "a-0");
+        generator.next_sequence.store(u64::MAX, Ordering::Relaxed);
+        assert_eq!(next_id(), "a-18446744073709551615");
     }
 }

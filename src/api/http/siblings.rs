@@ -2,35 +2,25 @@
 
 pub(crate) mod views;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
 use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_causality::timestamp;
 use serde::{Serialize, Serializer};
 
 use self::views::{SiblingViews, shown_siblings};
 use crate::headers;
 
-/// 9999-12-31T23:59:59.999999Z, the latest time that RFC 3339 can represent. Later times are
-/// clamped to it.
-const MAX_RFC3339_US: u64 = 253_402_300_799_999_999;
-
 /// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
 pub fn rfc3339(time_us: u64) -> String {
-    let since_epoch = Duration::from_micros(time_us.min(MAX_RFC3339_US));
-    humantime::format_rfc3339_micros(to_system_time(since_epoch)).to_string()
+    timestamp::format(time_us, 6)
 }
 
 /// Formats an expiry time as RFC 3339. Returns `None` if the item never expires.
 pub fn format_expiry(expires_at_us: u64) -> Option<String> {
     (expires_at_us != NEVER_EXPIRES_US).then(|| rfc3339(expires_at_us))
-}
-
-fn to_system_time(since_epoch: Duration) -> SystemTime {
-    UNIX_EPOCH + since_epoch
 }
 
 /// Serializes bytes as base64 without an intermediate buffer.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use kinfold_causality::duration;
 use kinfold_client::{Client, ClientError, Replication, ReplicationSource};
 use serde_json::{Value, json};
 
@@ -202,7 +203,7 @@ fn format_lag(lag_ms: u64) -> String {
     let lag = Duration::from_millis(lag_ms);
     match lag.as_secs() {
         0..60 => format!("{:.1}s", lag.as_secs_f64()),
-        seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        seconds => duration::format(Duration::from_secs(seconds)),
     }
 }
 

@@ -182,20 +182,8 @@ fn monotonic_us(now: Now) -> i64 {
     (now.monotonic_ms as i64).saturating_mul(1_000)
 }
 
-/// Parses a duration such as `30d`, `12h` or `1h 30m` into milliseconds. Units are case-insensitive
-/// and may be spelled out. Returns `None` for invalid input, including a bare `M`, which could mean
-/// minutes or months.
-pub fn parse_duration_ms(text: &str) -> Option<u64> {
-    let mut units = text.split(|char: char| !char.is_ascii_alphabetic());
-    if units.any(|unit| unit == "M") {
-        return None;
-    }
-    let duration = humantime::parse_duration(&text.trim().to_lowercase()).ok()?;
-    Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-}
-
 /// Formats a duration in the largest unit that divides it evenly. The inverse of
-/// [`parse_duration_ms`].
+/// [`duration::parse_ms`](crate::duration::parse_ms).
 pub fn format_duration(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
@@ -247,17 +235,10 @@ mod tests {
     }
 
     #[test]
-    fn durations_parse_and_round_trip() {
-        let day_ms = 86_400_000;
-        for text in ["1d", "1 day", "24h", "1D", " 1 Days ", "23h 60m", "86400s"] {
-            assert_eq!(parse_duration_ms(text), Some(day_ms), "{text}");
-        }
-        for text in ["", "30", "d", "1x", "-1d", "5M", "1h 5 M"] {
-            assert_eq!(parse_duration_ms(text), None, "{text}");
-        }
+    fn durations_round_trip() {
         for ms in [1_000, 90_000, 3_600_000, 86_400_000 * 30, 1_500, 1_001] {
             let text = format_duration(ms);
-            assert_eq!(parse_duration_ms(&text), Some(ms), "{text}");
+            assert_eq!(crate::duration::parse_ms(&text), Some(ms), "{text}");
         }
         assert_eq!(format_duration(86_400_000 * 30), "30d");
     }

@@ -12,6 +12,7 @@
 
 pub mod context;
 pub mod dot;
+pub mod duration;
 pub mod event_queue;
 pub mod evicted_keys;
 pub mod expiry;
@@ -33,6 +34,7 @@ pub mod sha256;
 pub mod siblings;
 pub mod sorted_map;
 pub mod time;
+pub mod timestamp;
 
 #[cfg(test)]
 mod tests {

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use kinfold_causality::timestamp;
 use kinfold_cluster::access::{AccessKey, KeyId};
 use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ModuleKind, TableDefinition, table_changes,
@@ -62,10 +63,7 @@ fn describe_access_key(key: &AccessKey) -> String {
     let grants: Vec<String> = key.grants.iter().map(ToString::to_string).collect();
     let expiry_text = match key.expires_at_us {
         None => "without expiry".to_owned(),
-        Some(expires_at_us) => {
-            let expiry_time = UNIX_EPOCH + Duration::from_micros(expires_at_us);
-            format!("until {}", humantime::format_rfc3339_seconds(expiry_time))
-        }
+        Some(expires_at_us) => format!("until {}", timestamp::format(expires_at_us, 0)),
     };
     // Quote and escape the access key's name, which may contain any characters.
     format!("{:?}, {} {expiry_text}", key.name, grants.join(" "))

@@ -5,8 +5,7 @@
 //! is used.
 
 use kinfold_base::logging;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
+use kinfold_causality::{duration, timestamp};
 
 use crate::host::local_now_us;
 
@@ -24,9 +23,7 @@ pub struct ClusterClock {
 /// Returns how many microseconds the local clock is ahead of a response's `Date` header, or `None`
 /// if the date is invalid.
 pub fn offset_from_date_header(date: &str) -> Option<i64> {
-    let server_time = OffsetDateTime::parse(date, &Rfc2822).ok()?;
-    let server_time_us = i64::try_from(server_time.unix_timestamp_nanos() / 1_000).ok()?;
-    local_now_us().checked_signed_diff(server_time_us.cast_unsigned())
+    local_now_us().checked_signed_diff(timestamp::parse_http_date(date)?)
 }
 
 impl ClusterClock {
@@ -52,7 +49,7 @@ impl ClusterClock {
             _ => "behind",
         };
         let skew = std::time::Duration::from_secs(seconds.unsigned_abs());
-        let skew = humantime::format_duration(skew);
+        let skew = duration::format(skew);
         logging::print_to_stderr(&format!(
             "kinfold: this machine's clock is {skew} {direction} the cluster's; using the \
              cluster's time. Correct the local clock"

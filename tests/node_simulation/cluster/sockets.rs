@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use kinfold_net::{ReceiveAge, simulated};
-use time::OffsetDateTime;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::network::{Backlog, Network, Packet, SocketId, wake};
@@ -196,12 +195,8 @@ fn replace_date(bytes: &mut [u8]) {
         && let Some(host) = server::current_host()
         && let Some(position) = bytes.windows(HEADER.len()).position(|window| window == HEADER)
     {
-        let now = OffsetDateTime::UNIX_EPOCH + host.wall_time();
-        let (year, month, day) = now.to_calendar_date();
-        let (hour, minute, second) = now.to_hms();
-        let (weekday, month) = (now.weekday().to_string(), month.to_string());
-        let date =
-            format!("{weekday:.3}, {day:02} {month:.3} {year} {hour:02}:{minute:02}:{second:02}");
+        let now = jiff::Timestamp::UNIX_EPOCH + host.wall_time();
+        let date = now.strftime("%a, %d %b %Y %T").to_string();
         bytes[position + HEADER.len()..][..date.len()].copy_from_slice(date.as_bytes());
     }
 }

@@ -6,11 +6,9 @@
 
 use hyper::header::HeaderName;
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::sha256;
+use kinfold_causality::{sha256, timestamp};
 use kinfold_node::Node;
 use kinfold_strict::request::{RequestAttempt, StrictRequestId};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
 
 use crate::problem::Problem;
 use crate::query::parse_u64;
@@ -140,10 +138,7 @@ fn parse_timestamp(text: &str) -> Option<u64> {
             MAX_EPOCH_MILLIS.. => number,
         });
     }
-    match OffsetDateTime::parse(text, &Rfc2822) {
-        Ok(time) => u64::try_from(time.unix_timestamp_nanos() / 1_000).ok(),
-        Err(_) => expires::parse_timestamp(text),
-    }
+    timestamp::parse_http_date(text).or_else(|| expires::parse_timestamp(text))
 }
 
 #[cfg(test)]

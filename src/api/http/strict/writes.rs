@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_causality::expiry::{KEEP_EXPIRY_US, NEVER_EXPIRES_US, parse_duration_ms};
+use kinfold_causality::duration;
+use kinfold_causality::expiry::{KEEP_EXPIRY_US, NEVER_EXPIRES_US};
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
@@ -154,7 +155,7 @@ impl<'a> WriteOptions<'a> {
             // Pass a duration such as `30d` on as a relative TTL, so that the Raft leader counts it
             // from the time of the write.
             Some((text, expires_at_us)) => {
-                parse_duration_ms(text).map_or(ExpiryPolicy::At(expires_at_us), relative_expiry)
+                duration::parse_ms(text).map_or(ExpiryPolicy::At(expires_at_us), relative_expiry)
             }
         })
     }

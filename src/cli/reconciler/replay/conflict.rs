@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use kinfold_base::text;
+use kinfold_causality::timestamp;
 use kinfold_client::Request;
 use kinfold_reconcile::laws::{self, Dot, Item, Sibling};
 use serde_json::Value;
@@ -131,12 +132,10 @@ fn parse_sibling(document: &Value) -> Option<Sibling> {
     let (actor, counter) = document["dot"].as_str()?.rsplit_once(':')?;
     let (node, epoch) = actor.split_once('.')?;
     let parse_hex = |text: &str| u64::from_str_radix(text, 16).ok();
-    let written_at = humantime::parse_rfc3339(document["written_at"].as_str()?).ok()?;
-    let since_epoch = written_at.duration_since(std::time::UNIX_EPOCH).ok()?;
     Some(Sibling {
         value,
         content_type: document["content_type"].as_str()?.to_owned(),
-        written_at_us: u64::try_from(since_epoch.as_micros()).ok()?,
+        written_at_us: timestamp::parse(document["written_at"].as_str()?)?,
         dot: Dot {
             actor: [parse_hex(node)?.to_be_bytes(), parse_hex(epoch)?.to_be_bytes()].concat(),
             counter: counter.parse().ok()?,

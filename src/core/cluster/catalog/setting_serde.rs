@@ -168,7 +168,7 @@ pub(super) mod duration {
         if text.trim().eq_ignore_ascii_case("never") {
             return Ok(None);
         }
-        let duration_ms = expiry::parse_duration_ms(&text)
+        let duration_ms = kinfold_causality::duration::parse_ms(&text)
             .ok_or_else(|| invalid_duration_error("is not a duration"))?;
         if allowed_range_ms.contains(&duration_ms) {
             Ok(Some(duration_ms))

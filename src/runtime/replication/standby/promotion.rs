@@ -1,8 +1,9 @@
 //! Performs the I/O of a [`Promoter`], and limits how long it retries.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use kinfold_causality::timestamp;
 use kinfold_cluster::catalog::TableDefinition;
 use kinfold_jobs::Cluster;
 use kinfold_node::Node;
@@ -179,7 +180,7 @@ impl Driver {
         let Action::Finish(outcome) = *self.promoter.action() else { return None };
         if let Outcome::Promoted { is_forced } = outcome {
             let Promoted { tables, cut_us, warnings, .. } = self.summary(is_forced);
-            let cut_at = humantime::format_rfc3339(UNIX_EPOCH + Duration::from_micros(cut_us));
+            let cut_at = timestamp::format(cut_us, 6);
             tracing::info!(replication = self.worker.name, ?tables, forced = is_forced, %cut_at, ?warnings, "promoted standby tables");
         }
         Some(outcome)

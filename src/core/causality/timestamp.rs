@@ -1,0 +1,70 @@
+//! Converts between text and microseconds since the Unix epoch.
+
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, date};
+use jiff::fmt::rfc2822;
+use jiff::fmt::temporal::Pieces;
+
+/// A civil time, because [`jiff::Timestamp`] ends before `9999-12-31`, which often stands for "never".
+const UNIX_EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
+
+/// Returns the date and time in UTC, clamped to the end of the year 9999.
+pub fn to_utc(time_us: u64) -> DateTime {
+    UNIX_EPOCH.saturating_add(std::time::Duration::from_micros(time_us))
+}
+
+/// Formats a time as RFC 3339 in UTC, with `digits` decimal places.
+pub fn format(time_us: u64, digits: usize) -> String {
+    format!("{:.digits$}Z", to_utc(time_us))
+}
+
+/// Parses an ISO 8601 date and time, which is in UTC unless it has an offset. Returns `None` if it is
+/// invalid, names a time zone, or is before 1970.
+pub fn parse(text: &str) -> Option<u64> {
+    let pieces = Pieces::parse(text).ok().filter(|it| it.time_zone_annotation().is_none())?;
+    let offset_seconds = pieces.to_numeric_offset().map_or(0, |offset| offset.seconds());
+    let local = pieces.date().to_datetime(pieces.time()?).duration_since(UNIX_EPOCH);
+    u64::try_from((local - SignedDuration::from_secs(offset_seconds.into())).as_micros()).ok()
+}
+
+/// Parses a date such as `Sun, 31 Jan 2027 12:00:00 GMT`. Returns `None` if it is invalid or before 1970.
+pub fn parse_http_date(text: &str) -> Option<u64> {
+    let time = rfc2822::DateTimeParser::new().relaxed_weekday(true).parse_timestamp(text).ok()?;
+    u64::try_from(time.as_microsecond()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 2027-01-31T12:00:00Z.
+    const NOON_US: u64 = 1_801_396_800_000_000;
+
+    #[test]
+    fn format_has_a_fixed_width() {
+        assert_eq!(format(NOON_US, 6), "2027-01-31T12:00:00.000000Z");
+        assert_eq!(format(NOON_US + 999_999, 3), "2027-01-31T12:00:00.999Z");
+        assert_eq!(format(NOON_US + 999_999, 0), "2027-01-31T12:00:00Z");
+        assert_eq!(format(u64::MAX, 6), "9999-12-31T23:59:59.999999Z");
+    }
+
+    #[test]
+    fn formatted_time_parses_again() {
+        for time_us in [0, NOON_US + 1, 253_402_300_799_999_999] {
+            assert_eq!(parse(&format(time_us, 6)), Some(time_us));
+        }
+        assert_eq!(parse_http_date("Sun, 31 Jan 2027 12:00:00 GMT"), Some(NOON_US));
+    }
+
+    #[test]
+    fn incomplete_or_zoned_time_is_rejected() {
+        for text in [
+            "2027-01-31",
+            "2027-02-30T12:00:00Z",
+            "1969-12-31T23:59:59Z",
+            "2027-01-31T12:00:00[Europe/Berlin]",
+        ] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}
