@@ -310,9 +310,7 @@ fn text_report_and_svg_plot_are_well_formed() {
     }
     let svg = std::fs::read_to_string(&file).expect("read plot");
     assert!(svg.starts_with("<svg ") && svg.ends_with("</svg>\n"));
-    for expected in
-        ["prefers-color-scheme: dark", ">update<", "p99 latency", "Operations per second"]
-    {
+    for expected in [">\nupdate\n<", "p99 latency", "Operations per second"] {
         assert!(svg.contains(expected), "{expected:?} is not in\n{svg}");
     }
     assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");

@@ -1,16 +1,15 @@
 //! Renders benchmark results as an SVG chart.
 //!
-//! The chart follows the viewer's light or dark colour scheme. Every line has its own label, so
-//! nothing depends on colour alone. Each panel has one y axis, and latency axes are logarithmic.
-//! The file size is bounded regardless of the run's duration. The SVG is written directly, because
-//! it is simple and no plotting crate supports both colour schemes.
+//! Every line has its own label, so nothing depends on colour alone. Each panel has one y axis, and
+//! latency axes are logarithmic. The file size is bounded regardless of the run's duration.
 
-mod axis;
+use std::cmp::Reverse;
 
-use std::fmt::Write as _;
-
-use axis::Axis;
-use hdrhistogram::Histogram;
+use plotters::coord::Shift;
+use plotters::coord::combinators::{LogCoord, WithKeyPoints};
+use plotters::coord::ranged1d::ValueFormatter;
+use plotters::coord::types::RangedCoordf64;
+use plotters::prelude::*;
 
 use super::BenchPlan;
 use super::recorder::Outcome;
@@ -20,17 +19,18 @@ use super::workload::Operation;
 
 /// Extracts one counter from a one-second sample.
 type MetricFn = fn(&IntervalSample) -> u64;
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+type LatencyScale = WithKeyPoints<LogCoord<f64>>;
+type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
-const WIDTH: f64 = 960.0;
-const LEFT_MARGIN: f64 = 76.0;
+const SIZE: (u32, u32) = (960, 920);
+/// Vertical positions at which the three panels start. The header is above the first.
+const PANEL_TOPS: [u32; 3] = [84, 440, 660];
 /// Space to the right of the panels, for line labels.
-const RIGHT_MARGIN: f64 = 160.0;
-const HEADER_HEIGHT: f64 = 84.0;
-/// Vertical space between panels.
-const PANEL_GAP: f64 = 76.0;
-const PANEL_HEIGHTS: [f64; 3] = [250.0, 120.0, 150.0];
+const RIGHT_MARGIN: u32 = 160;
 /// Minimum vertical distance between line labels.
-const LABEL_HEIGHT: f64 = 15.0;
+const LABEL_HEIGHT: i32 = 15;
+const FONT: &str = "sans-serif";
 /// Maximum number of points per line. Longer runs are downsampled.
 const MAX_POINTS: usize = 400;
 /// Number of plotted points per factor of ten on the logarithmic percentile axis, for example
@@ -40,359 +40,240 @@ const POINTS_PER_DECADE: u32 = 24;
 /// p99.9999.
 const MAX_TAIL_RATIO: f64 = 1e6;
 
-/// Light-mode and dark-mode colour of each operation type. The palette is colour-blind safe.
-const COLOURS: [(&str, &str); Operation::ALL.len()] = [
-    ("#2a78d6", "#3987e5"),
-    ("#eb6834", "#d95926"),
-    ("#1baf7a", "#199e70"),
-    ("#eda100", "#c98500"),
-    ("#4a3aa7", "#9085e9"),
-    ("#b8517f", "#d55181"),
+/// The colour of each operation type. The palette is colour-blind safe.
+const COLOURS: [RGBColor; Operation::ALL.len()] = [
+    RGBColor(0x2a, 0x78, 0xd6),
+    RGBColor(0xeb, 0x68, 0x34),
+    RGBColor(0x1b, 0xaf, 0x7a),
+    RGBColor(0xed, 0xa1, 0x00),
+    RGBColor(0x4a, 0x3a, 0xa7),
+    RGBColor(0xb8, 0x51, 0x7f),
 ];
+const FAILURE_COLOUR: RGBColor = RGBColor(0xd0, 0x3b, 0x3b);
+const TARGET_RATE_COLOUR: RGBColor = RGBColor(0xa0, 0xa0, 0xa0);
 
-/// Light-mode and dark-mode colour of the failure line.
-const FAILURE_COLOURS: (&str, &str) = ("#d03b3b", "#e66767");
-
-/// Vertical extent of a chart panel.
-#[derive(Clone, Copy)]
-struct Panel {
-    top: f64,
-    bottom: f64,
+/// A labelled line in a chart panel.
+struct Series {
+    name: &'static str,
+    colour: RGBColor,
+    points: Vec<(f64, f64)>,
 }
 
-const PLOT_LEFT: f64 = LEFT_MARGIN;
-const PLOT_RIGHT: f64 = WIDTH - RIGHT_MARGIN;
+impl Series {
+    /// Creates the line of an operation type. Raises latencies to 1 µs, because a logarithmic axis
+    /// has no zero.
+    fn of_latencies(operation: Operation, points: impl Iterator<Item = (f64, u64)>) -> Self {
+        let points = points.map(|(x, latency_us)| (x, latency_us.max(1) as f64)).collect();
+        Series { name: operation.name(), colour: COLOURS[operation as usize], points }
+    }
+}
 
-fn panels() -> [Panel; 3] {
-    let mut top = HEADER_HEIGHT + 34.0;
-    PANEL_HEIGHTS.map(|height| {
-        let panel = Panel { top, bottom: top + height };
-        top += height + PANEL_GAP;
-        panel
-    })
+/// The scale of an axis, and its texts.
+struct Axis<Scale> {
+    title: &'static str,
+    scale: Scale,
+    format_tick: fn(f64) -> String,
 }
 
 /// Renders the results of a run as an SVG document.
 pub fn render_svg(plan: &BenchPlan, results: &BenchResults) -> String {
-    let [percentile_panel, throughput_panel, p99_panel] = panels();
-    let height = p99_panel.bottom + 56.0;
-    let mut svg = Svg::new(height);
-    svg.draw_header(plan, results);
-    svg.draw_percentiles(percentile_panel, results);
-    svg.draw_throughput(throughput_panel, plan, results);
-    svg.draw_p99(p99_panel, results);
-    svg.finish()
+    let mut svg = String::new();
+    draw_chart(SVGBackend::with_string(&mut svg, SIZE).into_drawing_area(), plan, results)
+        .expect("drawing into a String cannot fail");
+    svg
 }
 
-/// A labelled line in a chart panel.
-struct Series {
-    css_class: String,
-    points: Vec<(f64, f64)>,
-    name: String,
+fn draw_chart(root: Area<'_>, plan: &BenchPlan, results: &BenchResults) -> DrawResult {
+    root.fill(&WHITE)?;
+    let areas = root.split_by_breakpoints::<u32, u32, _, _>([], PANEL_TOPS);
+    draw_header(&areas[0], plan, results)?;
+    draw_percentiles(&areas[1], results)?;
+    draw_throughput(&areas[2], plan, results)?;
+    draw_p99(&areas[3], results)?;
+    root.present()
 }
 
-struct Svg {
-    text: String,
-}
-
-impl Svg {
-    fn new(height: f64) -> Self {
-        let mut text = format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
-             width=\"{WIDTH}\" height=\"{height}\" role=\"img\" \
-             font-family=\"system-ui, -apple-system, 'Segoe UI', 'DejaVu Sans', sans-serif\">\n<style>\n"
-        );
-        text.push_str(&stylesheet(|(light, _)| light, "#fcfcfb", "#0b0b0b", "#52514e", "#e1e0d9"));
-        text.push_str("@media (prefers-color-scheme: dark) {\n");
-        text.push_str(&stylesheet(|(_, dark)| dark, "#1a1a19", "#ffffff", "#c3c2b7", "#383835"));
-        text.push_str("}\n</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n");
-        Svg { text }
-    }
-
-    fn finish(mut self) -> String {
-        self.text.push_str("</svg>\n");
-        self.text
-    }
-
-    fn append(&mut self, markup: std::fmt::Arguments<'_>) {
-        self.text.write_fmt(markup).expect("writing to a String cannot fail");
-    }
-
-    fn draw_text(&mut self, css_class: &str, anchor: &str, x: f64, y: f64, text: &str) {
-        let text = escape_xml(text);
-        self.append(format_args!(
-            "<text class=\"{css_class}\" text-anchor=\"{anchor}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>\n"
-        ));
-    }
-
-    fn draw_header(&mut self, plan: &BenchPlan, results: &BenchResults) {
-        let title = format!(
-            "{}, workload {}: {}",
-            plan.table,
-            plan.workload.name(),
-            plan.workload.describe()
-        );
-        self.append(format_args!("<title>{}</title>\n", escape_xml(&title)));
-        self.draw_text("title", "start", 24.0, 36.0, &title);
-        let loop_mode = match plan.rate {
-            None => "closed loop".to_owned(),
-            Some(rate) => format!(
-                "open loop, {} per second ({})",
-                format_thousands(rate.requests_per_second as u64),
-                rate.arrival_process.name()
-            ),
-        };
-        let throughput =
-            results.recorder.operation_count(Outcome::is_success) as f64 / results.duration_s;
-        let failed_count = results.recorder.operation_count(|outcome| !outcome.is_success());
-        let unsent = results.schedule_stats.map_or(0, |schedule_stats| {
-            schedule_stats.dropped_count + schedule_stats.still_queued_count
-        });
-        let unsent = match unsent {
-            0 => String::new(),
-            unsent => format!(", {} never sent", format_thousands(unsent)),
-        };
-        let text = format!(
-            "{loop_mode}, {} connections, {} bytes, {} keys ({}) · {} completed per second, {} \
+fn draw_header(area: &Area<'_>, plan: &BenchPlan, results: &BenchResults) -> DrawResult {
+    let title =
+        format!("{}, workload {}: {}", plan.table, plan.workload.name(), plan.workload.describe());
+    let loop_mode = match plan.rate {
+        None => "closed loop".to_owned(),
+        Some(rate) => format!(
+            "open loop, {} per second ({})",
+            format_thousands(rate.requests_per_second as u64),
+            rate.arrival_process.name()
+        ),
+    };
+    let throughput =
+        results.recorder.operation_count(Outcome::is_success) as f64 / results.duration_s;
+    let failed_count = results.recorder.operation_count(|outcome| !outcome.is_success());
+    let unsent = results.schedule_stats.map_or(0, |schedule_stats| {
+        schedule_stats.dropped_count + schedule_stats.still_queued_count
+    });
+    let unsent = match unsent {
+        0 => String::new(),
+        unsent => format!(", {} never sent", format_thousands(unsent)),
+    };
+    let summary = format!(
+        "{loop_mode}, {} connections, {} bytes, {} keys ({}) · {} completed per second, {} \
              failed{unsent}",
-            plan.connections,
-            format_thousands(plan.value_bytes as u64),
-            format_thousands(plan.key_count),
-            plan.distribution.name(),
-            format_thousands(throughput as u64),
-            format_thousands(failed_count)
-        );
-        self.draw_text("words", "start", 24.0, 60.0, &text);
-    }
+        plan.connections,
+        format_thousands(plan.value_bytes as u64),
+        format_thousands(plan.key_count),
+        plan.distribution.name(),
+        format_thousands(throughput as u64),
+        format_thousands(failed_count)
+    );
+    area.draw_text(&title, &(FONT, 24, FontStyle::Bold).into_text_style(area), (24, 20))?;
+    area.draw_text(&summary, &(FONT, 15).into_text_style(area), (24, 50))
+}
 
-    /// Draws a panel's title, horizontal grid lines and y-axis labels.
-    fn draw_y_axis(
-        &mut self,
-        panel: Panel,
-        title: &str,
-        y_axis: &Axis,
-        format_label: impl Fn(f64) -> String,
-    ) {
-        self.draw_text("name", "start", 24.0, panel.top - 16.0, title);
-        for tick in y_axis.ticks() {
-            let position = y_axis.position(tick);
-            self.append(format_args!(
-                "<path class=\"grid\" d=\"M{PLOT_LEFT} {position:.1}H{PLOT_RIGHT}\"/>\n"
-            ));
-            self.draw_text("words", "end", PLOT_LEFT - 8.0, position + 4.0, &format_label(tick));
-        }
-    }
+/// Draws the latency percentile curve of each operation type.
+fn draw_percentiles(area: &Area<'_>, results: &BenchResults) -> DrawResult {
+    let lines: Vec<Series> = Operation::ALL
+        .into_iter()
+        .filter_map(|operation| {
+            let latencies = results.recorder.latencies_us(operation, Outcome::Ok)?;
+            let points = tail_ratios(latencies.len(), MAX_TAIL_RATIO).map(|tail_ratio| {
+                (tail_ratio, latencies.value_at_quantile(1.0 - 1.0 / tail_ratio))
+            });
+            Some(Series::of_latencies(operation, points))
+        })
+        .collect();
+    let max_tail_ratio = all_points(&lines).map(|(tail_ratio, _)| tail_ratio).fold(100.0, f64::max);
+    let mut ticks = vec![1.0, 2.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6];
+    ticks.retain(|tick| *tick <= max_tail_ratio.round());
+    let x_axis = Axis {
+        title: "percentile",
+        scale: (1.0..max_tail_ratio).log_scale().with_key_points(ticks),
+        format_tick: |tail_ratio| format!("{} %", (100.0 - 100.0 / tail_ratio) as f32),
+    };
+    draw_panel(area, x_axis, latency_axis("Latency of successful operations", &lines), &lines)
+}
 
-    fn draw_x_axis(&mut self, panel: Panel, ticks: &[(f64, String)], text: &str) {
-        for (position, label) in ticks {
-            self.append(format_args!(
-                "<path class=\"grid\" d=\"M{position:.1} {:.1}V{:.1}\"/>\n",
-                panel.top, panel.bottom
-            ));
-            self.draw_text("words", "middle", *position, panel.bottom + 18.0, label);
-        }
-        self.draw_text("words", "end", PLOT_RIGHT, panel.bottom + 36.0, text);
-    }
-
-    /// Draws each series with a label after its last point, shifting the labels so that they do not
-    /// overlap.
-    fn draw_series(&mut self, panel: Panel, lines: &[Series]) {
-        let mut labels = Vec::new();
-        for line in lines {
-            let mut path = String::new();
-            for (index, (x, y)) in line.points.iter().enumerate() {
-                let path_command = if index == 0 { 'M' } else { 'L' };
-                path.push_str(&format!("{path_command}{x:.1} {y:.1}"));
-            }
-            self.append(format_args!("<path class=\"line {}\" d=\"{path}\"/>\n", line.css_class));
-            if let Some((x, y)) = line.points.last() {
-                self.append(format_args!(
-                    "<circle class=\"{}\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3.5\"/>\n",
-                    line.css_class
-                ));
-                labels.push((*x, *y, line));
-            }
-        }
-        labels.sort_by(|(_, left_y, _), (_, right_y, _)| left_y.total_cmp(right_y));
-        let label_area_top = panel.bottom - LABEL_HEIGHT * labels.len() as f64;
-        let mut previous_y = panel.top - LABEL_HEIGHT;
-        for (index, (x, y, line)) in labels.iter().enumerate() {
-            let max_label_y = label_area_top + LABEL_HEIGHT * (index as f64 + 1.0);
-            let label_y = (y + 4.0)
-                .max(previous_y + LABEL_HEIGHT)
-                .min(max_label_y.max(previous_y + LABEL_HEIGHT));
-            previous_y = label_y;
-            self.draw_text("name", "start", x + 9.0, label_y, &line.name);
-        }
-    }
-
-    /// Draws the latency percentile curve of each operation type.
-    fn draw_percentiles(&mut self, panel: Panel, results: &BenchResults) {
-        let success_latencies: Vec<(Operation, &Histogram<u64>)> = Operation::ALL
-            .into_iter()
-            .filter_map(|operation| {
-                let latencies = results.recorder.latencies_us(operation, Outcome::Ok)?;
-                Some((operation, latencies))
-            })
-            .collect();
-        let max_sample_count = success_latencies.iter().map(|(_, latencies)| latencies.len()).max();
-        let max_tail_ratio = (max_sample_count.unwrap_or(1) as f64).clamp(100.0, MAX_TAIL_RATIO);
-        let x_axis = Axis::exact_log(1.0, max_tail_ratio, PLOT_LEFT, PLOT_RIGHT);
-        let min_latency_us = success_latencies.iter().map(|(_, latencies)| latencies.min()).min();
-        let max_latency_us = success_latencies.iter().map(|(_, latencies)| latencies.max()).max();
-        let y_axis = Axis::logarithmic(
-            min_latency_us.unwrap_or(100).max(1) as f64,
-            max_latency_us.unwrap_or(1_000) as f64,
-            panel.bottom,
-            panel.top,
-        );
-        self.draw_y_axis(panel, "Latency of successful operations", &y_axis, format_latency);
-        let percentiles = [
-            (1.0, "0 %"),
-            (2.0, "50 %"),
-            (10.0, "90 %"),
-            (100.0, "99 %"),
-            (1e3, "99.9 %"),
-            (1e4, "99.99 %"),
-            (1e5, "99.999 %"),
-            (1e6, "99.9999 %"),
-        ];
-        let ticks: Vec<(f64, String)> = percentiles
-            .iter()
-            .filter(|(tail_ratio, _)| *tail_ratio <= max_tail_ratio)
-            .map(|(tail_ratio, label)| (x_axis.position(*tail_ratio), (*label).to_owned()))
-            .collect();
-        self.draw_x_axis(panel, &ticks, "percentile");
-        let lines: Vec<Series> = success_latencies
-            .iter()
-            .map(|(operation, latencies)| {
-                let points = tail_ratios(latencies.len(), max_tail_ratio).map(|tail_ratio| {
-                    let latency_us = latencies.value_at_quantile(1.0 - 1.0 / tail_ratio);
-                    (x_axis.position(tail_ratio), y_axis.position(latency_us as f64))
-                });
-                Series {
-                    css_class: operation_css_class(*operation),
-                    points: points.collect(),
-                    name: operation.name().to_owned(),
-                }
-            })
-            .collect();
-        self.draw_series(panel, &lines);
-    }
-
-    fn draw_time_axis(&mut self, panel: Panel, timeline: &[Vec<&IntervalSample>]) -> Axis {
-        let last_sample = timeline.last().and_then(|sample_group| sample_group.last());
-        let x_axis = Axis::exact_linear(
-            last_sample.map_or(1.0, |sample| sample.end_time_s),
-            PLOT_LEFT,
-            PLOT_RIGHT,
-        );
-        let ticks: Vec<(f64, String)> =
-            x_axis.ticks().iter().map(|tick| (x_axis.position(*tick), format!("{tick}"))).collect();
-        self.draw_x_axis(panel, &ticks, "seconds after the warm-up");
-        x_axis
-    }
-
-    /// Draws throughput over time, and the failure rate if any request failed.
-    fn draw_throughput(&mut self, panel: Panel, plan: &BenchPlan, results: &BenchResults) {
-        let timeline = downsample(&results.timeline);
-        let mean_rate = |sample_group: &[&IntervalSample], metric: fn(&IntervalSample) -> u64| {
-            let count: u64 = sample_group.iter().map(|sample| metric(sample)).sum();
-            let duration_s: f64 = sample_group.iter().map(|sample| sample.duration_s).sum();
-            count as f64 / duration_s
-        };
-        let metrics: [(&str, &str, MetricFn); 2] = [
-            ("all", "answered", |sample| sample.success_count),
-            ("bad", "failed", |sample| sample.failure_count),
-        ];
-        let target_rate = plan.rate.map_or(0.0, |rate| rate.requests_per_second);
-        let max_value = metrics
-            .iter()
-            .flat_map(|(_, _, metric)| {
-                timeline.iter().map(|sample_group| mean_rate(sample_group, *metric))
-            })
-            .fold(target_rate, f64::max);
-        // Keep the axis non-empty even if the run has no samples.
-        let y_axis = Axis::linear(max_value.max(1.0), panel.bottom, panel.top);
-        let format_label = |rate: f64| format_thousands(rate as u64);
-        self.draw_y_axis(panel, "Operations per second", &y_axis, format_label);
-        let x_axis = self.draw_time_axis(panel, &timeline);
-        if plan.rate.is_some() {
-            let position = y_axis.position(target_rate);
-            self.append(format_args!(
-                "<path class=\"due\" d=\"M{PLOT_LEFT} {position:.1}H{PLOT_RIGHT}\"/>\n"
-            ));
-            self.draw_text("words", "start", PLOT_LEFT + 6.0, position - 6.0, "due");
-        }
-        let has_failures = results.timeline.iter().any(|sample| sample.failure_count > 0);
-        let lines: Vec<Series> = metrics
-            .iter()
-            .filter(|(css_class, _, _)| *css_class == "all" || has_failures)
-            .map(|(css_class, name, metric)| {
-                let points = timeline.iter().filter_map(|sample_group| {
-                    let at_s = sample_group.last()?.end_time_s;
-                    Some((x_axis.position(at_s), y_axis.position(mean_rate(sample_group, *metric))))
-                });
-                Series {
-                    css_class: (*css_class).to_owned(),
-                    points: points.collect(),
-                    name: (*name).to_owned(),
-                }
-            })
-            .collect();
-        self.draw_series(panel, &lines);
-    }
-
-    /// Draws p99 latency over time.
-    fn draw_p99(&mut self, panel: Panel, results: &BenchResults) {
-        let timeline = downsample(&results.timeline);
-        // Downsample with the maximum, so that latency spikes stay visible.
-        let max_p99 = |sample_group: &[&IntervalSample], selected_operation: Operation| {
-            let values = sample_group.iter().flat_map(|sample| &sample.latency_by_operation);
-            values
-                .filter(|(operation, _)| *operation == selected_operation)
-                .map(|(_, quantiles)| quantiles.p99_us)
-                .max()
-        };
-        let p99_values = Operation::ALL.into_iter().flat_map(|operation| {
-            let pairs = timeline.iter().map(move |sample_group| (sample_group, operation));
-            pairs.filter_map(|(sample_group, operation)| max_p99(sample_group, operation))
+/// Draws throughput over time, the target rate of an open loop, and the failure rate if any request
+/// failed.
+fn draw_throughput(area: &Area<'_>, plan: &BenchPlan, results: &BenchResults) -> DrawResult {
+    let mean_rates = |metric: MetricFn| {
+        let points = downsample(&results.timeline).filter_map(|samples| {
+            let count: u64 = samples.iter().map(metric).sum();
+            let duration_s: f64 = samples.iter().map(|sample| sample.duration_s).sum();
+            Some((samples.last()?.end_time_s, count as f64 / duration_s))
         });
-        let values: Vec<u64> = p99_values.collect();
-        let y_axis = Axis::logarithmic(
-            values.iter().copied().min().unwrap_or(100).max(1) as f64,
-            values.iter().copied().max().unwrap_or(1_000) as f64,
-            panel.bottom,
-            panel.top,
-        );
-        self.draw_y_axis(panel, "p99 latency per second", &y_axis, format_latency);
-        let x_axis = self.draw_time_axis(panel, &timeline);
-        let lines: Vec<Series> = Operation::ALL
-            .into_iter()
-            .filter_map(|operation| {
-                let points: Vec<(f64, f64)> = timeline
-                    .iter()
-                    .filter_map(|sample_group| {
-                        let p99_us = max_p99(sample_group, operation)?;
-                        Some((
-                            x_axis.position(sample_group.last()?.end_time_s),
-                            y_axis.position(p99_us as f64),
-                        ))
-                    })
-                    .collect();
-                (!points.is_empty()).then(|| Series {
-                    css_class: operation_css_class(operation),
-                    points,
-                    name: operation.name().to_owned(),
-                })
-            })
-            .collect();
-        self.draw_series(panel, &lines);
+        points.collect()
+    };
+    let x_axis = time_axis(results);
+    let mut lines = Vec::new();
+    if let Some(rate) = plan.rate {
+        let points = [0.0, x_axis.scale.range().end].map(|at_s| (at_s, rate.requests_per_second));
+        lines.push(Series { name: "due", colour: TARGET_RATE_COLOUR, points: points.into() });
+    }
+    let points = mean_rates(|sample| sample.success_count);
+    lines.push(Series { name: "answered", colour: BLACK, points });
+    if results.timeline.iter().any(|sample| sample.failure_count > 0) {
+        let points = mean_rates(|sample| sample.failure_count);
+        lines.push(Series { name: "failed", colour: FAILURE_COLOUR, points });
+    }
+    // A shorter axis would have fractional ticks.
+    let max_rate = all_points(&lines).map(|(_, rate)| rate).fold(5.0, f64::max);
+    let y_axis = Axis {
+        title: "Operations per second",
+        scale: RangedCoordf64::from(0.0..max_rate * 1.1),
+        format_tick: |rate| format_thousands(rate.round() as u64),
+    };
+    draw_panel(area, x_axis, y_axis, &lines)
+}
+
+/// Draws p99 latency over time.
+fn draw_p99(area: &Area<'_>, results: &BenchResults) -> DrawResult {
+    let lines = Operation::ALL.map(|operation| {
+        // Downsample with the maximum, so that latency spikes stay visible.
+        let points = downsample(&results.timeline).filter_map(|samples| {
+            let p99_us = samples
+                .iter()
+                .flat_map(|sample| &sample.latency_by_operation)
+                .filter(|(sampled_operation, _)| *sampled_operation == operation)
+                .map(|(_, quantiles)| quantiles.p99_us)
+                .max()?;
+            Some((samples.last()?.end_time_s, p99_us))
+        });
+        Series::of_latencies(operation, points)
+    });
+    draw_panel(area, time_axis(results), latency_axis("p99 latency per second", &lines), &lines)
+}
+
+fn time_axis(results: &BenchResults) -> Axis<RangedCoordf64> {
+    let end_s = results.timeline.last().map_or(1.0, |sample| sample.end_time_s);
+    Axis {
+        title: "seconds after the warm-up",
+        scale: (0.0..end_s).into(),
+        // The conversion hides rounding errors, as in 0.30000000000000004.
+        format_tick: |at_s| (at_s as f32).to_string(),
     }
 }
 
-fn operation_css_class(operation: Operation) -> String {
-    format!("c{}", operation as usize)
+/// Returns a logarithmic axis from one power of ten to another, with a tick at each.
+fn latency_axis(title: &'static str, lines: &[Series]) -> Axis<LatencyScale> {
+    let exponents = || all_points(lines).map(|(_, latency_us)| latency_us.log10() as u32);
+    let lowest = exponents().min().unwrap_or(2);
+    let highest = exponents().max().unwrap_or(2) + 1;
+    let power_of_ten = |exponent: u32| 10_f64.powf(exponent.into());
+    let ticks = (lowest..=highest).map(power_of_ten);
+    let minor_ticks = (lowest..highest)
+        .flat_map(|exponent| (2..10).map(move |digit| f64::from(digit) * power_of_ten(exponent)));
+    let scale = (power_of_ten(lowest)..power_of_ten(highest))
+        .log_scale()
+        .with_key_points(ticks.collect())
+        .with_light_points(minor_ticks);
+    Axis { title, scale, format_tick: format_latency }
+}
+
+/// Draws a panel's grid and lines. Each line has a label after its last point, which is shifted if
+/// it would overlap another.
+fn draw_panel<X, Y>(area: &Area<'_>, x: Axis<X>, y: Axis<Y>, lines: &[Series]) -> DrawResult
+where
+    X: Ranged<ValueType = f64> + ValueFormatter<f64>,
+    Y: Ranged<ValueType = f64> + ValueFormatter<f64>,
+{
+    let bold_text = (FONT, 16, FontStyle::Bold).into_text_style(area);
+    area.draw_text(y.title, &bold_text, (24, 8))?;
+    let mut chart = ChartBuilder::on(area)
+        .margin_top(36)
+        .margin_bottom(12)
+        .margin_right(RIGHT_MARGIN)
+        .x_label_area_size(40)
+        .y_label_area_size(76)
+        .build_cartesian_2d(x.scale, y.scale)?;
+    chart
+        .configure_mesh()
+        .x_desc(x.title)
+        .x_label_formatter(&|tick| (x.format_tick)(*tick))
+        .y_label_formatter(&|tick| (y.format_tick)(*tick))
+        .y_labels(6)
+        .max_light_lines(0)
+        .light_line_style(BLACK.mix(0.05))
+        .label_style((FONT, 15))
+        .draw()?;
+    let mut labels = Vec::new();
+    for line in lines {
+        let Some(&end) = line.points.last() else { continue };
+        chart.draw_series(LineSeries::new(line.points.clone(), line.colour.stroke_width(2)))?;
+        chart.draw_series([Circle::new(end, 3, line.colour.filled())])?;
+        labels.push((chart.backend_coord(&end), line.name));
+    }
+    labels.sort_by_key(|((_, end_y), _)| Reverse(*end_y));
+    let (_, area_top) = area.get_base_pixel();
+    let mut max_y = i32::MAX;
+    for ((end_x, end_y), name) in labels {
+        let label_y = end_y.min(max_y);
+        area.draw_text(name, &bold_text, (end_x + 9, label_y - area_top - LABEL_HEIGHT / 2))?;
+        max_y = label_y - LABEL_HEIGHT;
+    }
+    Ok(())
+}
+
+fn all_points(lines: &[Series]) -> impl Iterator<Item = (f64, f64)> {
+    lines.iter().flat_map(|line| line.points.iter().copied())
 }
 
 /// Returns the x values of a percentile curve: log-spaced numbers `n`, each standing for the
@@ -405,35 +286,8 @@ fn tail_ratios(sample_count: u64, max_tail_ratio: f64) -> impl Iterator<Item = f
 }
 
 /// Splits the timeline into at most `MAX_POINTS` groups, each drawn as one point.
-fn downsample(timeline: &[IntervalSample]) -> Vec<Vec<&IntervalSample>> {
-    let samples_per_point = timeline.len().div_ceil(MAX_POINTS).max(1);
-    timeline.chunks(samples_per_point).map(|samples| samples.iter().collect()).collect()
-}
-
-fn stylesheet(
-    select_colour: impl Fn((&'static str, &'static str)) -> &'static str,
-    background: &str,
-    foreground: &str,
-    muted_colour: &str,
-    grid: &str,
-) -> String {
-    let failure_colour = select_colour(FAILURE_COLOURS);
-    let mut text = format!(
-        ".ground {{ fill: {background} }}\n\
-         .title {{ fill: {foreground}; font-size: 19px; font-weight: 600 }}\n\
-         .name {{ fill: {foreground}; font-size: 13px; font-weight: 600; paint-order: stroke; stroke: {background}; stroke-width: 4px }}\n\
-         .words {{ fill: {muted_colour}; font-size: 12px }}\n\
-         .grid {{ stroke: {grid}; fill: none }}\n\
-         .due {{ stroke: {muted_colour}; fill: none; stroke-dasharray: 4 4 }}\n\
-         .all {{ stroke: {foreground}; fill: {foreground} }}\n\
-         .bad {{ stroke: {failure_colour}; fill: {failure_colour} }}\n"
-    );
-    for (index, colours) in COLOURS.into_iter().enumerate() {
-        let colour = select_colour(colours);
-        text.push_str(&format!(".c{index} {{ stroke: {colour}; fill: {colour} }}\n"));
-    }
-    text.push_str(".line { fill: none; stroke-width: 2; stroke-linejoin: round }\n");
-    text
+fn downsample(timeline: &[IntervalSample]) -> impl Iterator<Item = &[IntervalSample]> {
+    timeline.chunks(timeline.len().div_ceil(MAX_POINTS).max(1))
 }
 
 /// Formats microseconds as a short axis label.
@@ -446,10 +300,6 @@ fn format_latency(latency_us: f64) -> String {
         (latency_us / 1e6, "s")
     };
     format!("{} {unit}", (value * 10.0).round() / 10.0)
-}
-
-fn escape_xml(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -492,9 +342,25 @@ mod tests {
         for count in [0, 1, MAX_POINTS, MAX_POINTS + 1, 86_400] {
             let timeline: Vec<IntervalSample> =
                 (0..count).map(|position| sample_at(position as f64)).collect();
-            let groups = downsample(&timeline);
+            let groups: Vec<&[IntervalSample]> = downsample(&timeline).collect();
             assert!(groups.len() <= MAX_POINTS);
-            assert_eq!(groups.iter().map(Vec::len).sum::<usize>(), count);
+            assert_eq!(groups.iter().map(|group| group.len()).sum::<usize>(), count);
+        }
+    }
+
+    #[test]
+    fn latency_axis_has_round_ticks_around_all_values() {
+        let cases: [(&[u64], &[f64]); 4] = [
+            (&[], &[100.0, 1e3]),
+            (&[0], &[1.0, 10.0]),
+            (&[1_000], &[1e3, 1e4]),
+            (&[300, 4_000], &[100.0, 1e3, 1e4]),
+        ];
+        for (latencies_us, ticks) in cases {
+            let points = latencies_us.iter().map(|latency_us| (1.0, *latency_us));
+            let axis = latency_axis("", &[Series::of_latencies(Operation::Read, points)]);
+            assert_eq!(axis.scale.bold_points(), ticks);
+            assert_eq!(axis.scale.range(), ticks[0]..ticks[ticks.len() - 1]);
         }
     }
 
@@ -506,6 +372,8 @@ mod tests {
 
     #[test]
     fn labels_are_xml_escaped() {
-        assert_eq!(escape_xml("<a & b>"), "&lt;a &amp; b&gt;");
+        let (plan, results) = crate::report::tests::example_run();
+        let svg = render_svg(&BenchPlan { table: "<a & b>".to_owned(), ..plan }, &results);
+        assert!(svg.contains("\n&lt;a &amp; b&gt;, workload a"), "{svg}");
     }
 }
