@@ -2,14 +2,13 @@
 //!
 //! On other systems the functions fail rather than report zero.
 
-use std::fs;
 use std::io;
+
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 
 /// `USER_HZ`, the unit of CPU times in `/proc`. It is 100 on all supported platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// Index of `utime` in `/proc/PID/stat`, counted from the field after the command name.
-const UTIME_FIELD_INDEX: usize = 11;
-const STIME_FIELD_INDEX: usize = 12;
 
 /// Returns this process's user plus system CPU time, or `None` if it is unavailable.
 pub fn own_cpu_seconds() -> Option<f64> {
@@ -18,17 +17,8 @@ pub fn own_cpu_seconds() -> Option<f64> {
 
 /// Returns the user plus system CPU time of a local process.
 pub fn cpu_seconds(pid: u32) -> io::Result<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let malformed_error =
-        || io::Error::new(io::ErrorKind::InvalidData, "malformed stat file in /proc");
-    // Split at the last parenthesis, because the command name may contain any character.
-    let (_, fields) = stat.rsplit_once(") ").ok_or_else(malformed_error)?;
-    let fields: Vec<&str> = fields.split_whitespace().collect();
-    let parse_ticks = |index: usize| -> Option<f64> { fields.get(index)?.parse().ok() };
-    let (user_ticks, system_ticks) =
-        (parse_ticks(UTIME_FIELD_INDEX), parse_ticks(STIME_FIELD_INDEX));
-    Ok((user_ticks.ok_or_else(malformed_error)? + system_ticks.ok_or_else(malformed_error)?)
-        / TICKS_PER_SECOND)
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).map_err(io::Error::other)?;
+    Ok((stat.utime + stat.stime) as f64 / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
