@@ -12,7 +12,8 @@
 # Packages are built from the binary archives in dist/. To include a binary from another host, such
 # as macOS, copy its archive there first. Parts that cannot be built are reported as skipped.
 # Requires the Rust toolchain, a C compiler, python3 with venv, and binutils. The npm packages also
-# need node; the Debian packages and the image need Debian or Ubuntu. See CONTRIBUTING.md.
+# need node; the Debian packages and the image need Debian or Ubuntu, and the image needs umoci and
+# jq. See CONTRIBUTING.md.
 set -euo pipefail
 
 # Zig links against an older glibc than the build host's.
@@ -210,6 +211,10 @@ for part in deb image; do
         only=${only//$part/}
     fi
 done
+if is_selected image && ! { command -v umoci && command -v jq; } >/dev/null; then
+    skip "image: requires umoci and jq"
+    only=${only//image/}
+fi
 
 if is_selected deb; then
     for target in "${linux[@]}"; do
@@ -225,8 +230,7 @@ if is_selected image && ((${#linux[@]})); then
         arch=$(scripts/dist/root.sh "$(binary_for "$target")" "$work/image/$target")
         image_roots+=("$arch=$work/image/$target")
     done
-    scripts/dist/image.py --output "$dist/kinfold-$version.oci.tar" --name kinfold --version "$version" \
-        --date "$SOURCE_DATE_EPOCH" --license "$license" --source "${REPOSITORY:-}" ${quick:+--quick} "${image_roots[@]}"
+    scripts/dist/image.sh "$dist/kinfold-$version.oci.tar" "$version" "$license" "${REPOSITORY:-}" "${image_roots[@]}"
 fi
 
 if is_selected python; then

@@ -63,6 +63,8 @@ target/kubernetes/bin/kubernetes-validate --strict --no-warn deploy/kubernetes/*
 step "artifacts"
 if [[ ! $dist ]]; then
     dist=$work/dist
+    # Without these, the build reports that it skipped the image.
+    ensure_installed jq umoci || true
     scripts/build-dist.sh --binary "$binary" --output "$dist" 2>"$work/build.log" || { cat "$work/build.log"; exit 1; }
     grep SKIPPED "$work/build.log" || true
 fi

@@ -59,7 +59,7 @@ jobs:
         with:
           node-version: 26
           package-manager-cache: false
-      - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
+      - run: apt-get update && apt-get install --yes --no-install-recommends jq python3-venv umoci
       - name: Check that the tag matches the source version
         shell: bash
         run: test "$GITHUB_REF_NAME" = "v$(scripts/dist/version.sh)"

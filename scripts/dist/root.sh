@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Assembles the container's root file system as layers for image.py: the binary, and shared
+# Assembles the container's root file system as layers for image.sh: the binary, and shared
 # libraries and CA certificates from the host's Debian or Ubuntu release. Prints the OCI
 # architecture name.
 #
