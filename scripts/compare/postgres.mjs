@@ -1,4 +1,5 @@
 // Starts a PostgreSQL primary with two standbys. A commit waits for an fsync on the primary and on one standby.
+// The client is hand-written, because with the `pg` package the load generator limits the throughput of small reads.
 
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";

@@ -121,6 +121,7 @@ export async function startEtcd(etcdProgram) {
   return { name: `etcd ${leader.version}`, members, urls: urls.slice(0, 3), put, get };
 }
 
+// The `redis` package would be the bottleneck of large reads: it takes longer to parse a set than Redis to send it.
 function encodeRedisCommand(command) {
   const bulkStrings = command.map(String).map((argument) => `$${argument.length}\r\n${argument}\r\n`);
   return `*${command.length}\r\n${bulkStrings.join("")}`;
