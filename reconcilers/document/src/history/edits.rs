@@ -170,11 +170,6 @@ impl<'a> Edits<'a> {
         self.start.counters[actor]
     }
 
-    /// Returns an actor's highest counter that was added.
-    pub fn newest(&self, actor: usize) -> u64 {
-        self.end.counters[actor]
-    }
-
     pub fn is_forgotten(&self, edit: Stamp) -> bool {
         edit.counter <= self.forgotten(edit.actor)
     }

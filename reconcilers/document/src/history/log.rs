@@ -7,7 +7,7 @@
 //!
 //! Paths are sorted. A write decodes them, and copies the lists that it does not change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_reconciler::varint::{Fault, Reader};
 
@@ -118,7 +118,15 @@ impl<'a> Log<'a> {
         indexes: &[usize],
         actors: &[Actor<'_>],
     ) -> Result<Vec<u8>, Fault> {
-        let is_new = |edit: Stamp| edit.counter > self.edits.newest(indexes[edit.actor]);
+        let mut edits = self.edits.to_vec()?;
+        // Counters cannot tell which edits a log has: it lacks those that a deletion discarded, even if their
+        // actor wrote again.
+        let ours = BTreeSet::from_iter(edits.iter().map(|it| (it.stamp.actor, it.stamp.counter)));
+        let mut new_edits =
+            Vec::from_iter(other.edits.iter().map(|it| (it.stamp.actor, it.stamp.counter)));
+        new_edits.retain(|(actor, counter)| !ours.contains(&(indexes[*actor], *counter)));
+        new_edits.sort_unstable();
+        let is_new = |edit: Stamp| new_edits.binary_search(&(edit.actor, edit.counter)).is_ok();
         let order = |edit: Stamp| (edit.time, edit.counter, actors[edit.actor].key());
         let mut added = BTreeMap::new();
         for (path, list) in other.lists() {
@@ -134,7 +142,6 @@ impl<'a> Log<'a> {
             }
         }
 
-        let mut edits = self.edits.to_vec()?;
         for edit in other.edits.iter().filter(|edit| is_new(edit.stamp)) {
             edits.push_mut(edit.clone()).remap(indexes);
         }
@@ -170,6 +177,8 @@ impl<'a> LogReader<'a> {
         edits
             .iter()
             .for_each(|Edit { stamp, .. }| times[stamp.actor].push((stamp.counter, stamp.time)));
+        // An edit can have an earlier time than its actor's previous one, if a deletion discarded that.
+        times.iter_mut().for_each(|times| times.sort_unstable());
         Ok(LogReader { log, edits, times })
     }
 

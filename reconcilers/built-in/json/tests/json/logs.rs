@@ -87,3 +87,18 @@ fn join_keeps_an_entry_that_one_edit_has_added_and_removed() {
     let [a, b, c] = [replica.bytes(), others[0].bytes(), others[1].bytes()];
     assert!(Doc::equal(&testing::join::<Doc>(&[a, b, c]), &testing::join::<Doc>(&[b, c, a])));
 }
+
+#[test]
+fn join_keeps_a_deleted_edit_whose_actor_wrote_again() {
+    let created = Replica::with(r#"{"a":1}"#);
+    let mut deleted = created.clone();
+    deleted.patch(r#"{"a":2}"#);
+    // A deletion discards that edit, but loses to a concurrent one, which restores the first state.
+    let mut revived = deleted.clone();
+    revived.state.clone_from(&created.state);
+    revived.patch(r#"{"b":1}"#);
+
+    let one_order = testing::join::<Doc>(&[deleted.bytes(), revived.bytes()]);
+    let other_order = testing::join::<Doc>(&[revived.bytes(), deleted.bytes()]);
+    assert!(Doc::equal(&one_order, &other_order));
+}
