@@ -43,7 +43,8 @@ jobs:
           environment-name: tools
           init-shell: none
           create-args: --channel conda-forge seaweedfs go-nocgo
-      - run: micromamba run --name tools scripts/test-all $STAGES
+      - run: xargs micromamba run --name tools scripts/test-all <<<"$STAGES"
+        shell: bash
         env:
           STAGES: ${{ matrix.stages }}
       - if: failure()
