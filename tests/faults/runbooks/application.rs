@@ -12,6 +12,9 @@ use crate::faults::stored_keys::{stored_keys, unique_key};
 
 /// Items per table in a batch, enough to reach nearly every partition.
 const BATCH_ITEMS: usize = 40;
+/// Connections that write a batch. With one per item, the TLS handshakes of a debug build would stall the
+/// node on a busy machine, until its peers disconnect.
+const CONNECTIONS: usize = 8;
 /// Pause between background writes, which leaves the CPU to the nodes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -61,7 +64,11 @@ pub fn write_items(node: &Node, tables: &[&'static str]) -> Vec<Item> {
     let tables = tables.iter().flat_map(|table| [*table; BATCH_ITEMS]);
     let items: Vec<Item> = tables.map(Item::new).collect();
     // Write concurrently, so that the cluster gets little time to catch up between two steps.
-    concurrently(&items, |item| put_item(node, item).assert_status(204));
+    concurrently(items.chunks(items.len().div_ceil(CONNECTIONS)), |items| {
+        for item in items {
+            put_item(node, item).assert_status(204);
+        }
+    });
     items
 }
 
