@@ -8,41 +8,40 @@
 //! streaming starts.
 
 mod endpoint;
+mod examples;
+mod report;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::header::{HeaderValue, VARY};
 use hyper::{Response, StatusCode};
-use kinfold_causality::id::{ItemKey, NodeId};
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo, Table};
-use kinfold_node::dry_run::comparison::{
-    ComparisonOutcome, DEFAULT_EXAMPLE_COUNT, DryRunExample, DryRunResults, MAX_REQUESTED_EXAMPLES,
-    ModuleCostSamples, Percentiles, ReadResultPreview, SiblingPreview, ValuePreview,
-};
+use kinfold_node::dry_run::comparison::{DEFAULT_EXAMPLE_COUNT, MAX_REQUESTED_EXAMPLES};
 use kinfold_node::dry_run::{
     CandidateModule, Coverage, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress,
-    DryRunReport, InvalidItem, MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
+    DryRunReport, InvalidItem, MAX_ITEM_LIMIT,
 };
 use kinfold_node::{AdminError, Node};
 use kinfold_protocol::may_hold_states;
 use kinfold_protocol::message::Rejection;
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
+pub(crate) use self::report::Report;
 use crate::access::Caller;
 use crate::headers::{self, JSON};
 use crate::lookup_errors::no_such_table;
 use crate::pagination::NDJSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
-use crate::reconcilers::{kind_label, law_check_to_json, read_module, require_binary};
+use crate::reconcilers::{read_module, require_binary};
 use crate::response_body::{MAX_BUFFERED_LINES, ResponseBody, ok_response};
-use crate::{ApiRequest, accept, explain, json_body, path};
+use crate::{ApiRequest, accept, json_body, path};
 
 /// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
@@ -80,7 +79,7 @@ async fn handle(
         ok_response(NDJSON, ResponseBody::Streaming(rx))
     } else {
         let report = flatten_result(run_handle.report.await)?;
-        crate::json_response(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)
+        crate::json_response(StatusCode::OK, &Report::new(node, &report)).map(ResponseBody::from)
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
@@ -257,107 +256,12 @@ async fn stream_progress(
         }
     };
     let last = match flatten_result(outcome) {
-        Ok(report) => json!({ "event": "report", "report": report_to_json(&node, &report) }),
+        Ok(report) => json!({ "event": "report", "report": Report::new(&node, &report) }),
         Err(problem) => json!({ "event": "error", "problem": problem.to_json() }),
     };
     if line_sender.send(ndjson_line(&last)).await.is_err() {
         tracing::debug!("client disconnected before the dry run report was sent");
     }
-}
-
-fn percentiles(percentiles: Percentiles) -> Value {
-    json!({ "p50": percentiles.p50, "p99": percentiles.p99, "max": percentiles.max })
-}
-
-fn costs_to_json(costs: &ModuleCostSamples) -> Value {
-    json!({
-        "calls": costs.count(),
-        "fuel": percentiles(costs.fuel()),
-        "time_us": percentiles(costs.time_us()),
-    })
-}
-
-/// Converts a sample value for the report. Complete JSON is inlined; truncated or other values are
-/// base64-encoded.
-fn value_preview_to_json(value: &ValuePreview, content_type: &str) -> Map<String, Value> {
-    let is_truncated = (value.bytes.len() as u64) < value.size_bytes;
-    let (json_value, is_base64) = if is_truncated {
-        (json!(STANDARD.encode(&value.bytes)), true)
-    } else {
-        explain::value_as_json(&value.bytes, content_type)
-    };
-    let mut document = Map::new();
-    document.insert("value".into(), json_value);
-    document.insert("value_base64".into(), json!(is_base64));
-    document.insert("size_bytes".into(), json!(value.size_bytes));
-    if is_truncated {
-        document.insert("cut".into(), json!(true));
-    }
-    document.insert("content_type".into(), json!(content_type));
-    document
-}
-
-fn result_to_json(result: &ReadResultPreview) -> Value {
-    let outcome_only = |outcome: &str| json!({ "outcome": outcome });
-    match result {
-        ReadResultPreview::Value { value, content_type } => {
-            let mut document = value_preview_to_json(value, content_type);
-            document.insert("outcome".into(), json!("value"));
-            Value::Object(document)
-        }
-        ReadResultPreview::Deleted => outcome_only("deleted"),
-        ReadResultPreview::Siblings => outcome_only("siblings"),
-        ReadResultPreview::Unresolved => outcome_only("unresolved"),
-        ReadResultPreview::Rejected(reason) => json!({ "outcome": "rejected", "reason": reason }),
-        ReadResultPreview::Failed(reason, limit) => {
-            json!({ "outcome": "failed", "reason": reason, "limit": limit })
-        }
-    }
-}
-
-fn sibling_to_json(names: &explain::NodeNames, sibling: &SiblingPreview) -> Value {
-    let mut document = match &sibling.value {
-        Some(value) => value_preview_to_json(value, &sibling.content_type),
-        None => Map::from_iter([("value".to_owned(), Value::Null)]),
-    };
-    document.insert("deleted".into(), json!(sibling.value.is_none()));
-    document.insert("dot".into(), json!(sibling.dot.to_string()));
-    document.insert("node".into(), json!(names.name_of(sibling.dot.actor.node)));
-    let written_at = crate::siblings::rfc3339(sibling.written_at_us);
-    document.insert("written_at".into(), json!(written_at));
-    Value::Object(document)
-}
-
-/// Returns an item's keys as lossy UTF-8, and its exact URL path.
-fn item_key_to_json(table: &str, key: &ItemKey) -> Map<String, Value> {
-    let (_, partition_key, sort_key) = key.parts();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut document = Map::new();
-    document.insert("key".into(), json!(text(&partition_key)));
-    if let Some(sort_key) = &sort_key {
-        document.insert("sort_key".into(), json!(text(sort_key)));
-    }
-    let path = path::item_path(table, &partition_key, sort_key.as_deref());
-    document.insert("path".into(), json!(path));
-    document
-}
-
-fn example_to_json(table: &str, names: &explain::NodeNames, entry: &DryRunExample) -> Value {
-    let mut document = item_key_to_json(table, &entry.key);
-    document.insert("verdict".into(), json!(entry.outcome.name()));
-    document.insert("replica".into(), json!(names.name_of(entry.replica)));
-    document.insert("sibling_count".into(), json!(entry.sibling_count));
-    let siblings: Vec<Value> =
-        entry.sibling_previews.iter().map(|entry| sibling_to_json(names, entry)).collect();
-    document.insert("siblings".into(), json!(siblings));
-    if let Some(trace) = &entry.trace {
-        let operations = trace.operations.iter().map(|body| String::from_utf8_lossy(&body.bytes));
-        document.insert("operations".into(), operations.collect());
-        document.insert("new_item".into(), json!(trace.is_new_item));
-    }
-    document.insert("present".into(), result_to_json(&entry.current_result));
-    document.insert("candidate".into(), result_to_json(&entry.candidate_result));
-    Value::Object(document)
 }
 
 /// Converts a rejected catalog change to an error response. Dry run reports contain stored values,
@@ -386,26 +290,45 @@ pub(super) fn rejection_with_reports(
             ),
         );
     }
-    let reports = reports.iter().map(|report| report_to_json(node, report)).collect();
+    let reports = reports.iter().map(|report| json!(Report::new(node, report))).collect();
     Problem::from(error).with_field("trials", reports)
+}
+
+/// The extent of the check on stored items, if one ran. Only `complete` is shown without read
+/// permission.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Coverage")]
+pub(crate) struct CoverageJson {
+    /// Whether every stored item was tested.
+    complete: bool,
+    #[serde(flatten)]
+    details: Option<CoverageDetails>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct CoverageDetails {
+    items_tested: u64,
+    /// The number of affected tables.
+    tables: usize,
+    incomplete_tables: Vec<String>,
+    text: String,
 }
 
 /// Converts the coverage of a preflight check to JSON, or returns `None` if no check ran. Includes
 /// names and counts only if the caller may read all affected tables.
-pub(super) fn coverage_to_json(caller: &Caller<'_>, coverage: &Coverage) -> Option<Value> {
+pub(super) fn coverage_to_json(caller: &Caller<'_>, coverage: &Coverage) -> Option<CoverageJson> {
     if coverage.is_empty() {
         return None;
     }
-    if !coverage.tables().all(|table| caller.is_allowed(Action::Read, Scope::Table(table))) {
-        return Some(json!({"complete": coverage.is_complete()}));
-    }
-    Some(json!({
-        "complete": coverage.is_complete(),
-        "items_tested": coverage.items_tested(),
-        "tables": coverage.tables().count(),
-        "incomplete_tables": Vec::from_iter(coverage.incomplete_tables()),
-        "text": coverage.to_string(),
-    }))
+    let may_read =
+        coverage.tables().all(|table| caller.is_allowed(Action::Read, Scope::Table(table)));
+    let details = may_read.then(|| CoverageDetails {
+        items_tested: coverage.items_tested(),
+        tables: coverage.tables().count(),
+        incomplete_tables: coverage.incomplete_tables().map(str::to_owned).collect(),
+        text: coverage.to_string(),
+    });
+    Some(CoverageJson { complete: coverage.is_complete(), details })
 }
 
 /// Builds the error for stored items that fail validation. Names them only if the caller may read
@@ -435,144 +358,4 @@ fn invalid_items_problem(
         .map(|item| json!({"table": item.table, "name": item.name, "reason": item.reason}));
     Problem::new(ErrorCode::NeedsConfirm, format!("{summary}: {}; {advice}", examples.join(", ")))
         .with_field("invalid_items", items.collect())
-}
-
-/// Returns the warnings of the law check, and caveats about the dry run's coverage.
-fn coverage_notes(report: &DryRunReport) -> Vec<String> {
-    let mut notes = report.results.law_notes.clone();
-    if report.is_sample {
-        let note = match report.stop_reason {
-            Some(_) => "a sample of the table's items was tested, those in conflict first",
-            None => "all of the table's items were examined",
-        };
-        return vec![note.to_owned()];
-    }
-    let merges_eagerly = |module: &ModuleInfo| module.merges_eagerly();
-    if report.table.module.as_ref().is_some_and(merges_eagerly) {
-        notes.push(
-            "the table merges siblings eagerly, so few are stored at any time; earlier merges \
-             are not tested again"
-                .to_owned(),
-        );
-    }
-    match report.stop_reason {
-        Some(StopReason::ItemLimit) => notes.push(format!(
-            "stopped after {} items because of the limit; the remaining items were not examined",
-            report.results.items_tested()
-        )),
-        Some(StopReason::Timeout) => notes.push(format!(
-            "stopped after {} s, the longest that a dry run may take",
-            MAX_DURATION.as_secs()
-        )),
-        None => {}
-    }
-    if report.partitions_unread > 0 {
-        notes.push(format!(
-            "no replica of {} partitions responded; their items are not counted",
-            report.partitions_unread
-        ));
-    }
-    notes
-}
-
-/// Describes the table's current WASM module as JSON. Returns `None` if the table has no module.
-fn current_module_to_json(table: &Table) -> Option<Value> {
-    let module = table.module.as_ref()?;
-    Some(json!({
-        "name": table.definition.reconciler,
-        "digest": module.digest.to_string(),
-        "kind": kind_label(module.kind),
-    }))
-}
-
-/// Describes the candidate module. Returns `None` if the report has none.
-fn candidate_to_json(report: &DryRunReport) -> Option<Value> {
-    let candidate = report.candidate.as_ref()?;
-    Some(json!({
-        "digest": candidate.digest.to_string(),
-        "size_bytes": candidate.size_bytes,
-        "kind": kind_label(candidate.kind),
-        "eager": candidate.merges_eagerly(),
-        "summary": candidate.summary.as_ref(),
-        "version": candidate.version.as_ref(),
-        "laws": law_check_to_json(candidate),
-        "stored": !report.is_upload,
-    }))
-}
-
-/// Lists the reasons for which the candidate module failed, with the number of failures per reason.
-fn failures_to_json(results: &DryRunResults) -> Vec<Value> {
-    let failures = results.failures.iter().map(|(reason, failures)| {
-        json!({
-            "reason": reason,
-            "limit": failures.limit,
-            "count": failures.count,
-            "fuel_max": failures.fuel_max,
-        })
-    });
-    failures.collect()
-}
-
-/// Converts a dry run report to JSON.
-fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
-    let names = explain::NodeNames::from_cluster(node);
-    let results = &report.results;
-    let table = &*report.table.name;
-    let replicas: Vec<Value> = report
-        .reads_by_replica
-        .iter()
-        .map(|(node_id, (partitions, items)): (&NodeId, &(u64, u64))| {
-            json!({ "node": names.name_of(*node_id), "partitions": partitions, "items": items })
-        })
-        .collect();
-    let examples = |verdict: ComparisonOutcome| -> Vec<Value> {
-        let matching_examples = results.examples.iter().filter(|entry| entry.outcome == verdict);
-        matching_examples.map(|entry| example_to_json(table, &names, entry)).collect()
-    };
-    let debug_output = results.module_output.iter().map(|(key, debug_output)| {
-        let mut document = item_key_to_json(table, key);
-        document.insert("text".into(), json!(debug_output));
-        Value::Object(document)
-    });
-    let debug_output: Vec<Value> = debug_output.collect();
-    json!({
-        "table": table,
-        "present": current_module_to_json(&report.table),
-        "candidate": candidate_to_json(report),
-        "sample": report.is_sample,
-        "limit": report.item_limit,
-        "complete": report.is_complete(),
-        "stopped": report.stop_reason.map(|stopped| match stopped {
-            StopReason::ItemLimit => "limit",
-            StopReason::Timeout => "time",
-        }),
-        "partitions": {
-            "all": report.partition_count,
-            "read": report.partitions_read,
-            "unread": report.partitions_unread,
-        },
-        "replicas": replicas,
-        "items": report.items_scanned,
-        "sibling_sets": results.conflicting_items,
-        "states": results.single_sibling_items,
-        "deleted": results.deleted_items,
-        "same": results.same_result_items,
-        "different": results.different_result_items,
-        "newly_folded": results.newly_merged_items,
-        "failed": results.failed_items,
-        "unresolved": results.unresolved_items,
-        "unreadable": results.unreadable_items,
-        "lost": results.regressions,
-        "present_failed": results.current_module_failures,
-        "failures": failures_to_json(results),
-        "costs": { "present": costs_to_json(&results.current_costs), "candidate": costs_to_json(&results.candidate_costs) },
-        "elapsed_ms": report.elapsed_ms,
-        "examples_at_most": DEFAULT_EXAMPLE_COUNT,
-        "differences": examples(ComparisonOutcome::Different),
-        "failed_examples": examples(ComparisonOutcome::Failed),
-        "unresolved_examples": examples(ComparisonOutcome::Unresolved),
-        "unreadable_examples": examples(ComparisonOutcome::Unreadable),
-        "printed": debug_output,
-        "notes": coverage_notes(report),
-    })
 }

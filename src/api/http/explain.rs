@@ -4,6 +4,8 @@
 //! would return. It describes a real read, executed with the requested quorum and the table's
 //! module.
 
+pub mod body;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -21,14 +23,16 @@ use kinfold_protocol::effect::ResourceLimit;
 use kinfold_protocol::message::{
     Explanation, MergeOutcome, ReplicaObservation, ReplicaReport, Response as NodeResponse,
 };
-use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+pub use self::body::ExplanationBody;
+use self::body::{Observation, Outcome, Reconciler, Replica, Sibling};
 use crate::access::StateAccess;
+use crate::json_fields::{DigestText, Timestamp};
 use crate::problem::Problem;
-use crate::siblings::{rfc3339, views};
+use crate::siblings::views;
 use crate::{Body, context_token};
 
 /// Maps node ids, which are hashes of names, back to node names.
@@ -97,29 +101,29 @@ fn plain_get_status(
     }
 }
 
-/// Returns the `outcome` label that classifies a read's result.
-fn outcome(explanation: &Explanation) -> &'static str {
+/// Classifies a read's result.
+fn outcome(explanation: &Explanation) -> Outcome {
     let outcome = explanation.merge.map(|merge| merge.outcome);
     match (&explanation.response, outcome) {
-        (_, Some(MergeOutcome::Missing)) => "missing",
-        (_, Some(MergeOutcome::Overloaded)) => "overloaded",
+        (_, Some(MergeOutcome::Missing)) => Outcome::Missing,
+        (_, Some(MergeOutcome::Overloaded)) => Outcome::Overloaded,
         // The read met its quorum, but the reconciler is not in this node's catalog.
         (NodeResponse::Rejected(_), _)
             if explanation.module.is_none() && !explanation.set.is_empty() =>
         {
-            "missing"
+            Outcome::Missing
         }
-        (NodeResponse::Rejected(_), _) => "refused",
-        (NodeResponse::Absent { .. }, Some(_)) => "deleted",
-        (NodeResponse::Absent { .. }, None) if explanation.set.is_empty() => "absent",
-        (NodeResponse::Absent { .. }, None) => "deleted",
-        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Unresolved)) => "unresolved",
-        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Quarantined)) => "quarantined",
-        (NodeResponse::Siblings { .. }, Some(_)) => "failed",
-        (NodeResponse::Siblings { .. }, None) => "siblings",
-        (_, Some(_)) if explanation.set.len() > 1 => "folded",
-        (_, Some(_)) => "rendered",
-        _ => "value",
+        (NodeResponse::Rejected(_), _) => Outcome::Refused,
+        (NodeResponse::Absent { .. }, Some(_)) => Outcome::Deleted,
+        (NodeResponse::Absent { .. }, None) if explanation.set.is_empty() => Outcome::Absent,
+        (NodeResponse::Absent { .. }, None) => Outcome::Deleted,
+        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Unresolved)) => Outcome::Unresolved,
+        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Quarantined)) => Outcome::Quarantined,
+        (NodeResponse::Siblings { .. }, Some(_)) => Outcome::Failed,
+        (NodeResponse::Siblings { .. }, None) => Outcome::Siblings,
+        (_, Some(_)) if explanation.set.len() > 1 => Outcome::Folded,
+        (_, Some(_)) => Outcome::Rendered,
+        _ => Outcome::Value,
     }
 }
 
@@ -151,46 +155,48 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
     });
     let reason_suffix = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     match outcome(explanation) {
-        "refused" => format!("{replica_summary} responded, too few for a quorum{reason_suffix}."),
-        "absent" => {
+        Outcome::Refused => {
+            format!("{replica_summary} responded, too few for a quorum{reason_suffix}.")
+        }
+        Outcome::Absent => {
             format!("{replica_summary} responded, and none of them has a record of the item.")
         }
-        "deleted" if explanation.merge.is_some() => {
+        Outcome::Deleted if explanation.merge.is_some() => {
             format!(
                 "{replica_summary} responded; {module} merged {siblings} into a deletion{cost}."
             )
         }
-        "deleted" if explanation.set.is_empty() => {
+        Outcome::Deleted if explanation.set.is_empty() => {
             format!("{replica_summary} responded; the item was deleted or has expired.")
         }
-        "deleted" => {
+        Outcome::Deleted => {
             format!("{replica_summary} responded; the item was deleted, with {siblings} remaining.")
         }
-        "siblings" => {
+        Outcome::Siblings => {
             format!(
                 "{replica_summary} responded; the client gets {siblings}, as {module} merges \
                  them{reason_suffix}."
             )
         }
-        "folded" => {
+        Outcome::Folded => {
             format!("{replica_summary} responded; {module} merged {siblings} into one value{cost}.")
         }
-        "rendered" => {
+        Outcome::Rendered => {
             format!("{replica_summary} responded; {module} rendered the single state{cost}.")
         }
-        "value" if explanation.set.len() > 1 => {
+        Outcome::Value if explanation.set.len() > 1 => {
             format!(
                 "{replica_summary} responded; {siblings} have the same bytes and type: one value."
             )
         }
-        "value" => {
+        Outcome::Value => {
             format!(
                 "{replica_summary} responded; there is no conflict, so the value is as it was \
                  written."
             )
         }
-        "missing" => format!("{replica_summary} responded with {siblings}{reason_suffix}."),
-        "unresolved" => {
+        Outcome::Missing => format!("{replica_summary} responded with {siblings}{reason_suffix}."),
+        Outcome::Unresolved => {
             format!("{replica_summary} responded; {module} declines to merge {siblings}{cost}.")
         }
         _ => format!(
@@ -199,24 +205,27 @@ fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames)
     }
 }
 
-fn replica_to_json(names: &NodeNames, replica: &ReplicaReport) -> Value {
+fn replica_to_json(names: &NodeNames, replica: &ReplicaReport) -> Replica {
     let (replica_state, hash, siblings) = match &replica.observation {
-        ReplicaObservation::NoResponse => ("silent", None, None),
-        ReplicaObservation::Failed => ("failed", None, None),
-        ReplicaObservation::Empty => ("nothing", None, Some(Vec::new())),
+        ReplicaObservation::NoResponse => (Observation::Silent, None, None),
+        ReplicaObservation::Failed => (Observation::Failed, None, None),
+        ReplicaObservation::Empty => (Observation::Nothing, None, Some(Vec::new())),
         ReplicaObservation::State { hash, siblings } => {
             let dots: Vec<String> = siblings.iter().map(ToString::to_string).collect();
-            ("state", Some(hash.to_string()), Some(dots))
+            (Observation::State, Some(hash.to_string()), Some(dots))
         }
     };
-    json!({
-        "node": names.name_of(replica.node),
-        "primary": replica.is_primary,
-        "answered": matches!(replica.observation, ReplicaObservation::Empty | ReplicaObservation::State { .. }),
-        "saw": replica_state,
-        "state": hash,
-        "siblings": siblings,
-    })
+    Replica {
+        node: names.name_of(replica.node),
+        primary: replica.is_primary,
+        answered: matches!(
+            replica.observation,
+            ReplicaObservation::Empty | ReplicaObservation::State { .. }
+        ),
+        saw: replica_state,
+        state: hash,
+        siblings,
+    }
 }
 
 fn sibling_to_json(
@@ -225,7 +234,7 @@ fn sibling_to_json(
     dot: Dot,
     version: &Version,
     access: StateAccess,
-) -> Value {
+) -> Sibling {
     let mut held_by: Vec<String> = explanation
         .replicas
         .iter()
@@ -236,18 +245,18 @@ fn sibling_to_json(
         .map(|replica| names.name_of(replica.node))
         .collect();
     held_by.sort();
-    json!({
-        "dot": dot.to_string(),
-        "node": names.name_of(dot.actor.node),
-        "written_at": rfc3339(version.written_at_us),
-        "size_bytes": version.value.as_ref().map_or(0, |value| value.len()),
-        "content_type": version.media_type(),
-        "deleted": version.is_tombstone(),
+    Sibling {
+        dot: dot.to_string(),
+        node: names.name_of(dot.actor.node),
+        written_at: Timestamp(version.written_at_us),
+        size_bytes: version.value.as_ref().map_or(0, |value| value.len()),
+        content_type: version.media_type().to_owned(),
+        deleted: version.is_tombstone(),
         // The hash of a state would confirm a guess at a removed value.
-        "hash": value_sha256(version).filter(|_| access == StateAccess::Allowed),
-        "made_by_fold": version.is_merge_result(dot),
-        "held_by": held_by,
-    })
+        hash: value_sha256(version).filter(|_| access == StateAccess::Allowed),
+        made_by_fold: version.is_merge_result(dot),
+        held_by,
+    }
 }
 
 /// Builds the JSON response for an explained read.
@@ -278,7 +287,7 @@ pub fn explanation_response(
         NodeResponse::Rejected(rejection) => Some(rejection.to_string()),
         _ => None,
     };
-    let siblings: Vec<Value> = explanation
+    let siblings = explanation
         .set
         .siblings()
         .map(|(dot, version)| sibling_to_json(&names, explanation, dot, version, access))
@@ -286,8 +295,8 @@ pub fn explanation_response(
     let reconciler = explanation
         .module
         .as_ref()
-        .map(|(name, digest)| json!({ "name": name, "digest": digest.to_string() }));
-    let replicas: Vec<Value> =
+        .map(|(name, digest)| Reconciler { name: name.clone(), digest: DigestText(*digest) });
+    let replicas =
         explanation.replicas.iter().map(|replica| replica_to_json(&names, replica)).collect();
     let context = if explanation.set.is_empty() {
         let is_absent = status == 404;
@@ -295,31 +304,27 @@ pub fn explanation_response(
     } else {
         Some(context_token::encode_for_read(key, explanation.set.context()))
     };
-    let document = json!({
-        "table": table.name.as_ref(),
-        "status": status,
-        "code": code,
-        "detail": detail,
-        "outcome": outcome(explanation),
-        "story": summarize(explanation, reason.as_deref(), &names),
-        "value_base64": value_base64,
-        "content_type": content_type,
-        "context": context,
-        "siblings": siblings,
-        "replicas": replicas,
-        "reconciler": reconciler,
-        "reason": reason,
-        "limit": reason.as_deref().and_then(ResourceLimit::from_wire_reason),
-        "fuel": explanation.merge.map(|merge| merge.cost.fuel),
-        "time_us": explanation.merge.map(|merge| merge.cost.time_us),
-    });
-    crate::json_response(StatusCode::OK, &ExplanationBody { value, document })
-}
-
-/// The body of an explain response, which embeds the value's original JSON text.
-#[derive(Serialize)]
-struct ExplanationBody {
-    value: Option<Box<RawValue>>,
-    #[serde(flatten)]
-    document: Value,
+    let document = ExplanationBody {
+        value,
+        table: table.name.clone(),
+        status,
+        code,
+        detail,
+        outcome: outcome(explanation),
+        story: summarize(explanation, reason.as_deref(), &names),
+        value_base64,
+        content_type,
+        context,
+        leader: None,
+        version: None,
+        etag: None,
+        siblings,
+        replicas,
+        reconciler,
+        limit: reason.as_deref().and_then(ResourceLimit::from_wire_reason),
+        reason,
+        fuel: explanation.merge.map(|merge| merge.cost.fuel),
+        time_us: explanation.merge.map(|merge| merge.cost.time_us),
+    };
+    crate::json_response(StatusCode::OK, &document)
 }

@@ -2,6 +2,7 @@
 //!
 //! Guarantees: a caller sees only the partition keys that it may read.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -10,6 +11,8 @@ use hyper::StatusCode;
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
 use kinfold_node::{HotKey, Node};
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::access::RequiredPermission;
@@ -50,54 +53,45 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_table`", "503": "`not_ready`"
     }
-  },
-  "schemas": {
-    "HotKeys": {
-      "type": "object",
-      "properties": {
-        "keys": {
-          "type": "array", "items": {"$ref": "HotKey"},
-          "description": "At most 20 keys, busiest first."
-        },
-        "unreachable_nodes": {
-          "type": "array", "items": {"type": "string"},
-          "description": "Nodes that did not respond, so their requests are not counted."
-        },
-        "outdated_nodes": {
-          "type": "array", "items": {"type": "string"},
-          "description": "Always empty."
-        }
-      },
-      "required": ["keys", "unreachable_nodes", "outdated_nodes"]
-    },
-    "HotKey": {
-      "type": "object",
-      "properties": {
-        "partition_key": {"type": "string", "description": "May contain control characters."},
-        "partition_key_base64": {
-          "type": "string", "description": "Replaces `partition_key` if the key is not UTF-8."
-        },
-        "dynamodb_key": {
-          "type": "object",
-          "description": "Only for DynamoDB tables: the partition key attribute in DynamoDB JSON."
-        },
-        "reads_per_second": {"type": "number"}, "writes_per_second": {"type": "number"},
-        "partition": {"type": "integer"},
-        "primaries": {
-          "type": "array", "items": {"type": "string"},
-          "description": "The nodes that store the key, in preference order."
-        },
-        "leader": {
-          "type": ["string", "null"],
-          "description": "Only for strict tables: the partition's Raft leader, or null if it is unknown."
-        }
-      },
-      "required": ["reads_per_second", "writes_per_second", "partition", "primaries"]
-    }
   }
 }"#,
         )],
     };
+}
+
+/// A table's busiest partition keys.
+#[derive(Serialize, JsonSchema)]
+pub struct HotKeys {
+    /// At most 20 keys, busiest first.
+    keys: Vec<HotKeyJson>,
+    /// Nodes that did not respond, so their requests are not counted.
+    unreachable_nodes: Vec<Arc<str>>,
+    /// Always empty.
+    outdated_nodes: Vec<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "HotKey")]
+struct HotKeyJson {
+    /// May contain control characters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_key: Option<String>,
+    /// Replaces `partition_key` if the key is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_key_base64: Option<String>,
+    /// Only for DynamoDB tables: the partition key attribute in DynamoDB JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("type" = "object"))]
+    dynamodb_key: Option<Value>,
+    reads_per_second: f64,
+    writes_per_second: f64,
+    partition: u32,
+    /// The nodes that store the key, in preference order.
+    primaries: Vec<Arc<str>>,
+    /// Only for strict tables: the partition's Raft leader, or null if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("nullable" = true))]
+    leader: Option<Option<String>>,
 }
 
 async fn handle(node: &Node, table: &str, request: &ApiRequest<'_>) -> ApiResult {
@@ -110,16 +104,15 @@ async fn handle(node: &Node, table: &str, request: &ApiRequest<'_>) -> ApiResult
     };
     let visible_keys = hot_keys.keys.iter().filter(may_read).take(MAX_LISTED_KEYS);
     let names = NodeNames::from_cluster(node);
-    let keys: Vec<Value> = visible_keys.map(|key| key_to_json(node, &table, &names, key)).collect();
-    let document = json!({
-        "keys": keys,
-        "unreachable_nodes": hot_keys.missing_nodes.unreachable,
-        "outdated_nodes": [],
-    });
+    let document = HotKeys {
+        keys: visible_keys.map(|key| key_to_json(node, &table, &names, key)).collect(),
+        unreachable_nodes: hot_keys.missing_nodes.unreachable,
+        outdated_nodes: Vec::new(),
+    };
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 
-fn key_to_json(node: &Node, table: &Table, names: &NodeNames, key: &HotKey) -> Value {
+fn key_to_json(node: &Node, table: &Table, names: &NodeNames, key: &HotKey) -> HotKeyJson {
     let is_strict = table.definition.is_strict();
     let replica_count = if is_strict {
         node.cluster.strict_replica_counts().0 as usize
@@ -128,27 +121,22 @@ fn key_to_json(node: &Node, table: &Table, names: &NodeNames, key: &HotKey) -> V
     };
     let placement = node.cluster.ring_view(&table.name, &key.partition_key);
     let replicas = placement.into_iter().flat_map(|placement| placement.preference_list);
-    let primaries: Vec<_> = replicas.take(replica_count).map(|replica| replica.node).collect();
-    let mut document = json!({
-        "reads_per_second": key.reads_per_second,
-        "writes_per_second": key.writes_per_second,
-        "partition": node.cluster.partition(&table.name, &key.partition_key).0,
-        "primaries": primaries,
-    });
     let (text, base64) =
         (str::from_utf8(&key.partition_key).ok(), STANDARD.encode(&key.partition_key));
-    match text {
-        Some(text) => document["partition_key"] = json!(text),
-        None => document["partition_key_base64"] = json!(base64),
-    }
-    if let Some(schema) = &table.definition.schema {
+    let dynamodb_key = table.definition.schema.as_ref().map(|schema| {
         // String and number keys are stored as their text.
         let attribute = &schema.shape.keys.partition;
         let value = text.filter(|_| attribute.type_name != "B").unwrap_or(&base64);
-        document["dynamodb_key"][&attribute.name][&attribute.type_name] = json!(value);
+        json!({&attribute.name: {&attribute.type_name: value}})
+    });
+    HotKeyJson {
+        partition_key: text.map(str::to_owned),
+        partition_key_base64: text.is_none().then_some(base64),
+        dynamodb_key,
+        reads_per_second: key.reads_per_second,
+        writes_per_second: key.writes_per_second,
+        partition: node.cluster.partition(&table.name, &key.partition_key).0,
+        primaries: replicas.take(replica_count).map(|replica| replica.node).collect(),
+        leader: is_strict.then(|| key.leader.map(|leader| names.name_of(leader))),
     }
-    if is_strict {
-        document["leader"] = json!(key.leader.map(|leader| names.name_of(leader)));
-    }
-    document
 }

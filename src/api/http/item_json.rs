@@ -17,6 +17,7 @@ use kinfold_protocol::effect::PageItem;
 use kinfold_protocol::message::{Response, ValueResponse};
 use kinfold_protocol::strict_tables::conversions;
 use kinfold_strict::request::{Item as StrictItem, Version};
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
@@ -69,7 +70,8 @@ fn is_safe_to_embed(json: &str) -> bool {
 }
 
 /// An item's value, embedded in a JSON response without base64.
-#[derive(Debug)]
+#[derive(Debug, JsonSchema)]
+#[schemars(inline, with = "serde_json::Value")]
 pub enum InlineValue<'a> {
     /// Raw JSON, with its original digits and possibly line breaks.
     Json(&'a RawValue),
@@ -103,18 +105,21 @@ fn inline_or_base64<'a>(
 }
 
 /// Returns a partition key or sort key as a string if it is valid UTF-8, and otherwise as base64.
-fn key_as_text_or_base64(key: Vec<u8>) -> (Option<String>, Option<String>) {
+pub(crate) fn key_as_text_or_base64(key: Vec<u8>) -> (Option<String>, Option<String>) {
     match String::from_utf8(key) {
         Ok(text) => (Some(text), None),
         Err(bytes) => (None, Some(STANDARD.encode(bytes.as_bytes()))),
     }
 }
 
-/// The JSON form of one concurrent version of an item.
-#[derive(Serialize, Debug)]
+/// One of several concurrent versions of an item.
+#[derive(Serialize, Debug, JsonSchema)]
+#[schemars(rename = "Version")]
 struct SiblingJson<'a> {
+    /// The JSON itself when the content type is JSON, else text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<InlineValue<'a>>,
+    /// The value in base64, when it is neither JSON nor text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<Base64<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -122,8 +127,11 @@ struct SiblingJson<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     deleted: bool,
     dot: String,
+    #[schemars(extend("format" = "date-time"))]
     written_at: String,
+    /// The expiry time, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     expires: Option<String>,
 }
 
@@ -156,58 +164,83 @@ pub fn siblings_json_string(set: &SiblingSet) -> String {
     serde_json::to_string(&siblings_to_json(set, None)).expect("all map keys are strings")
 }
 
-/// The JSON form of an item in scan, batch and change feed responses.
-#[derive(Serialize, Default, Debug)]
+/// The JSON form of an item in scan, batch and change feed responses. The schemas `BatchAnswer` and
+/// `ChangedItem` add the fields that this one skips.
+#[derive(Serialize, Default, Debug, JsonSchema)]
+#[schemars(
+    rename = "ListedItem",
+    description = "Has context and etag, except in keys-only results of a global index."
+)]
 pub struct ItemJson<'a> {
     /// Batches only: the HTTP status of the equivalent single request.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
     pub status: Option<u16>,
     /// Batches only: the `Kinfold-Warning` header of the equivalent single request.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
     pub warning: Option<Cow<'static, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_key: Option<String>,
+    /// The key in base64, when it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("contentEncoding" = "base64"))]
     partition_key_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sort_key: Option<String>,
+    /// The key in base64, when it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("contentEncoding" = "base64"))]
     sort_key_base64: Option<String>,
+    /// The JSON itself when the content type is JSON, else text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<InlineValue<'a>>,
+    /// The value in base64, when it is neither JSON nor text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<Base64<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'a str>,
+    /// Instead of a value: unmerged siblings, or all with siblings=true or states=true.
     #[serde(skip_serializing_if = "Option::is_none")]
     conflict: Option<Vec<SiblingJson<'a>>>,
     /// Change feed only: whether the item was deleted. If TTL expiry caused the deletion, `expired`
     /// is also set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(skip)]
     deleted: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(skip)]
     expired: bool,
+    /// Why the reconciler did not merge them.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
     etag: Option<EntityTag>,
     /// Strict tables only: the item's version.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
+    /// The number of siblings merged into the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<u32>,
+    /// How many fields of a JSON document have a conflict.
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     written_at: Option<String>,
+    /// The expiry time, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     expires: Option<String>,
     /// History only: the item before the change.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
     pub old: Option<Box<ItemJson<'a>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
     pub transaction: Option<String>,
 }
 

@@ -1,12 +1,14 @@
 //! `GET /v1/jobs`: the background jobs of all nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use kinfold_cluster::access::Action;
 use kinfold_node::Node;
-use kinfold_protocol::jobs::REBUILD_JOB;
-use serde_json::{Value, json};
+use kinfold_protocol::jobs::{JobProgress, JobState, REBUILD_JOB};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
@@ -32,50 +34,49 @@ impl Endpoint {
       "200": {"description": "The jobs of all nodes.", "content": {"application/json": "Jobs"}},
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`"
     }
-  },
-  "schemas": {
-    "Jobs": {
-      "type": "object",
-      "properties": {
-        "jobs": {
-          "type": "array", "items": {"$ref": "Job"},
-          "description": "At most 1,000 per node, in the order of the values of `state`."
-        },
-        "unreachable_nodes": {"type": "array", "items": {"type": "string"}},
-        "outdated_nodes": {
-          "type": "array", "items": {"type": "string"},
-          "description": "Always empty."
-        }
-      },
-      "required": ["jobs", "unreachable_nodes", "outdated_nodes"]
-    },
-    "Job": {
-      "type": "object",
-      "properties": {
-        "name": {"type": "string"}, "node": {"type": "string"},
-        "subject": {"type": "string", "description": "What the job works on, such as a table."},
-        "state": {"type": "string", "enum": ["failing", "waiting", "running", "idle", "done"]},
-        "steps": {"type": "integer", "description": "Batches completed on this node."},
-        "progress": {
-          "type": ["object", "null"],
-          "properties": {
-            "done": {"type": "integer"}, "total": {"type": "integer"},
-            "unit": {"const": "bytes", "description": "Set for a rebuild, whose total is an estimate."}
-          }
-        },
-        "remaining_seconds": {"type": ["integer", "null"], "description": "An estimate."},
-        "stalled_seconds": {"type": "integer", "description": "Time without progress."},
-        "last_error": {
-          "type": ["string", "null"],
-          "description": "The latest error, even if a retry succeeded, or what a waiting job needs."
-        }
-      },
-      "required": ["name", "node", "subject", "state", "steps", "stalled_seconds"]
-    }
   }
 }"#,
         )],
     };
+}
+
+/// The background jobs of all nodes.
+#[derive(Serialize, JsonSchema)]
+pub struct Jobs {
+    /// At most 1,000 per node, in the order of the values of `state`.
+    jobs: Vec<Job>,
+    unreachable_nodes: Vec<Arc<str>>,
+    /// Always empty.
+    outdated_nodes: Vec<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Job {
+    name: String,
+    node: Arc<str>,
+    /// What the job works on, such as a table.
+    subject: String,
+    state: JobState,
+    /// Batches completed on this node.
+    steps: u64,
+    progress: Option<Progress>,
+    /// An estimate.
+    remaining_seconds: Option<u64>,
+    /// Time without progress.
+    stalled_seconds: u64,
+    /// The latest error, even if a retry succeeded, or what a waiting job needs.
+    last_error: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct Progress {
+    #[serde(flatten)]
+    counts: Option<JobProgress>,
+    /// Set for a rebuild, whose total is an estimate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("const" = "bytes"))]
+    unit: Option<&'static str>,
 }
 
 async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
@@ -83,18 +84,25 @@ async fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let timeout = Duration::from_millis(query.timeout_ms(DEFAULT_TIMEOUT_MS)?);
     require_catalog(node)?;
     let (jobs, missing_nodes) = node.diagnostics.jobs(timeout).await;
-    let jobs = jobs.iter().map(|(node, job)| {
-        let mut document = json!(job);
-        document["node"] = json!(node);
-        if job.name == REBUILD_JOB {
-            document["progress"]["unit"] = json!("bytes");
+    let jobs = jobs.into_iter().map(|(node, job)| {
+        let unit = (job.name == REBUILD_JOB).then_some("bytes");
+        let has_progress = job.progress.is_some() || unit.is_some();
+        Job {
+            name: job.name,
+            node,
+            subject: job.subject,
+            state: job.state,
+            steps: job.steps,
+            progress: has_progress.then_some(Progress { counts: job.progress, unit }),
+            remaining_seconds: job.remaining_seconds,
+            stalled_seconds: job.stalled_seconds,
+            last_error: job.last_error,
         }
-        document
     });
-    let document = json!({
-        "jobs": jobs.collect::<Value>(),
-        "unreachable_nodes": missing_nodes.unreachable,
-        "outdated_nodes": [],
-    });
+    let document = Jobs {
+        jobs: jobs.collect(),
+        unreachable_nodes: missing_nodes.unreachable,
+        outdated_nodes: Vec::new(),
+    };
     Ok(crate::json_response(StatusCode::OK, &document))
 }

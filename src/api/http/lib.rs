@@ -61,6 +61,7 @@ pub mod item_json;
 pub mod items;
 mod jobs;
 pub mod json_body;
+pub mod json_fields;
 mod large_items;
 mod large_responses;
 pub mod limiter;

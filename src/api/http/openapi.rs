@@ -1,17 +1,20 @@
 //! `GET /openapi.json`: generates the OpenAPI 3.1 document.
 //!
 //! The document covers the endpoints in `Endpoint::ALL`. It combines the shared components in
-//! `openapi.json` with each endpoint's own path definitions. Both are written in a shorthand:
+//! `openapi.json` with each endpoint's own path definitions, and with the schemas that `schemas`
+//! derives from the body types. The first two are written in a shorthand:
 //!
 //! - a bare name in place of a parameter, header, response or media type schema refers to the
-//!   component of that name, and `$ref` takes a bare schema name;
+//!   component or body type of that name, and `$ref` takes a bare schema name;
 //! - any other string in place of a response describes a problem+json error;
 //! - a long description may be an array of lines;
 //! - under `content`, the `schema` wrapper is omitted, and `binary` stands for raw bytes;
 //! - `like` inherits from another member of the same object (a path, method, schema or property),
 //!   and `null` removes an inherited member;
 //! - HEAD and path parameters are omitted, and derived from GET and the path template;
-//! - `schemas` next to the methods adds component schemas.
+//! - `schemas` next to the methods adds component schemas, for bodies that have no type of their own.
+
+pub(crate) mod schemas;
 
 use std::sync::OnceLock;
 
@@ -21,6 +24,7 @@ use kinfold_cluster::catalog::TableDefinition;
 use kinfold_cluster::catalog::settings::{SETTINGS, SettingInfo, SettingType};
 use serde_json::{Map, Value, json};
 
+use self::schemas::DERIVED_SCHEMAS;
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use crate::query::Query;
@@ -62,13 +66,13 @@ async fn handle(request: &ApiRequest<'_>) -> ApiResult {
 /// Builds the complete OpenAPI document.
 pub fn document() -> Value {
     let mut shorthand = parse_shorthand(include_str!("openapi.json"));
+    let mut schemas = DERIVED_SCHEMAS.components.clone();
     for endpoint in Endpoint::ALL {
         let documented_paths = endpoint.paths.iter().filter(|(_, text)| !text.is_empty());
         for (path, text) in documented_paths {
             let mut methods = parse_shorthand(text);
             if let Value::Object(endpoint_schemas) = methods["schemas"].take() {
-                let schemas = shorthand["components"]["schemas"].as_object_mut();
-                schemas.expect("an object").extend(endpoint_schemas);
+                schemas.extend(endpoint_schemas);
             }
             if endpoint.methods.contains("HEAD") && methods["get"].is_object() {
                 methods["head"] = json!({"like": "get"});
@@ -78,6 +82,8 @@ pub fn document() -> Value {
             shorthand["paths"][*path] = methods;
         }
     }
+    let shared_schemas = shorthand["components"]["schemas"].as_object_mut();
+    shared_schemas.expect("an object").extend(schemas);
     let mut document = expand("", shorthand);
     let paths = document["paths"].as_object_mut();
     for methods in paths.into_iter().flat_map(Map::values_mut) {
@@ -151,13 +157,18 @@ fn expand(key: &str, shorthand: Value) -> Value {
         Value::Object(non_null_members.collect())
     };
     match (key, shorthand) {
-        ("$ref", Value::String(name)) => component_ref("schemas", &name)["$ref"].take(),
+        ("$ref", Value::String(name)) if !name.starts_with('#') => {
+            component_ref("schemas", &name)["$ref"].take()
+        }
         ("description" | "summary", Value::Array(lines)) => json!(join_lines(&lines)),
         ("content", Value::Object(types)) => expand_members(types, |_, schema| match schema {
             Value::String(name) if name == "binary" => {
                 json!({"schema": {"type": "string", "format": "binary"}})
             }
-            Value::String(name) => json!({"schema": component_ref("schemas", &name)}),
+            Value::String(name) => match DERIVED_SCHEMAS.inline.get(&name) {
+                Some(schema) => json!({"schema": schema}),
+                None => json!({"schema": component_ref("schemas", &name)}),
+            },
             schema => json!({"schema": expand("", schema)}),
         }),
         ("responses", Value::Object(responses)) => {

@@ -12,6 +12,7 @@ use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::http::request::Parts;
 use kinfold_node::Node;
+use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -34,9 +35,12 @@ const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// memory before the stream ends.
 const MAX_ADMISSION_ATTEMPTS: usize = 30;
 
-#[derive(Serialize)]
-struct JsonPage<'a, C> {
+/// One page of items.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ItemPage")]
+pub struct JsonPage<'a, C> {
     items: Vec<ItemJson<'a>>,
+    /// The next page's cursor; null when nothing follows. A page may be empty and have one.
     cursor: C,
 }
 

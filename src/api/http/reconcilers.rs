@@ -6,9 +6,10 @@
 
 mod endpoints;
 mod logs;
+pub(crate) mod module_json;
+mod responses;
 pub(crate) mod violations;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,24 +18,24 @@ use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::access::{Action, Scope};
-use kinfold_cluster::catalog::{
-    Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
-    ModuleKind, ReconcilerDefinition, table_spec,
-};
+use kinfold_cluster::catalog::{Catalog, CatalogChange, Digest, MAX_RECONCILERS, table_spec};
 use kinfold_jobs::Cluster;
-use kinfold_jobs::maintenance::module_migration::{MigrationStatus, migration_statuses};
+use kinfold_jobs::maintenance::module_migration::migration_statuses;
 use kinfold_node::dry_run::Coverage;
-use kinfold_node::{LastFailure, ModuleStatus, Node, UploadOptions};
+use kinfold_node::{Node, UploadOptions};
 use kinfold_reconcile::wasm::MAX_MODULE_BYTES;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+pub(crate) use self::logs::ModuleLogs;
+use self::module_json::Laws;
+use self::responses::{Reconciler, VersionChange};
+pub(crate) use self::responses::{Reconcilers, Rollback, Upload};
 use self::violations::Violations;
-use crate::access::Caller;
+use crate::json_fields::DigestText;
 use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::response_body::no_content;
-use crate::siblings::rfc3339;
 use crate::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
 
 /// Maximum size of a JSON request body.
@@ -43,204 +44,11 @@ const MAX_JSON_BYTES: u64 = 4 << 10;
 const WASM_MEDIA_TYPE: &str = "application/wasm";
 const JSON: &str = "application/json";
 
-pub(super) fn kind_label(kind: ModuleKind) -> &'static str {
-    match kind {
-        ModuleKind::Reconciler => "reconciler",
-        ModuleKind::Validator => "validator",
-        // Report all three data type kinds as `data-type`, because existing clients know only that
-        // label and `reconciler`. The `strict_only` and `editable` JSON fields tell the three
-        // apart.
-        ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType => "data-type",
-    }
-}
-
-/// Converts a module's law check result to JSON.
-pub(super) fn law_check_to_json(module: &ModuleInfo) -> Value {
-    let mut laws = match &module.law_check {
-        LawCheckResult::NoCounterexample { cases } => json!({
-            "verdict": "no counterexample",
-            "cases": cases,
-            "text": format!("no counterexample in {cases} cases"),
-        }),
-        LawCheckResult::Unchecked => json!({
-            "verdict": "unchecked",
-            "text": "the module accepted none of the samples; let it export samples in its format",
-        }),
-        LawCheckResult::BuiltIn => json!({
-            "verdict": "built in",
-            "text": "compiled into the server, whose tests check its laws",
-        }),
-        LawCheckResult::Unlawful { law, counterexample } => json!({
-            "verdict": "unlawful",
-            "law": law.as_ref(),
-            "counterexample": counterexample.as_ref(),
-            "text": "accepted despite a law violation; writes merge siblings only if a table sets fold_above",
-        }),
-    };
-    if module.is_law_check_cut_short {
-        let text = laws["text"].as_str().unwrap_or_default();
-        laws["text"] = format!("{text}; the check was cut short by its fuel or time limit").into();
-        laws["cut_short"] = true.into();
-    }
-    laws
-}
-
-fn digest_to_json(digest: Option<Digest>) -> Value {
-    digest.map_or(Value::Null, |digest| json!(digest.to_string()))
-}
-
-/// Returns a module's statistics and quarantine status on this node as JSON.
-fn health_to_json(catalog: &Catalog, status: &ModuleStatus) -> Value {
-    let ModuleStatus { stats, health: status, .. } = status;
-    let mut document = json!({
-        "folds": stats.calls,
-        "failures": stats.failures,
-        "refusals": stats.rejections,
-        "validator_rejections": stats.validator_rejections,
-        "fuel": stats.fuel,
-        "audits": stats.audits,
-        "spared": status.short_circuit_count,
-        "failing_items": status.failing_item_count,
-        "regressed_items": status.regressed_items.len(),
-        "quarantined_since": status.quarantined_since_us.map(rfc3339),
-    });
-    if let Some(failure) = &status.last_failure {
-        document["last_failure"] = describe_failure(catalog, failure);
-    }
-    let latest_regression = status.regressed_items.iter().max_by_key(|failure| failure.at_us);
-    if let Some(failure) = latest_regression {
-        document["last_regression"] = describe_failure(catalog, failure);
-    }
-    document
-}
-
 /// Returns the HTTP path of the item `key`.
 fn item_path(catalog: &Catalog, table: &str, key: &ItemKey) -> String {
     let (_, partition_key, sort_key) = key.parts();
     let sort_key = sort_key.filter(|_| catalog.table(table).is_some_and(|table| table.sort_keys));
     path::item_path(table, &partition_key, sort_key.as_deref())
-}
-
-/// Converts a module failure to JSON, including the affected item's path.
-fn describe_failure(catalog: &Catalog, failure: &LastFailure) -> Value {
-    let item = item_path(catalog, &failure.table, &failure.key);
-    json!({
-        "error": failure.error,
-        "at": rfc3339(failure.at_us),
-        "table": failure.table.as_ref(),
-        "item": item,
-    })
-}
-
-fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
-    json!({
-        "digest": module.digest.to_string(),
-        "size_bytes": module.size_bytes,
-        "kind": kind_label(module.kind),
-        "strict_only": module.kind == ModuleKind::StrictType,
-        "editable": module.kind == ModuleKind::EditableType,
-        "validates": module.interfaces.validate,
-        "migrates": module.interfaces.migration,
-        "takes_options": module.interfaces.options,
-        "document": module.interfaces.document,
-        "eager": module.merges_eagerly(),
-        "summary": module.summary.as_ref(),
-        "version": module.version.as_ref(),
-        "built_in": module.built_in,
-        "laws": law_check_to_json(module),
-        "folds": health["folds"],
-        "failures": health["failures"],
-        "health": health,
-    })
-}
-
-/// Converts a reconciler to JSON: its current and earlier modules, its history and the tables that
-/// use it.
-fn describe_reconciler(
-    node: &Node,
-    catalog: &Catalog,
-    caller: &Caller<'_>,
-    name: &str,
-    definition: &ReconcilerDefinition,
-) -> Value {
-    let status = logs::redacted_status(node, catalog, caller, name);
-    let describe_version = |module: &ModuleInfo| {
-        describe_module(module, &health_to_json(catalog, &status[&module.digest]))
-    };
-    let mut document = match definition.module(definition.current) {
-        Some(module) => describe_version(module),
-        None => json!({ "digest": definition.current.to_string() }),
-    };
-    let tables: Vec<&str> = catalog.tables_using(name).map(AsRef::as_ref).collect();
-    let tables_pinning = |digest: Digest| -> Vec<&str> {
-        let pins_digest = |table: &&str| {
-            let table = catalog.table(table);
-            table.is_some_and(|table| table.reconciler_digest == Some(digest))
-        };
-        tables.iter().copied().filter(pins_digest).collect()
-    };
-    let versions: Vec<Value> = definition
-        .modules
-        .iter()
-        .map(|module| {
-            let mut version = describe_version(module);
-            let upload_entry = catalog.history(name).find(|entry| {
-                entry.digest == module.digest && entry.action == DeployAction::Uploaded
-            });
-            version["current"] = json!(module.digest == definition.current);
-            version["uploaded_at"] = json!(upload_entry.map(|entry| rfc3339(entry.at_us)));
-            version["uploaded_on"] = json!(upload_entry.map(|entry| entry.node_name.as_ref()));
-            version["pinned_by"] = json!(tables_pinning(module.digest));
-            version
-        })
-        .collect();
-    let history: Vec<Value> = catalog
-        .history(name)
-        .map(|entry| {
-            json!({
-                "at": rfc3339(entry.at_us),
-                "node": entry.node_name.as_ref(),
-                "deed": entry.action.as_str(),
-                "digest": entry.digest.to_string(),
-            })
-        })
-        .collect();
-    document["name"] = json!(name);
-    document["versions"] = json!(versions);
-    document["history"] = json!(history);
-    document["previous"] = digest_to_json(catalog.previous_digest(name));
-    document["tables"] = json!(tables);
-    document
-}
-
-/// Lists the latest migration of each strict table whose data type is the reconciler `name`.
-fn migrations_to_json(
-    node: &Node,
-    statuses: &BTreeMap<Arc<str>, MigrationStatus>,
-    name: &str,
-) -> Value {
-    let catalog = node.catalog();
-    let uses_module = |table: &str| {
-        catalog.table(table).is_some_and(|table| table.reconciler.as_deref() == Some(name))
-    };
-    let migrations =
-        statuses.iter().filter(|(table, _)| uses_module(table)).map(|(table, status)| {
-            let (state, progress) = match status {
-                MigrationStatus::Waiting => ("waiting", None),
-                MigrationStatus::Running(progress) => ("running", Some(progress)),
-                MigrationStatus::Done(progress) => ("done", Some(progress)),
-                MigrationStatus::Unknown => ("unknown", None),
-            };
-            json!({
-                "table": table.as_ref(),
-                "state": state,
-                "partitions": node.cluster.partition_count(),
-                "partitions_done": progress.map(|progress| progress.partitions_done),
-                "items": progress.map(|progress| progress.items),
-                "failed": progress.map(|progress| progress.failed_items),
-            })
-        });
-    migrations.collect()
 }
 
 /// Handles `GET /v1/reconcilers`.
@@ -250,18 +58,11 @@ async fn list(node: &Arc<Node>, request: &ApiRequest<'_>) -> ApiResult {
     let catalog = node.catalog();
     let migrations = migration_statuses(&Cluster::new(node)).await;
     let violations = Violations::collect(node, Vec::new()).await;
-    let reconcilers: Vec<Value> = catalog
-        .reconcilers()
-        .map(|(name, definition)| {
-            let mut document =
-                describe_reconciler(node, &catalog, request.caller, name, definition);
-            document["migrations"] = migrations_to_json(node, &migrations, name);
-            document["violations"] = violations.to_json(node, request.caller, name);
-            document["unreachable_nodes"] = json!(violations.unreachable_nodes);
-            document
-        })
-        .collect();
-    Ok(crate::json_response(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
+    let reconcilers = catalog.reconcilers().map(|(name, definition)| {
+        let reconciler = Reconciler::new(node, &catalog, request.caller, name, definition);
+        reconciler.with_reports(node, request.caller, &migrations, &violations)
+    });
+    Ok(crate::json_response(StatusCode::OK, &Reconcilers { reconcilers: reconcilers.collect() }))
 }
 
 /// Handles `GET`, `PUT` and `DELETE /v1/reconcilers/{name}`.
@@ -293,15 +94,12 @@ async fn get(node: &Arc<Node>, name: Option<String>, request: &ApiRequest<'_>) -
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
         Some(JSON) => {
-            let mut document =
-                describe_reconciler(node, &catalog, request.caller, &name, definition);
-            document["migrations"] =
-                migrations_to_json(node, &migration_statuses(&Cluster::new(node)).await, &name);
+            let reconciler = Reconciler::new(node, &catalog, request.caller, &name, definition);
+            let migrations = migration_statuses(&Cluster::new(node)).await;
             let digests = definition.modules.iter().map(|module| module.digest);
             let with_siblings = digests.filter(|_| has_siblings).collect();
             let violations = Violations::collect(node, with_siblings).await;
-            document["violations"] = violations.to_json(node, request.caller, &name);
-            document["unreachable_nodes"] = json!(violations.unreachable_nodes);
+            let document = reconciler.with_reports(node, request.caller, &migrations, &violations);
             crate::json_response(StatusCode::OK, &document)
         }
         Some(_) => {
@@ -415,31 +213,17 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     let status = if upload.was_changed { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
-    let mut document = json!({
-        "name": name,
-        "digest": module.digest.to_string(),
-        "size_bytes": module.size_bytes,
-        "kind": kind_label(module.kind),
-        "laws": law_check_to_json(module),
-    });
-    if !upload.notes.is_empty() {
-        document["laws"]["notes"] = json!(upload.notes);
-    }
-    add_coverage(&mut document, request, &upload.coverage);
-    if !upload.linked.stubbed_imports.is_empty() {
-        document["stubbed_imports"] = json!(upload.linked.stubbed_imports);
-    }
+    let document = Upload {
+        name,
+        digest: DigestText(module.digest),
+        size_bytes: module.size_bytes,
+        kind: module.kind.into(),
+        laws: Laws::new(module, upload.notes),
+        coverage: dry_run::coverage_to_json(request.caller, &upload.coverage),
+        stubbed_imports: Vec::from_iter(upload.linked.stubbed_imports),
+        warnings: Vec::from_iter(upload.coverage.warning()),
+    };
     Ok(crate::json_response(status, &document))
-}
-
-/// Adds the coverage of a preflight check to a response, with a warning if it is incomplete.
-fn add_coverage(document: &mut Value, request: &ApiRequest<'_>, coverage: &Coverage) {
-    if let Some(coverage) = dry_run::coverage_to_json(request.caller, coverage) {
-        document["coverage"] = coverage;
-    }
-    if let Some(warning) = coverage.warning() {
-        document["warnings"] = json!([warning]);
-    }
 }
 
 /// Handles `POST /v1/reconcilers/{name}/rollback`. The body names a `digest`, or is empty or `{}`
@@ -479,18 +263,19 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
     let change_outcome = tables::publish(node, request, change, timeout_ms).await?;
     let catalog = node.catalog();
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
-    let mut document = describe_reconciler(node, &catalog, request.caller, &name, definition);
-    document["rolled_back"] = json!({
-        "from": digest_to_json(change_outcome.previous_digest),
-        "to": digest_to_json(change_outcome.current_digest),
-        "changed": change_outcome.was_changed,
-    });
-    add_coverage(&mut document, request, &coverage);
+    let reconciler = Reconciler::new(node, &catalog, request.caller, &name, definition);
     // A rollback runs no law check, because it must work in an emergency.
     let known = Violations::collect(node, Vec::new()).await.warnings(node, Some(&name));
-    if !known.is_empty() {
-        document["warnings"] = coverage.warning().into_iter().chain(known).collect();
-    }
+    let document = Rollback {
+        reconciler,
+        rolled_back: VersionChange {
+            from: change_outcome.previous_digest.map(DigestText),
+            to: change_outcome.current_digest.map(DigestText),
+            changed: change_outcome.was_changed,
+        },
+        coverage: dry_run::coverage_to_json(request.caller, &coverage),
+        warnings: coverage.warning().into_iter().chain(known).collect(),
+    };
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 

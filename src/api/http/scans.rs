@@ -117,55 +117,6 @@ impl Endpoint {
       "404": "`no_such_table`", "406": "`not_acceptable`", "429": "Throttled",
       "500": "`reconcile_failed`: the table's data type cannot read an item", "503": "Unavailable"
     }
-  },
-  "schemas": {
-    "ItemPage": {
-      "type": "object",
-      "properties": {
-        "items": {"type": "array", "items": {"$ref": "ListedItem"}},
-        "cursor": {
-          "type": ["string", "null"],
-          "description": [
-            "The next page's cursor; null when nothing follows. A page may be empty and have one."
-          ]
-        }
-      },
-      "required": ["items", "cursor"]
-    },
-    "ListedItem": {
-      "type": "object",
-      "properties": {
-        "partition_key": {"type": "string"},
-        "partition_key_base64": {
-          "type": "string", "contentEncoding": "base64",
-          "description": "The key in base64, when it is not UTF-8."
-        },
-        "sort_key": {"type": "string"},
-        "sort_key_base64": {"like": "partition_key_base64"},
-        "value": {"description": "The JSON itself when the content type is JSON, else text."},
-        "value_base64": {
-          "type": "string", "contentEncoding": "base64",
-          "description": "The value in base64, when it is neither JSON nor text."
-        },
-        "content_type": {"type": "string"},
-        "conflict": {
-          "type": "array", "items": {"$ref": "Version"},
-          "description": [
-            "Instead of a value: unmerged siblings, or all with siblings=true or states=true."
-          ]
-        },
-        "reason": {"type": "string", "description": "Why the reconciler did not merge them."},
-        "context": {"type": "string"}, "etag": {"type": "string"},
-        "siblings": {"type": "integer", "description": "The number of siblings merged into the value."},
-        "conflicts": {"type": "integer", "description": "How many fields of a JSON document have a conflict."},
-        "version": {"type": "integer", "description": "Of an item in a strict table."},
-        "written_at": {"type": "string", "format": "date-time"},
-        "expires": {
-          "type": "string", "format": "date-time", "description": "The expiry time, if any."
-        }
-      },
-      "description": "Has context and etag, except in keys-only results of a global index."
-    }
   }
 }"#,
         )],

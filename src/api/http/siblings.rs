@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_causality::timestamp;
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
 use self::views::{SiblingViews, shown_siblings};
@@ -24,8 +25,9 @@ pub fn format_expiry(expires_at_us: u64) -> Option<String> {
 }
 
 /// Serializes bytes as base64 without an intermediate buffer.
-#[derive(Debug)]
-pub struct Base64<'a>(pub &'a [u8]);
+#[derive(Debug, JsonSchema)]
+#[schemars(inline, description = "In base64.", extend("contentEncoding" = "base64"))]
+pub struct Base64<'a>(#[schemars(with = "String")] pub &'a [u8]);
 
 impl Serialize for Base64<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -33,23 +35,29 @@ impl Serialize for Base64<'_> {
     }
 }
 
-#[derive(Serialize)]
-struct SiblingsBody<'a> {
+/// An item's concurrent versions.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Siblings")]
+pub(crate) struct SiblingsBody<'a> {
     context: &'a str,
     siblings: Vec<SiblingJson<'a>>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
 struct SiblingJson<'a> {
     content_type: &'a str,
     dot: String,
+    /// The expiry time, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     expires: Option<String>,
     /// Whether `value` is what a data type's state reads as, and not the state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     rendered: bool,
-    /// The sibling's value, or `None` for a tombstone.
+    /// The sibling's value in base64, or null for a tombstone.
     value: Option<Base64<'a>>,
+    #[schemars(extend("format" = "date-time"))]
     written_at: String,
 }
 

@@ -434,13 +434,13 @@ fn change_response(
     definition: &TableDefinition,
     change_outcome: &ChangeOutcome,
     warnings: &[String],
-    coverage: Option<Value>,
+    coverage: Option<dry_run::CoverageJson>,
 ) -> hyper::Response<crate::Body> {
     let mut document = describe_table(name, definition);
     if definition.moved_to.is_some() || definition.read_only {
         document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
     }
-    document.extend(coverage.map(|coverage| ("coverage".into(), coverage)));
+    document.extend(coverage.map(|coverage| ("coverage".into(), json!(coverage))));
     if !warnings.is_empty() {
         document.insert("warnings".into(), json!(warnings));
     }

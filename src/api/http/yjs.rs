@@ -2,15 +2,51 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, HandlerFuture};
 use crate::held_bytes::HeldBytes;
+use crate::json_fields::Timestamp;
 use crate::problem::{ErrorCode, Problem};
 use crate::{Api, ApiRequest};
 
 /// Requires `read` on some items of the table. The handlers then check the room.
 const PARTIAL_READ: RequiredPermission =
     RequiredPermission::Custom(|auth| auth.authorize_partial_read());
+
+/// The lifetime of a token whose request has no `expires`.
+pub const DEFAULT_TOKEN_LIFETIME: &str = "1h";
+
+/// What a client may do in a room.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// A request for a token that opens one room.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "YjsTokenRequest")]
+pub struct TokenRequest {
+    pub room: String,
+    pub access: Access,
+    /// A duration or a time.
+    #[schemars(extend("default" = DEFAULT_TOKEN_LIFETIME))]
+    pub expires: Option<String>,
+}
+
+/// A signed token that opens one room.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "YjsToken")]
+pub struct IssuedToken {
+    pub token: String,
+    pub expires: Timestamp,
+}
 
 /// The implementation of the routes for Yjs documents. `table` and `room` are percent-encoded.
 pub trait YjsHandler: Send + Sync {
@@ -101,23 +137,6 @@ impl Endpoint {
       "200": {"description": "The signed token.", "content": {"application/json": "YjsToken"}},
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_table`", "503": "`not_ready`"
-    }
-  },
-  "schemas": {
-    "YjsTokenRequest": {
-      "type": "object",
-      "properties": {
-        "room": {"type": "string"}, "access": {"enum": ["read", "write"]},
-        "expires": {"type": "string", "default": "1h", "description": "A duration or a time."}
-      },
-      "required": ["room", "access"]
-    },
-    "YjsToken": {
-      "type": "object",
-      "properties": {
-        "token": {"type": "string"}, "expires": {"type": "string", "format": "date-time"}
-      },
-      "required": ["token", "expires"]
     }
   }
 }"#,

@@ -8,15 +8,16 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hyper::StatusCode;
+use kinfold_api::json_fields::Timestamp;
 use kinfold_api::problem::{ErrorCode, Problem};
 use kinfold_api::query::Query;
-use kinfold_api::siblings::rfc3339;
+pub use kinfold_api::yjs::Access;
+use kinfold_api::yjs::{DEFAULT_TOKEN_LIFETIME, IssuedToken, TokenRequest};
 use kinfold_api::{ApiRequest, ApiResult, expires, items, json_body, json_response, path};
 use kinfold_base::secret::{Secrets, SharedSecrets};
 use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_cluster::access::{Action, KeyId, Scope};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::{YjsApi, document};
 
@@ -24,14 +25,6 @@ use crate::{YjsApi, document};
 const SIGNATURE_DOMAIN: &[u8] = b"kinfold yjs token 1";
 /// Maximum size of a request for a token, enough for the longest room name with escapes.
 const MAX_REQUEST_BYTES: u64 = 16 << 10;
-const DEFAULT_LIFETIME: &str = "1h";
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Access {
-    Read,
-    Write,
-}
 
 /// What a token grants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -75,14 +68,6 @@ impl TokenSigner {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TokenRequest {
-    room: String,
-    access: Access,
-    expires: Option<String>,
-}
-
 /// Handles `POST /v1/tables/{table}/yjs-tokens`.
 pub async fn issue(api: &YjsApi, table: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
@@ -100,7 +85,7 @@ pub async fn issue(api: &YjsApi, table: &str, request: &mut ApiRequest<'_>) -> A
         request.caller.authorize(Action::Write, scope)?;
     }
     document::check_table(&table)?;
-    let expires = expires.as_deref().unwrap_or(DEFAULT_LIFETIME);
+    let expires = expires.as_deref().unwrap_or(DEFAULT_TOKEN_LIFETIME);
     let expires_at_us = expires::parse(expires, api.node.cluster.cluster_time_us())?;
     if expires_at_us == NEVER_EXPIRES_US {
         return Err(Problem::bad_request(
@@ -109,7 +94,7 @@ pub async fn issue(api: &YjsApi, table: &str, request: &mut ApiRequest<'_>) -> A
     }
     let claims = Claims { access, expires_at_us, issuer: request.caller.key_id() };
     let token = api.signer.sign(&table.name, room.as_bytes(), claims);
-    Ok(json_response(StatusCode::OK, &json!({"token": token, "expires": rfc3339(expires_at_us)})))
+    Ok(json_response(StatusCode::OK, &IssuedToken { token, expires: Timestamp(expires_at_us) }))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! request is routed by [`diagnostics`](crate::diagnostics).
 
 use kinfold_causality::id::NodeId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::diagnostics::{DiagnosticsRequest, DiagnosticsResponse};
@@ -39,17 +40,22 @@ pub struct JobStatus {
 }
 
 /// The result of a job's latest step. States that need more attention sort first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(inline)]
 pub enum JobState {
     /// The step failed, and will be retried.
     Failing,
     /// The job waits for another part of the cluster.
     Waiting,
+    /// The job makes progress.
     #[default]
     Running,
     /// A recurring job has nothing to do now.
     Idle,
+    /// The job has finished its work.
     Done,
 }
 
@@ -61,7 +67,8 @@ impl JobState {
 }
 
 /// The completed part of a job's work, in units of similar size, such as partition scans.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
 pub struct JobProgress {
     pub done: u64,
     pub total: u64,

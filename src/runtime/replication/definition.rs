@@ -7,6 +7,7 @@ use std::sync::Arc;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::catalog::{Catalog, Table};
 use kinfold_node::Node;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::Comparison;
@@ -41,8 +42,9 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// How a table is replicated.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(inline)]
 pub enum Mode {
     /// An eventual table, which stays writable.
     Active,

@@ -50,6 +50,7 @@ use self::error::invalid;
 pub use self::error::{Error, WorkerError};
 use self::source::Connector;
 use self::status::Progress;
+pub use self::status::ReplicationStatus;
 
 /// Timeout of a change to the catalog, as in the API.
 const CHANGE_TIMEOUT_MS: u64 = 10_000;

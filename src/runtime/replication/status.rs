@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use kinfold_node::Node;
 use kinfold_node::metrics::{MetricFamily, MetricSamples};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::definition::{Mode, Replication, TableEntry, entries};
@@ -20,8 +20,11 @@ use super::{Replicator, scheduler};
 pub const MAX_CLOCK_SKEW_US: u64 = 1_000_000;
 
 /// The state of a replicated table. A replication has the greatest state of its tables.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "ReplicationState")]
 pub enum State {
     Following,
     Copying,
@@ -105,18 +108,37 @@ pub struct Report {
     pub progress: BTreeMap<u64, Progress>,
 }
 
-/// A replicated table's status in the API.
-#[derive(Serialize)]
+/// A replication's definition and status, without its key.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Replication")]
+pub struct ReplicationStatus {
+    pub name: String,
+    pub from: Vec<String>,
+    pub ca: Option<String>,
+    pub has_key: bool,
+    pub source_cluster: String,
+    pub paused: bool,
+    pub state: State,
+    /// The greatest lag of any table.
+    pub lag_ms: u64,
+    pub error: Option<String>,
+    pub tables: Vec<TableStatus>,
+}
+
+/// A replicated table's status.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ReplicatedTable")]
 pub struct TableStatus {
     pub name: String,
     pub mode: Mode,
     pub state: State,
+    /// The age of the oldest change that may not be applied yet.
     pub lag_ms: u64,
     pub error: Option<String>,
     pub warning: Option<String>,
     /// The names of the settings that differ from the source's.
     pub differences: Vec<String>,
-    /// The node that runs the table's worker.
+    /// The node that replicates the table.
     pub node: Option<String>,
 }
 
@@ -190,24 +212,24 @@ impl Replicator {
     }
 
     /// Returns a replication's definition and status, without its key.
-    pub fn status_json(&self, node: &Node, name: &str, replication: &Replication) -> Value {
+    pub fn status(&self, node: &Node, name: &str, replication: &Replication) -> ReplicationStatus {
         let entries = replication.tables.iter();
         let tables: Vec<_> =
             entries.map(|entry| self.table_status(node, name, replication, entry)).collect();
         let errors = tables.iter().rev().filter_map(|table| Some((table, table.error.as_ref()?)));
         let error = errors.max_by_key(|(table, _)| table.state);
-        json!({
-            "name": name,
-            "from": replication.from,
-            "ca": replication.ca,
-            "has_key": replication.key.is_some(),
-            "source_cluster": replication.source_cluster,
-            "paused": replication.paused,
-            "state": tables.iter().map(|table| table.state).max().unwrap_or(State::Promoted),
-            "lag_ms": tables.iter().map(|table| table.lag_ms).max().unwrap_or(0),
-            "error": error.map(|(table, error)| format!("{}: {error}", table.name)),
-            "tables": tables,
-        })
+        ReplicationStatus {
+            name: name.to_owned(),
+            from: replication.from.clone(),
+            ca: replication.ca.clone(),
+            has_key: replication.key.is_some(),
+            source_cluster: replication.source_cluster.clone(),
+            paused: replication.paused,
+            state: tables.iter().map(|table| table.state).max().unwrap_or(State::Promoted),
+            lag_ms: tables.iter().map(|table| table.lag_ms).max().unwrap_or(0),
+            error: error.map(|(table, error)| format!("{}: {error}", table.name)),
+            tables,
+        }
     }
 
     /// Returns the status of every table, with the name of its replication. Needs no quorum.

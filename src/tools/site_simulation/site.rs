@@ -77,7 +77,7 @@ impl TableStatus {
 pub async fn statuses(Server { node, replicator }: &Server) -> Result<Vec<TableStatus>> {
     let mut statuses = Vec::new();
     for (name, replication) in replicator.definitions(node).await?.iter() {
-        let status = replicator.status_json(node, name, replication);
+        let status = serde_json::json!(replicator.status(node, name, replication));
         let tables = status["tables"].as_array().expect("a status has tables");
         statuses.extend(tables.iter().map(|table| TableStatus::from_json(name, table)));
     }

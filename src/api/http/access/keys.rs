@@ -7,6 +7,7 @@
 //! authentication is not enforced would stay valid afterwards.
 
 mod endpoints;
+mod responses;
 
 use std::collections::BTreeSet;
 
@@ -23,8 +24,10 @@ use kinfold_cluster::access::{
 use kinfold_cluster::catalog::{Catalog, CatalogChange, ChangeOutcome};
 use kinfold_node::Node;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
+use self::responses::{ChangedKey, Key};
+pub(crate) use self::responses::{CreatedKey, KeyList, RevokedKeys};
 use super::{AuthFailure, Principal, audit, forbidden, stale_keys_error};
 use crate::lookup_errors::require_catalog;
 use crate::problem::{ErrorCode, Problem};
@@ -252,29 +255,6 @@ fn expiry_too_late(until_us: u64) -> Problem {
     )
 }
 
-/// Converts an access key to JSON, without its secret.
-fn key_to_json(id: KeyId, key: &AccessKey, now_us: u64) -> Map<String, Value> {
-    let allow: Vec<String> = key.grants.iter().map(Grant::to_string).collect();
-    let created_by = match key.created_by {
-        KeyCreator::ClusterSecret => "secret".to_owned(),
-        KeyCreator::Key(id) => id.to_string(),
-    };
-    let document = json!({
-        "id": id.to_string(),
-        "name": &*key.name,
-        "allow": allow,
-        "expires": key.expires_at_us.map(rfc3339),
-        "expired": key.has_expired(now_us),
-        "limits": key.limits,
-        "made_by": created_by,
-        "made_at": rfc3339(key.created_at_us),
-    });
-    match document {
-        Value::Object(members) => members,
-        _ => unreachable!("it was written as an object"),
-    }
-}
-
 /// Handles `GET` and `POST /v1/access/keys`.
 async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     if request.parts.method == Method::POST {
@@ -289,9 +269,8 @@ async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     }
     let issuer = KeyIssuer::authenticate(node, request, b"")?;
     let keys = catalog.keys().filter(|(_, key)| issuer.can_manage(key));
-    let keys: Vec<Value> =
-        keys.map(|(id, key)| Value::Object(key_to_json(id, key, now_us))).collect();
-    Ok(crate::json_response(StatusCode::OK, &json!({ "keys": keys })))
+    let keys = keys.map(|(id, key)| Key::new(id, key, now_us)).collect();
+    Ok(crate::json_response(StatusCode::OK, &KeyList { keys }))
 }
 
 /// Lists all access keys with their secret hashes, for a backup. Requires `read` and `observe` on
@@ -300,17 +279,12 @@ fn list_keys_for_backup(request: &ApiRequest<'_>, catalog: &Catalog, now_us: u64
     request.caller.authorize(Action::Read, Scope::Cluster)?;
     request.caller.authorize(Action::Observe, Scope::Cluster)?;
     let keys = catalog.keys().map(|(id, key)| {
-        let mut document = key_to_json(id, key, now_us);
-        document.insert("hash".into(), STANDARD.encode(key.secret_hash).into());
-        document.extend(
-            key.signing_secret
-                .as_ref()
-                .map(|encrypted_secret| ("signing".into(), encrypted_secret.to_json())),
-        );
-        Value::Object(document)
+        let mut document = Key::new(id, key, now_us);
+        document.hash = Some(STANDARD.encode(key.secret_hash));
+        document.signing = key.signing_secret.as_ref().map(EncryptedSecret::to_json);
+        document
     });
-    let keys: Vec<Value> = keys.collect();
-    Ok(crate::json_response(StatusCode::OK, &json!({ "keys": keys })))
+    Ok(crate::json_response(StatusCode::OK, &KeyList { keys: keys.collect() }))
 }
 
 /// Recreates an access key from a backup, so that its existing secret works again.
@@ -344,10 +318,10 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
         signing_secret: key_request.signing.as_ref().and_then(EncryptedSecret::from_json),
     };
     issuer.check_delegation(&key)?;
-    let document = key_to_json(id, &key, now_us);
+    let document = Key::new(id, &key, now_us);
     let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };
     publish(node, request, change, timeout_ms).await?;
-    Ok(crate::json_response(StatusCode::CREATED, &Value::Object(document)))
+    Ok(crate::json_response(StatusCode::CREATED, &document))
 }
 
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/access/keys/{id}`.
@@ -363,8 +337,8 @@ async fn handle_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
             let issuer = KeyIssuer::authenticate(node, request, b"")?;
             let catalog = node.catalog();
             let (id, key) = issuer.find(&catalog, &id)?;
-            let document = key_to_json(id, key, node.cluster.cluster_time_us());
-            Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
+            let document = Key::new(id, key, node.cluster.cluster_time_us());
+            Ok(crate::json_response(StatusCode::OK, &document))
         }
     }
 }
@@ -422,16 +396,16 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
         signing_secret: signing.as_ref().map(|(secret, pads)| EncryptedSecret::new(secret, pads)),
     };
     issuer.check_delegation(&key)?;
-    let mut document = key_to_json(token.id, &key, now_us);
+    let description = Key::new(token.id, &key, now_us);
     let change = CatalogChange::SetKey { id: token.id, key: Box::new(key), base: None };
     let change_outcome = publish(node, request, change, timeout_ms).await?;
-    document.insert("key".into(), token.reveal().into());
-    if let Some((secret, _)) = signing {
-        document.insert("aws_access_key_id".into(), token.id.to_aws_access_key_id().into());
-        document.insert("aws_secret_access_key".into(), secret.to_aws_secret_access_key().into());
-    }
-    document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
-    Ok(crate::json_response(StatusCode::CREATED, &Value::Object(document)))
+    let document = CreatedKey {
+        change: ChangedKey { key: description, unconfirmed: change_outcome.unconfirmed_nodes },
+        key: token.reveal(),
+        aws_access_key_id: signing.is_some().then(|| token.id.to_aws_access_key_id()),
+        aws_secret_access_key: signing.map(|(secret, _)| secret.to_aws_secret_access_key()),
+    };
+    Ok(crate::json_response(StatusCode::CREATED, &document))
 }
 
 async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
@@ -460,12 +434,12 @@ async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
     if privileges(&key) != privileges(current_key) {
         issuer.check_delegation(&key)?;
     }
-    let mut document = key_to_json(id, &key, now_us);
+    let description = Key::new(id, &key, now_us);
     let change =
         CatalogChange::SetKey { id, key: Box::new(key), base: Some(Box::new(current_key.clone())) };
     let change_outcome = publish(node, request, change, timeout_ms).await?;
-    document.insert("unconfirmed".into(), json!(change_outcome.unconfirmed_nodes));
-    Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
+    let document = ChangedKey { key: description, unconfirmed: change_outcome.unconfirmed_nodes };
+    Ok(crate::json_response(StatusCode::OK, &document))
 }
 
 async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
@@ -479,7 +453,8 @@ async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
     let revoked_ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
     let change = CatalogChange::RevokeKeys { ids, keeps_children: keep_child_keys };
     let change_outcome = publish(node, request, change, timeout_ms).await?;
-    let document = json!({"revoked": revoked_ids, "unconfirmed": change_outcome.unconfirmed_nodes});
+    let document =
+        RevokedKeys { revoked: revoked_ids, unconfirmed: change_outcome.unconfirmed_nodes };
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 
@@ -498,6 +473,8 @@ async fn publish(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -1,9 +1,12 @@
 //! `POST /v1/cluster/recover`: forces a reconfiguration without permanently lost nodes.
 
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use kinfold_cluster::access::Action;
 use kinfold_node::Node;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
@@ -39,20 +42,7 @@ impl Endpoint {
           "The lost nodes are durably removed, and strict tables continue from the surviving",
           "replicas."
         ],
-        "content": {
-          "application/json": {
-            "type": "object",
-            "properties": {
-              "lost": {"type": "array", "items": {"type": "string"}},
-              "partitions": {
-                "type": "array", "items": {"type": "integer"},
-                "description": "Partitions of strict tables that may have lost their latest writes."
-              },
-              "says": {"type": "string", "description": "A human-readable summary."}
-            },
-            "required": ["lost", "partitions", "says"]
-          }
-        }
+        "content": {"application/json": "Recovery"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_member`", "409": "`member_is_up`", "503": "`not_ready`"
@@ -61,6 +51,17 @@ impl Endpoint {
 }"#,
         )],
     };
+}
+
+/// The result of a recovery.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Recovery {
+    lost: Vec<Arc<str>>,
+    /// Partitions of strict tables that may have lost their latest writes.
+    partitions: Vec<u32>,
+    /// A human-readable summary.
+    says: String,
 }
 
 /// Handles `POST /v1/cluster/recover?lost=a,b`.
@@ -74,13 +75,9 @@ async fn recover(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         )));
     }
     let recovery = node.members.recover(&lost_nodes).await?;
-    let names: Vec<Value> = recovery.lost_nodes.iter().map(|name| json!(**name)).collect();
     let change = format!("members: {} are declared lost", recovery.lost_nodes.join(", "));
     audit::record_change(request, node.name(), &change);
-    let document = json!({
-        "lost": names,
-        "partitions": recovery.partitions,
-        "says": super::strict::recovery_summary(&recovery.partitions),
-    });
+    let says = super::strict::recovery_summary(&recovery.partitions);
+    let document = Recovery { lost: recovery.lost_nodes, partitions: recovery.partitions, says };
     Ok(json_response(StatusCode::OK, &document))
 }

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use kinfold_causality::id::{ItemKey, TableId};
 use kinfold_cluster::access::{Action, Scope};
@@ -14,10 +12,12 @@ use kinfold_cluster::membership::DiskHealth;
 use kinfold_node::{MemberView, Node};
 use kinfold_protocol::data_loss::DataLoss;
 use kinfold_protocol::storage_reports::{StorageReport, StorageReportRequest};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::item_json::key_as_text_or_base64;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::{ApiRequest, ApiResult};
@@ -237,42 +237,69 @@ pub(super) fn warnings(node: &Node, request: &ApiRequest<'_>, reports: &Reports)
     warnings
 }
 
+/// Data of which a node has lost the last copy.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "DataLoss")]
+pub(super) struct LossJson {
+    node: Arc<str>,
+    /// Items deleted because every copy was corrupt.
+    count: u64,
+    /// Of the first 100, those that the caller may read.
+    items: Vec<LostItem>,
+    /// Tables that may have lost further items, whose keys are unknown.
+    tables: Vec<Arc<str>>,
+    /// Whether any table may be affected.
+    unknown: bool,
+    /// False if replicas remain, which may lack only the latest writes.
+    certain: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct LostItem {
+    table: Arc<str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sort_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sort_key_base64: Option<String>,
+}
+
 /// Lists the members that have lost data.
 pub(super) fn losses_to_json(
     node: &Node,
     request: &ApiRequest<'_>,
     reports: &Reports,
-) -> Vec<Value> {
+) -> Vec<LossJson> {
     let losses = reports.iter().filter(|(_, report)| !report.loss.is_empty());
     let entries = losses.map(|(name, StorageReport { loss, .. })| {
         let named = NamedLoss::new(node, request, loss);
-        let items: Vec<Value> =
-            named.items.iter().map(|(table, key)| item_to_json(table, key)).collect();
-        json!({
-            "node": name,
-            "count": loss.item_count,
-            "items": items,
-            "tables": named.tables,
-            "unknown": loss.is_extent_unknown,
-            "certain": loss.is_certain(),
-        })
+        LossJson {
+            node: name.clone(),
+            count: loss.item_count,
+            items: named.items.iter().map(|(table, key)| item_to_json(table, key)).collect(),
+            tables: named.tables,
+            unknown: loss.is_extent_unknown,
+            certain: loss.is_certain(),
+        }
     });
     entries.collect()
 }
 
-fn item_to_json(table: &Table, key: &ItemKey) -> Value {
+fn item_to_json(table: &Table, key: &ItemKey) -> LostItem {
     let (_, partition_key, sort_key) = key.parts();
-    let mut item = json!({"table": table.name});
-    for (field, key) in [("partition_key", Some(partition_key)), ("sort_key", sort_key)] {
-        match key.map(String::from_utf8) {
-            Some(Ok(text)) => item[field] = json!(text),
-            Some(Err(error)) => {
-                item[format!("{field}_base64")] = json!(STANDARD.encode(error.as_bytes()))
-            }
-            None => {}
-        }
+    let (partition_key, partition_key_base64) = key_as_text_or_base64(partition_key);
+    let (sort_key, sort_key_base64) = sort_key.map(key_as_text_or_base64).unwrap_or_default();
+    LostItem {
+        table: table.name.clone(),
+        partition_key,
+        partition_key_base64,
+        sort_key,
+        sort_key_base64,
     }
-    item
 }
 
 impl Endpoint {
@@ -292,16 +319,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": "The losses that were cleared. Unreachable members keep theirs.",
-        "content": {
-          "application/json": {
-            "type": "object",
-            "properties": {
-              "acknowledged": {"type": "array", "items": {"$ref": "DataLoss"}},
-              "unreachable_nodes": {"type": "array", "items": {"type": "string"}}
-            },
-            "required": ["acknowledged", "unreachable_nodes"]
-          }
-        }
+        "content": {"application/json": "AcknowledgedLosses"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden"
     }
@@ -309,6 +327,14 @@ impl Endpoint {
 }"#,
         )],
     };
+}
+
+/// The losses that were acknowledged.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct AcknowledgedLosses {
+    acknowledged: Vec<LossJson>,
+    unreachable_nodes: Vec<Arc<str>>,
 }
 
 /// Handles `POST /v1/cluster/acknowledge-loss`.
@@ -321,6 +347,6 @@ async fn acknowledge(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         audit::record_change(request, node.name(), &change);
     }
     let acknowledged = losses_to_json(node, request, &reports);
-    let document = json!({"acknowledged": acknowledged, "unreachable_nodes": missing.unreachable});
+    let document = AcknowledgedLosses { acknowledged, unreachable_nodes: missing.unreachable };
     Ok(crate::json_response(StatusCode::OK, &document))
 }

@@ -8,19 +8,43 @@ use std::sync::Arc;
 
 use kinfold_node::{DegradedPartitions, StrictTablesStatus};
 use kinfold_strict::groups::{Degradation, StoreFault};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 /// Maximum number of partition ranges listed in a warning. The remaining partitions are only
 /// counted.
 const MAX_LISTED_RANGES: usize = 8;
 
-/// Each cause of degradation, with its JSON key and its description in warnings.
-const DEGRADATIONS: [(Degradation, &str, &str); 4] = [
-    (Degradation::Store(StoreFault::DiskFull), "disk_full", "out of disk space"),
-    (Degradation::Store(StoreFault::Stalled), "stalled", "stalled on disk I/O"),
-    (Degradation::Store(StoreFault::Failing), "failing", "failing to write to disk"),
-    (Degradation::Lagging, "lagging", "lagging"),
+/// Each cause of degradation, with its description in warnings.
+const DEGRADATIONS: [(Degradation, &str); 4] = [
+    (Degradation::Store(StoreFault::DiskFull), "out of disk space"),
+    (Degradation::Store(StoreFault::Stalled), "stalled on disk I/O"),
+    (Degradation::Store(StoreFault::Failing), "failing to write to disk"),
+    (Degradation::Lagging, "lagging"),
 ];
+
+/// Cluster-wide health of strict tables, if there are any.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct StrictStatus {
+    /// Descriptions of current problems; empty when healthy.
+    says: Vec<String>,
+    unwritable: Lacking,
+    under_replicated: Lacking,
+}
+
+/// Partitions of strict tables that lack replicas: `missing` nodes are down, `empty` ones are being
+/// rebuilt or have lost their data. The other lists name nodes that are up but degraded.
+#[derive(Serialize, JsonSchema)]
+struct Lacking {
+    partitions: Vec<u32>,
+    missing: Vec<Arc<str>>,
+    empty: Vec<Arc<str>>,
+    lagging: Vec<Arc<str>>,
+    disk_full: Vec<Arc<str>>,
+    stalled: Vec<Arc<str>>,
+    failing: Vec<Arc<str>>,
+}
 
 fn nodes_degraded_by(degraded: &DegradedPartitions, cause: Degradation) -> BTreeSet<Arc<str>> {
     let nodes = degraded.degraded_nodes.iter().filter(|(_, other)| **other == cause);
@@ -28,26 +52,24 @@ fn nodes_degraded_by(degraded: &DegradedPartitions, cause: Degradation) -> BTree
 }
 
 /// Converts the strict tables' status to JSON.
-pub fn status_to_json(view: &StrictTablesStatus) -> Value {
-    let degraded = |degraded: &DegradedPartitions| {
-        let names = |nodes: &BTreeSet<Arc<str>>| -> Vec<Value> {
-            nodes.iter().map(|node| json!(**node)).collect()
-        };
-        let mut section = json!({
-            "partitions": degraded.partitions,
-            "missing": names(&degraded.down_nodes),
-            "empty": names(&degraded.nodes_without_data),
-        });
-        for (cause, key, _) in DEGRADATIONS {
-            section[key] = names(&nodes_degraded_by(degraded, cause)).into();
+pub fn status_to_json(view: &StrictTablesStatus) -> StrictStatus {
+    let lacking = |degraded: &DegradedPartitions| {
+        let nodes = |cause| Vec::from_iter(nodes_degraded_by(degraded, cause));
+        Lacking {
+            partitions: degraded.partitions.clone(),
+            missing: degraded.down_nodes.iter().cloned().collect(),
+            empty: degraded.nodes_without_data.iter().cloned().collect(),
+            lagging: nodes(Degradation::Lagging),
+            disk_full: nodes(Degradation::Store(StoreFault::DiskFull)),
+            stalled: nodes(Degradation::Store(StoreFault::Stalled)),
+            failing: nodes(Degradation::Store(StoreFault::Failing)),
         }
-        section
     };
-    json!({
-        "says": warnings(view),
-        "unwritable": degraded(&view.unavailable_partitions),
-        "under_replicated": degraded(&view.under_replicated_partitions),
-    })
+    StrictStatus {
+        says: warnings(view),
+        unwritable: lacking(&view.unavailable_partitions),
+        under_replicated: lacking(&view.under_replicated_partitions),
+    }
 }
 
 /// Returns one operator-facing warning per problem.
@@ -110,7 +132,7 @@ fn describe_nodes(degraded: &DegradedPartitions, no_data_label: &str) -> String 
     let down = describe(&degraded.down_nodes, "missing");
     let empty = describe(&degraded.nodes_without_data, no_data_label);
     let others =
-        DEGRADATIONS.map(|(cause, _, state)| describe(&nodes_degraded_by(degraded, cause), state));
+        DEGRADATIONS.map(|(cause, state)| describe(&nodes_degraded_by(degraded, cause), state));
     let clauses: Vec<String> = [down, empty].into_iter().chain(others).flatten().collect();
     if clauses.is_empty() { String::new() } else { format!(": {}", clauses.join(", ")) }
 }
@@ -146,6 +168,8 @@ fn format_partitions(ids: &[u32]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn degraded(partitions: &[u32], down: &[&str], empty: &[&str]) -> DegradedPartitions {
@@ -166,7 +190,7 @@ mod tests {
         view.under_replicated_partitions.degraded_nodes =
             [(Arc::from("a"), Degradation::Lagging), full_disk.clone()].into();
         assert!(warnings(&view)[0].ends_with(": b is out of disk space, a is lagging"));
-        let section = &status_to_json(&view)["under_replicated"];
+        let section = &json!(status_to_json(&view))["under_replicated"];
         assert_eq!((&section["lagging"], &section["disk_full"]), (&json!(["a"]), &json!(["b"])));
         view.unavailable_partitions = degraded(&[3], &["c"], &[]);
         view.unavailable_partitions.degraded_nodes = [full_disk].into();
@@ -193,7 +217,7 @@ mod tests {
              rebuilding",
         ];
         assert_eq!(warnings(&view), expected);
-        assert_eq!(status_to_json(&view)["under_replicated"]["empty"], json!(["c"]));
+        assert_eq!(json!(status_to_json(&view))["under_replicated"]["empty"], json!(["c"]));
         view.unavailable_partitions = DegradedPartitions::default();
         let many: Vec<u32> = (0..20).map(|number| number * 2).collect();
         view.under_replicated_partitions = degraded(&many, &["a"], &[]);

@@ -25,13 +25,6 @@ impl Endpoint {
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`"
     }
-  },
-  "schemas": {
-    "Reconcilers": {
-      "type": "object",
-      "properties": {"reconcilers": {"type": "array", "items": {"$ref": "Reconciler"}}},
-      "required": ["reconcilers"]
-    }
   }
 }"#,
         )],
@@ -140,176 +133,6 @@ impl Endpoint {
       "409": "`reconciler_in_use` with `tables`; `built_in`", "503": "Unavailable",
       "504": "MaybeStored"
     }
-  },
-  "schemas": {
-    "Reconciler": {
-      "type": "object",
-      "properties": {
-        "name": {"type": "string"}, "digest": {"$ref": "Digest"},
-        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
-        "strict_only": {
-          "type": "boolean", "description": "Whether it is for strict tables only."
-        },
-        "editable": {
-          "type": "boolean", "description": "Whether the module accepts a PUT of an edited view."
-        },
-        "validates": {"type": "boolean", "description": "Whether it can be a table's validator."},
-        "migrates": {"type": "boolean", "description": "Whether it converts older states."},
-        "takes_options": {"type": "boolean", "description": "Whether it reads `reconciler_options`."},
-        "document": {"type": "boolean", "description": "Whether its items are JSON documents."},
-        "eager": {"type": "boolean"}, "summary": {"type": "string"},
-        "version": {"type": "string"}, "built_in": {"type": "boolean"},
-        "laws": {"$ref": "Laws"}, "folds": {"type": "integer"}, "failures": {"type": "integer"},
-        "versions": {"type": "array", "items": {"$ref": "Module"}},
-        "tables": {"type": "array", "items": {"type": "string"}}, "health": {"$ref": "Health"},
-        "violations": {
-          "type": "array", "items": {"$ref": "Violation"},
-          "description": "What the reachable nodes have found in real merges, newest first. Only in a GET."
-        },
-        "unreachable_nodes": {
-          "type": "array", "items": {"type": "string"},
-          "description": "The nodes whose violations are unknown. Only in a GET."
-        },
-        "migrations": {
-          "type": "array",
-          "description": "The latest background migration of each strict table. Only in a GET.",
-          "items": {
-            "type": "object",
-            "properties": {
-              "table": {"type": "string"},
-              "state": {"enum": ["waiting", "running", "done", "unknown"]},
-              "partitions": {"type": "integer"}, "partitions_done": {"type": ["integer", "null"]},
-              "items": {"type": ["integer", "null"]}, "failed": {"type": ["integer", "null"]}
-            }
-          }
-        },
-        "previous": {
-          "anyOf": [{"$ref": "Digest"}, {"type": "null"}],
-          "description": "The version that a rollback without a digest restores."
-        },
-        "history": {
-          "type": "array", "description": "The last 64 changes, oldest first.",
-          "items": {
-            "type": "object",
-            "properties": {
-              "at": {"type": "string", "format": "date-time"}, "node": {"type": "string"},
-              "deed": {"enum": ["uploaded", "rolled back"]}, "digest": {"$ref": "Digest"}
-            }
-          }
-        }
-      }
-    },
-    "Violation": {
-      "type": "object",
-      "description": "A conflict whose result depends on the order, grouping or repetition of its siblings.",
-      "properties": {
-        "at": {"type": "string", "format": "date-time"}, "node": {"type": "string"},
-        "digest": {"$ref": "Digest"}, "table": {"type": "string"}, "law": {"type": "string"},
-        "count": {"type": "integer", "description": "The number of audited merges that violated a law."},
-        "active": {"type": "boolean", "description": "Whether the table still has this version and its options."},
-        "item": {"type": "string", "description": "The path of the item, if the caller may read it and, for a data type, has `define`."},
-        "text": {"type": "string", "description": "The differing results, if `item` is shown."},
-        "counterexample": {
-          "type": "object",
-          "description": "With `siblings=true`, if `item` is shown, and it has at most 1 MiB.",
-          "properties": {
-            "key": {"type": "string", "description": "In base64."},
-            "sort_key": {"type": ["string", "null"], "description": "In base64."},
-            "options": {"type": ["object", "null"]},
-            "siblings": {"type": "array", "items": {"type": "object"}}
-          }
-        }
-      },
-      "required": ["at", "node", "digest", "table", "law", "count", "active"]
-    },
-    "Module": {
-      "type": "object",
-      "properties": {
-        "digest": {"$ref": "Digest"}, "size_bytes": {"type": "integer"},
-        "kind": {"enum": ["reconciler", "data-type", "validator"]}, "strict_only": {"type": "boolean"},
-        "validates": {"type": "boolean"}, "migrates": {"type": "boolean"},
-        "takes_options": {"type": "boolean"}, "document": {"type": "boolean"},
-        "editable": {"type": "boolean"}, "eager": {"type": "boolean"},
-        "summary": {"type": "string"}, "version": {"type": "string"},
-        "built_in": {"type": "boolean"}, "laws": {"$ref": "Laws"}, "folds": {"type": "integer"},
-        "failures": {"type": "integer"}, "health": {"$ref": "Health"},
-        "current": {"type": "boolean"},
-        "uploaded_at": {"type": ["string", "null"], "format": "date-time"},
-        "uploaded_on": {"type": ["string", "null"], "description": "The node that accepted the change."},
-        "pinned_by": {
-          "type": "array", "items": {"type": "string"},
-          "description": "Tables that pin this version with reconciler_digest."
-        }
-      }
-    },
-    "Health": {
-      "type": "object", "description": "A module's health on the responding node.",
-      "properties": {
-        "folds": {"type": "integer"}, "failures": {"type": "integer"},
-        "fuel": {"type": "integer"},
-        "audits": {"type": "integer", "description": "Merges that were repeated to check the laws."},
-        "validator_rejections": {
-          "type": "integer",
-          "description": "Writes and deletes that it rejected as a validator. Not in `failures`."
-        },
-        "spared": {
-          "type": "integer",
-          "description": "Requests served without running it, because it has failed before."
-        },
-        "failing_items": {
-          "type": "integer",
-          "description": "Items quarantined because the module fails on their siblings."
-        },
-        "regressed_items": {
-          "type": "integer",
-          "description": [
-            "Items that this module version fails on but another accepts, which indicates a",
-            "regression."
-          ]
-        },
-        "quarantined_since": {"type": ["string", "null"], "format": "date-time"},
-        "last_failure": {
-          "type": "object",
-          "properties": {
-            "error": {"type": "string"}, "at": {"type": "string", "format": "date-time"},
-            "table": {"type": "string"},
-            "item": {"type": "string", "description": "The path of the item."}
-          }
-        },
-        "last_regression": {
-          "like": "last_failure", "description": "The newest of the regressed items."
-        }
-      }
-    },
-    "Coverage": {
-      "type": "object",
-      "description": [
-        "The extent of the check on stored items, if one ran. Only `complete` is shown without read",
-        "permission."
-      ],
-      "properties": {
-        "complete": {"type": "boolean", "description": "Whether every stored item was tested."},
-        "items_tested": {"type": "integer"},
-        "tables": {"type": "integer", "description": "The number of affected tables."},
-        "incomplete_tables": {"type": "array", "items": {"type": "string"}},
-        "text": {"type": "string"}
-      },
-      "required": ["complete"]
-    },
-    "Upload": {
-      "type": "object",
-      "properties": {
-        "name": {"type": "string"}, "digest": {"$ref": "Digest"},
-        "size_bytes": {"type": "integer"}, "kind": {"enum": ["reconciler", "data-type", "validator"]},
-        "laws": {"$ref": "Laws"}, "coverage": {"$ref": "Coverage"},
-        "stubbed_imports": {
-          "type": "array", "items": {"type": "string"},
-          "description": "The WASI imports that were linked to stubs. The digest is that of the result."
-        },
-        "warnings": {"type": "array", "items": {"type": "string"}}
-      },
-      "required": ["name", "digest", "size_bytes", "kind", "laws"]
-    }
   }
 }"#,
         )],
@@ -342,27 +165,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": "Current now, and durable on a majority of the nodes.",
-        "content": {
-          "application/json": {
-            "allOf": [
-              {"$ref": "Reconciler"},
-              {
-                "type": "object",
-                "properties": {
-                  "coverage": {"$ref": "Coverage"},
-                  "warnings": {"type": "array", "items": {"type": "string"}},
-                  "rolled_back": {
-                    "type": "object",
-                    "properties": {
-                      "from": {"$ref": "Digest"}, "to": {"$ref": "Digest"},
-                      "changed": {"type": "boolean"}
-                    }
-                  }
-                }
-              }
-            ]
-          }
-        }
+        "content": {"application/json": "Rollback"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_reconciler`",

@@ -14,14 +14,15 @@ use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::{Catalog, Digest};
 use kinfold_node::{ModuleStatus, Node, uses_other_name};
 use kinfold_protocol::module_logs::LogEntry;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::access::{Caller, RequiredPermission, StateAccess};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::json_fields::{DigestText, Timestamp};
 use crate::lookup_errors::or_not_ready;
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::siblings::rfc3339;
 use crate::{ApiRequest, ApiResult, path};
 
 /// How long a peer has to respond by default, the same as for item requests.
@@ -52,41 +53,35 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "404": "`no_such_reconciler`", "503": "`not_ready`"
     }
-  },
-  "schemas": {
-    "ModuleLogs": {
-      "type": "object",
-      "properties": {
-        "entries": {
-          "type": "array", "items": {"$ref": "ModuleLogEntry"},
-          "description": "The newest 100 entries of each kind, oldest first."
-        },
-        "unreachable_nodes": {
-          "type": "array", "items": {"type": "string"},
-          "description": "Nodes that did not respond, so their entries are missing."
-        },
-        "outdated_nodes": {
-          "type": "array", "items": {"type": "string"},
-          "description": "Always empty."
-        }
-      },
-      "required": ["entries", "unreachable_nodes", "outdated_nodes"]
-    },
-    "ModuleLogEntry": {
-      "type": "object",
-      "properties": {
-        "at": {"type": "string", "format": "date-time"}, "node": {"type": "string"},
-        "digest": {"$ref": "Digest"}, "kind": {"enum": ["failure", "rejection", "output"]},
-        "table": {"type": "string"},
-        "item": {"type": "string", "description": "The path of the item."},
-        "text": {"type": "string", "description": "May contain stored values and control characters. For a data type, it needs `define`."}
-      },
-      "required": ["at", "node", "digest", "kind", "table", "item", "text"]
-    }
   }
 }"#,
         )],
     };
+}
+
+/// A module's recent failures and messages.
+#[derive(Serialize, JsonSchema)]
+pub struct ModuleLogs {
+    /// The newest 100 entries of each kind, oldest first.
+    entries: Vec<ModuleLogEntry>,
+    /// Nodes that did not respond, so their entries are missing.
+    unreachable_nodes: Vec<Arc<str>>,
+    /// Always empty.
+    outdated_nodes: Vec<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ModuleLogEntry {
+    at: Timestamp,
+    node: Arc<str>,
+    digest: DigestText,
+    #[schemars(extend("enum" = ["failure", "rejection", "output"]))]
+    kind: &'static str,
+    table: Arc<str>,
+    /// The path of the item.
+    item: String,
+    /// May contain stored values and control characters. For a data type, it needs `define`.
+    text: String,
 }
 
 async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResult {
@@ -104,16 +99,23 @@ async fn get_logs(node: &Node, name: &str, request: &ApiRequest<'_>) -> ApiResul
             && !uses_other_name(&catalog, &entry.table, &name, entry.digest)
     };
     let log = node.diagnostics.module_logs(&digests, timeout, is_visible).await;
-    let describe = |(author, entry): &(Arc<str>, LogEntry)| {
+    let entries = log.entries.into_iter().map(|(author, entry)| {
         let access = state_access(node, caller, &entry.table, &entry.key);
-        entry_to_json(&catalog, author, entry, access)
-    };
-    let entries: Vec<Value> = log.entries.iter().map(describe).collect();
-    let document = json!({
-        "entries": entries,
-        "unreachable_nodes": log.missing_nodes.unreachable,
-        "outdated_nodes": [],
+        ModuleLogEntry {
+            at: Timestamp(entry.at_us),
+            node: author,
+            digest: DigestText(entry.digest),
+            kind: entry.kind.as_str(),
+            item: super::item_path(&catalog, &entry.table, &entry.key),
+            table: entry.table,
+            text: access.module_message(&entry.text).into_owned(),
+        }
     });
+    let document = ModuleLogs {
+        entries: entries.collect(),
+        unreachable_nodes: log.missing_nodes.unreachable,
+        outdated_nodes: Vec::new(),
+    };
     Ok(crate::json_response(StatusCode::OK, &document))
 }
 
@@ -134,18 +136,6 @@ pub(super) fn state_access(
         None if caller.is_allowed(Action::Define, Scope::Table(table)) => StateAccess::Allowed,
         None => StateAccess::Denied,
     }
-}
-
-fn entry_to_json(catalog: &Catalog, node: &str, entry: &LogEntry, access: StateAccess) -> Value {
-    json!({
-        "at": rfc3339(entry.at_us),
-        "node": node,
-        "digest": entry.digest.to_string(),
-        "kind": entry.kind.as_str(),
-        "table": entry.table,
-        "item": super::item_path(catalog, &entry.table, &entry.key),
-        "text": access.module_message(&entry.text),
-    })
 }
 
 /// Returns the status of a module's versions on this node, without the messages about items that the

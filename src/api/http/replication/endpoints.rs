@@ -24,12 +24,6 @@ impl Endpoint {
       "200": {"description": "The replications.", "content": {"application/json": "Replications"}},
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "Unavailable"
     }
-  },
-  "schemas": {
-    "Replications": {
-      "type": "object", "required": ["replications"],
-      "properties": {"replications": {"type": "array", "items": {"$ref": "Replication"}}}
-    }
   }
 }"#,
         )],
@@ -95,42 +89,6 @@ impl Endpoint {
         "tables": {"type": "array", "items": {"type": "string"}, "minItems": 1},
         "key": {"type": "string", "description": "An access key of the source. Never returned."},
         "ca": {"type": "string", "description": "The source's CA certificates, in PEM."}
-      }
-    },
-    "ReplicationChange": {
-      "type": "object", "required": ["paused"], "additionalProperties": false,
-      "properties": {"paused": {"type": "boolean"}}
-    },
-    "ReplicationState": {
-      "type": "string", "enum": ["copying", "following", "paused", "failed", "promoted"]
-    },
-    "Replication": {
-      "type": "object", "required": ["name", "from", "state", "lag_ms", "error", "tables"],
-      "properties": {
-        "name": {"type": "string"}, "from": {"type": "array", "items": {"type": "string"}},
-        "ca": {"type": ["string", "null"]}, "has_key": {"type": "boolean"},
-        "source_cluster": {"type": "string"}, "paused": {"type": "boolean"},
-        "state": {"$ref": "ReplicationState"},
-        "lag_ms": {"type": "integer", "description": "The greatest lag of any table."},
-        "error": {"type": ["string", "null"]},
-        "tables": {"type": "array", "items": {"$ref": "ReplicatedTable"}}
-      }
-    },
-    "ReplicatedTable": {
-      "type": "object", "required": ["name", "mode", "state", "lag_ms", "error"],
-      "properties": {
-        "name": {"type": "string"}, "mode": {"type": "string", "enum": ["active", "standby"]},
-        "state": {"$ref": "ReplicationState"},
-        "lag_ms": {
-          "type": "integer",
-          "description": "The age of the oldest change that may not be applied yet."
-        },
-        "error": {"type": ["string", "null"]}, "warning": {"type": ["string", "null"]},
-        "differences": {
-          "type": "array", "items": {"type": "string"},
-          "description": "The settings that differ from the source's."
-        },
-        "node": {"type": ["string", "null"], "description": "The node that replicates the table."}
       }
     }
   }
@@ -232,14 +190,6 @@ impl Endpoint {
     "like": "get", "operationId": "syncReplicationSettings",
     "summary": "Copy the source's settings and modules",
     "responses": {"422": "`invalid_replication`", "504": "MaybeStored"}
-  },
-  "schemas": {
-    "SettingDifferences": {
-      "type": "object", "required": ["differences"],
-      "properties": {
-        "differences": {"type": "object", "description": "The names of the settings, by table."}
-      }
-    }
   }
 }"#,
         )],

@@ -6,8 +6,10 @@ use kinfold_cluster::catalog::{ChangeOutcome, table_spec};
 use kinfold_node::{AdminError, Node};
 use kinfold_replication::definition::{Definitions, Replication};
 use kinfold_replication::setup::{self, Requester};
-use kinfold_replication::{Error, resync, settings, standby};
-use serde_json::{Value, json};
+use kinfold_replication::{Error, ReplicationStatus, resync, settings, standby};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::{invalid, request};
 use crate::access::audit;
@@ -19,15 +21,35 @@ use crate::{Api, ApiRequest, ApiResult, json_body, json_response, path, tables};
 /// Maximum size of a request body, which fits the longest table list and `ca`.
 const MAX_BODY_BYTES: u64 = 512 << 10;
 
+/// The replications into this cluster.
+#[derive(Serialize, JsonSchema)]
+pub struct Replications {
+    replications: Vec<ReplicationStatus>,
+}
+
+/// Pauses or resumes a replication.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicationChange {
+    paused: bool,
+}
+
+/// The settings that differ from the source's.
+#[derive(Serialize, JsonSchema)]
+pub struct SettingDifferences {
+    /// The names of the settings, by table.
+    differences: settings::Differences,
+}
+
 /// Handles `GET /v1/replications`.
 pub async fn list(api: &Api, request: &ApiRequest<'_>) -> ApiResult {
     Query::parse(request.parts.uri.query(), &[])?;
     let definitions = api.replicator.definitions(&api.node).await?;
-    let replications: Vec<Value> = definitions
+    let replications = definitions
         .iter()
-        .map(|(name, replication)| api.replicator.status_json(&api.node, name, replication))
+        .map(|(name, replication)| api.replicator.status(&api.node, name, replication))
         .collect();
-    Ok(json_response(StatusCode::OK, &json!({ "replications": replications })))
+    Ok(json_response(StatusCode::OK, &Replications { replications }))
 }
 
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/replications/{name}`.
@@ -42,10 +64,9 @@ pub async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiR
     match request.parts.method {
         Method::PATCH => patch(api, name, request).await,
         Method::DELETE => delete(api, name, request).await,
-        _ => Ok(json_response(
-            StatusCode::OK,
-            &api.replicator.status_json(&api.node, name, replication),
-        )),
+        _ => {
+            Ok(json_response(StatusCode::OK, &api.replicator.status(&api.node, name, replication)))
+        }
     }
 }
 
@@ -111,16 +132,12 @@ async fn put(
     let (definitions, was_created) = result?;
     finish_change(api, request, name, &change).await;
     let status = if was_created { StatusCode::CREATED } else { StatusCode::OK };
-    Ok(json_response(
-        status,
-        &api.replicator.status_json(&api.node, name, find(&definitions, name)?),
-    ))
+    Ok(json_response(status, &api.replicator.status(&api.node, name, find(&definitions, name)?)))
 }
 
 async fn patch(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let body = json_body::read_object(request, MAX_BODY_BYTES).await?;
-    let paused = body.get("paused").and_then(Value::as_bool).filter(|_| body.len() == 1);
-    let paused = paused.ok_or_else(|| {
+    let ReplicationChange { paused } = serde_json::from_value(body.into()).map_err(|_| {
         invalid("expected only the boolean field `paused`; use PUT to change other fields")
     })?;
     let update = api.replicator.update(&api.node, |definitions| {
@@ -132,7 +149,7 @@ async fn patch(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult
     finish_change(api, request, name, if paused { "paused" } else { "resumed" }).await;
     Ok(json_response(
         StatusCode::OK,
-        &api.replicator.status_json(&api.node, name, find(&definitions, name)?),
+        &api.replicator.status(&api.node, name, find(&definitions, name)?),
     ))
 }
 
@@ -193,10 +210,7 @@ pub async fn resync(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiResul
     let definitions =
         resync::resync(replicator, node, request, name, &tables, is_confirmed).await?;
     finish_change(api, request, name, "resynchronized").await;
-    Ok(json_response(
-        StatusCode::OK,
-        &replicator.status_json(node, name, find(&definitions, name)?),
-    ))
+    Ok(json_response(StatusCode::OK, &replicator.status(node, name, find(&definitions, name)?)))
 }
 
 /// Handles `GET` and `POST /v1/replications/{name}/settings`.
@@ -209,5 +223,5 @@ pub async fn settings(api: &Api, name: &str, request: &ApiRequest<'_>) -> ApiRes
     } else {
         settings::compare(&api.replicator, &api.node, name).await?
     };
-    Ok(json_response(StatusCode::OK, &json!({"differences": differences})))
+    Ok(json_response(StatusCode::OK, &SettingDifferences { differences }))
 }

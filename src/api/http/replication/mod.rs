@@ -15,6 +15,7 @@ use std::fmt::Display;
 use kinfold_replication::source::SourceError;
 use kinfold_replication::{Error, WorkerError};
 
+pub(crate) use self::handlers::{ReplicationChange, Replications, SettingDifferences};
 use crate::problem::{ErrorCode, Problem};
 
 /// Creates a 422 `invalid_replication` error.

@@ -9,11 +9,14 @@ use hyper::{Response, StatusCode};
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::conversions::version_to_context;
 use kinfold_strict::request::{Item, Response as NodeResponse};
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::value::to_raw_value;
 
 use crate::etag::EntityTag;
+use crate::explain::body::{ExplanationBody, Observation, Outcome, Reconciler, Replica};
 use crate::explain::{NodeNames, value_as_json};
 use crate::items::{ItemTarget, not_found};
+use crate::json_fields::DigestText;
 use crate::problem::Problem;
 use crate::siblings::{format_expiry, rfc3339};
 use crate::{Body, context_token, json_response};
@@ -40,57 +43,64 @@ pub fn explanation_response(
     let rejection = problem.map(|problem| problem.to_json()).unwrap_or_default();
     let is_rejected = rejection["code"] != "not_found" && !rejection.is_null();
     let responder = leader.as_deref().filter(|_| !is_rejected);
-    let mut document = json!({
-        "table": target.table.name.as_ref(),
-        "status": if item.is_some() { json!(200) } else { rejection["status"].clone() },
-        "code": rejection["code"],
-        "detail": rejection["detail"],
-        "outcome": match &item {
-            Some(_) => "value",
-            None if is_rejected => "refused",
-            None => "absent",
+    let item = item.as_ref();
+    let (value, value_base64) =
+        item.map(|item| value_as_json(&item.value, &item.content_type)).unwrap_or_default();
+    let text = |field: &str| rejection[field].as_str().map(str::to_owned);
+    let context = version_to_context(item.map(|item| item.version));
+    let reconciler = target.table.definition.reconciler.clone().zip(target.table.module.as_ref());
+    let document = ExplanationBody {
+        value: to_raw_value(&value).ok(),
+        value_base64,
+        content_type: item.map(|item| item.content_type.clone()),
+        table: target.table.name.clone(),
+        status: rejection["status"].as_u64().map_or(200, |status| status as u16),
+        code: text("code"),
+        detail: text("detail"),
+        outcome: match item {
+            Some(_) => Outcome::Value,
+            None if is_rejected => Outcome::Refused,
+            None => Outcome::Absent,
         },
-        "story": summarize(&nodes, leader.as_deref(), item.as_ref(), &rejection),
-        "leader": leader,
-        "value": null, "value_base64": false, "content_type": null,
-        "context": context_token::encode_for_read(&target.key, &version_to_context(item.as_ref().map(|item| item.version))),
-        "siblings": [],
-        "replicas": replicas_to_json(&nodes, responder, item.as_ref()),
-        "reconciler": target.table.module.as_ref().map(|module| json!({
-            "name": target.table.definition.reconciler.as_deref(),
-            "digest": module.digest.to_string(),
-        })),
-        "reason": rejection["detail"].as_str().filter(|_| is_rejected),
-        "limit": null, "fuel": null, "time_us": null,
-    });
-    if let Some(item) = &item {
-        let (value, is_base64) = value_as_json(&item.value, &item.content_type);
-        document["value"] = value;
-        document["value_base64"] = is_base64.into();
-        document["content_type"] = json!(&*item.content_type);
-        document["version"] = item.version.0.into();
-        document["etag"] = json!(EntityTag::for_version(&target.key, item.version).as_str());
-    }
+        story: summarize(&nodes, leader.as_deref(), item, &rejection),
+        context: Some(context_token::encode_for_read(&target.key, &context)),
+        version: item.map(|item| item.version.0),
+        etag: item
+            .map(|item| EntityTag::for_version(&target.key, item.version).as_str().to_owned()),
+        siblings: Vec::new(),
+        replicas: replicas_to_json(&nodes, responder, item),
+        leader: Some(leader),
+        reconciler: reconciler
+            .map(|(name, module)| Reconciler { name, digest: DigestText(module.digest) }),
+        reason: text("detail").filter(|_| is_rejected),
+        limit: None,
+        fuel: None,
+        time_us: None,
+    };
     json_response(StatusCode::OK, &document)
 }
 
 /// Lists the item's replicas as JSON. Only the replica that served the read shows the item version.
-fn replicas_to_json(nodes: &[String], responder: Option<&str>, item: Option<&Item>) -> Vec<Value> {
+fn replicas_to_json(
+    nodes: &[String],
+    responder: Option<&str>,
+    item: Option<&Item>,
+) -> Vec<Replica> {
     let version_label = item.map(|item| format!("version {}", item.version.0));
     let replica = |node: &String| {
         let responded = responder == Some(node);
-        json!({
-            "node": node,
-            "primary": true,
-            "answered": responded,
-            "saw": match (responded, item) {
-                (false, _) => "silent",
-                (true, Some(_)) => "state",
-                (true, None) => "nothing",
+        Replica {
+            node: node.clone(),
+            primary: true,
+            answered: responded,
+            saw: match (responded, item) {
+                (false, _) => Observation::Silent,
+                (true, Some(_)) => Observation::State,
+                (true, None) => Observation::Nothing,
             },
-            "state": null,
-            "siblings": responded.then(|| version_label.iter().collect::<Vec<_>>()),
-        })
+            state: None,
+            siblings: responded.then(|| version_label.iter().cloned().collect()),
+        }
     };
     nodes.iter().map(replica).collect()
 }

@@ -184,3 +184,46 @@ fn binary_bodies_are_declared_with_a_concrete_media_type() {
         }
     }
 }
+
+#[test]
+fn derived_schemas_distinguish_absent_from_null() {
+    let schemas = &document()["components"]["schemas"];
+    let nullable_string = json!(["string", "null"]);
+    for (schema, field, is_required, field_type) in [
+        ("Job", "last_error", true, &nullable_string),
+        ("HotKey", "partition_key", false, &json!("string")),
+        ("HotKey", "leader", false, &nullable_string),
+    ] {
+        let required = schemas[schema]["required"].as_array().expect("required fields");
+        assert_eq!(required.contains(&json!(field)), is_required, "{field}");
+        assert_eq!(schemas[schema]["properties"][field]["type"], *field_type, "{field}");
+    }
+    let coverage = &schemas["Upload"]["properties"]["coverage"];
+    assert_eq!(*coverage, json!({"$ref": "#/components/schemas/Coverage"}));
+}
+
+#[test]
+fn documented_variants_form_one_enum() {
+    let state = &document()["components"]["schemas"]["Job"]["properties"]["state"];
+    assert_eq!(state["enum"], json!(["failing", "waiting", "running", "idle", "done"]));
+    assert_eq!(state["type"], "string");
+}
+
+/// Generated clients name their classes after the schemas, so a renamed Rust type must keep the
+/// name of its schema, and a nested type must stay inline.
+#[test]
+fn schema_names_are_stable() {
+    let expected = "\
+        Batch BatchAnswer BatchAnswers BatchDelete BatchEntry BatchGet BatchIfMatch \
+        BatchIfNoneMatch BatchOperation BatchPut ChangedItem ChangedKey Changes Cluster Coverage \
+        DataLoss Digest DryRun DryRunExample Explanation Health HotKey HotKeys ItemPage Job Jobs \
+        JsonValue KeptKey Key KeyChange Lacking Laws Limits ListedItem MadeKey Module \
+        ModuleLogEntry ModuleLogs NewKey NewReplication Problem QuorumSize Reconciler \
+        Reconcilers ReplicatedTable Replication ReplicationChange ReplicationState Replications \
+        Ring SettingDifferences Siblings Table TableWithWarnings Tables Transaction \
+        TransactionCheck TransactionRequest Upload Version Violation WholeRing YjsToken \
+        YjsTokenRequest";
+    let document = document();
+    let names = document["components"]["schemas"].as_object().expect("schemas").keys();
+    assert_eq!(Vec::from_iter(names), Vec::from_iter(expected.split(' ')));
+}

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The first format version whose nodes accept TLS from their peers whenever they have a secret. A node
@@ -9,8 +10,11 @@ use serde::{Deserialize, Serialize};
 pub const PEER_TLS_FORMAT_VERSION: u32 = 11;
 
 /// How a node treats unauthenticated clients and peers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
+#[schemars(inline)]
 pub enum AuthMode {
     /// Authentication is off.
     #[default]

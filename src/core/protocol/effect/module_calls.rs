@@ -7,6 +7,7 @@ use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::{Digest, ModuleOptions, Table};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::editing::EditBase;
@@ -225,8 +226,9 @@ pub struct ModuleCost {
 }
 
 /// A limit of the sandbox that a module call can exceed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(inline)]
 pub enum ResourceLimit {
     Fuel,
     Time,

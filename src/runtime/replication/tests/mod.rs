@@ -123,7 +123,7 @@ impl Sites {
     fn status(&self, index: usize) -> Value {
         let (node, replicator) = self.node(index);
         let replication = self.replication(index);
-        replication.map_or(Value::Null, |stored| replicator.status_json(&node, NAME, &stored))
+        replication.map_or(Value::Null, |stored| json!(replicator.status(&node, NAME, &stored)))
     }
 
     /// Writes one more item at the source.

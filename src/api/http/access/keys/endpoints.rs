@@ -22,13 +22,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": "The keys, without their secrets.",
-        "content": {
-          "application/json": {
-            "type": "object",
-            "properties": {"keys": {"type": "array", "items": {"$ref": "Key"}}},
-            "required": ["keys"]
-          }
-        }
+        "content": {"application/json": "KeyList"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "503": "`not_ready`"
     },
@@ -59,49 +53,6 @@ impl Endpoint {
   "schemas": {
     "NewKey": {
       "allOf": [{"$ref": "KeyChange"}, {"type": "object", "required": ["name", "allow"]}]
-    },
-    "MadeKey": {
-      "allOf": [
-        {"$ref": "ChangedKey"},
-        {
-          "type": "object",
-          "properties": {
-            "aws_access_key_id": {"type": "string", "description": "With `aws`."},
-            "aws_secret_access_key": {"type": "string", "description": "With `aws`; shown once."},
-            "key": {
-              "type": "string",
-              "description": "The bearer token. It is returned only once."
-            }
-          },
-          "required": ["key"]
-        }
-      ]
-    },
-    "Key": {
-      "type": "object",
-      "properties": {
-        "id": {"type": "string"}, "name": {"type": "string"},
-        "allow": {"type": "array", "items": {"type": "string"}},
-        "expires": {"type": ["string", "null"], "format": "date-time"},
-        "expired": {"type": "boolean"},
-        "made_by": {
-          "type": "string",
-          "description": [
-            "The id of the key that created it, or `secret`: a client with the cluster's",
-            "secret."
-          ]
-        },
-        "made_at": {"type": "string", "format": "date-time"}, "limits": {"$ref": "Limits"},
-        "signing": {
-          "type": "object",
-          "description": "The secret for the DynamoDB API, encrypted; only with `hashes=true`."
-        },
-        "hash": {
-          "type": "string",
-          "description": "SHA-256 of the secret, in base64; only with `hashes=true`."
-        }
-      },
-      "required": ["id", "name", "allow", "expires", "expired", "made_by", "made_at", "limits"]
     }
   }
 }"#,
@@ -159,19 +110,7 @@ impl Endpoint {
     "responses": {
       "200": {
         "description": "Revoked, and durable on a majority of the nodes.",
-        "content": {
-          "application/json": {
-            "type": "object",
-            "properties": {
-              "revoked": {"type": "array", "items": {"type": "string"}},
-              "unconfirmed": {
-                "type": "array", "items": {"type": "string"},
-                "description": "The members that have not acknowledged the change yet."
-              }
-            },
-            "required": ["revoked", "unconfirmed"]
-          }
-        }
+        "content": {"application/json": "RevokedKeys"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "`no_such_key`",
       "503": "Unavailable", "504": "MaybeStored"
@@ -210,21 +149,6 @@ impl Endpoint {
         "aws": {"type": "boolean", "description": "A new key gets a secret for the DynamoDB API."}
       },
       "additionalProperties": false
-    },
-    "ChangedKey": {
-      "allOf": [
-        {"$ref": "Key"},
-        {
-          "type": "object",
-          "properties": {
-            "unconfirmed": {
-              "type": "array", "items": {"type": "string"},
-              "description": "The members that have not acknowledged the change yet."
-            }
-          },
-          "required": ["unconfirmed"]
-        }
-      ]
     },
     "KeptKey": {
       "type": "object", "description": "A key as `hashes=true` lists it.",
