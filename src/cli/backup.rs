@@ -88,7 +88,8 @@ pub enum BackupCommand {
 fn parse_duration_flag(flag: &str, text: &str) -> Result<u64, CliError> {
     duration::parse_ms(text).ok_or_else(|| {
         CliError::Usage(format!(
-            "invalid {flag} {text:?}; expected a duration with a unit, such as 30d or 26h"
+            "invalid {flag} {text:?}; expected a duration with a unit, such as 30d or 26h; {}",
+            duration::SYNTAX_HINT
         ))
     })
 }

@@ -11,10 +11,8 @@ use serde::ser::Serializer;
 /// Parses the duration in a setting or a flag.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     duration::parse(text).ok_or_else(|| {
-        format!(
-            "{text:?} is not a duration, like \"500ms\", \"10s\", \"1h 30m\" or \"30d\"; write \
-             the largest unit first, and minutes as m"
-        )
+        let examples = "like \"500ms\", \"10s\" or \"1h 30m\"";
+        format!("{text:?} is not a duration, {examples}; {}", duration::SYNTAX_HINT)
     })
 }
 

@@ -246,5 +246,6 @@ fn format_amz_date(time_us: u64) -> String {
 /// Parses a timestamp such as `20270131T120000Z` into microseconds since the Unix epoch. Returns
 /// `None` if it is malformed.
 fn parse_amz_date(time: &str) -> Option<u64> {
-    timestamp::parse(time).filter(|time_us| format_amz_date(*time_us) == time)
+    let time_us = time.parse::<jiff::Timestamp>().ok()?.as_microsecond();
+    u64::try_from(time_us).ok().filter(|time_us| format_amz_date(*time_us) == time)
 }

@@ -35,8 +35,10 @@ pub fn parse(text: &str, now_us: u64) -> Result<u64, Problem> {
     };
     let expires_at_us = match duration::parse_ms(text) {
         Some(duration_ms) => now_us.saturating_add(duration_ms.saturating_mul(1_000)),
-        None => parse_timestamp(text)
-            .ok_or_else(|| expiry_error("which is neither a duration nor a time"))?,
+        None => parse_timestamp(text).ok_or_else(|| {
+            let hint = duration::SYNTAX_HINT;
+            expiry_error(&format!("which is neither a duration nor a time (in a duration, {hint})"))
+        })?,
     };
     match expires_at_us.checked_sub(now_us) {
         None | Some(0) => Err(expiry_error("which is in the past")),

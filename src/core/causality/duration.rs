@@ -5,17 +5,25 @@ use std::time::Duration;
 use jiff::fmt::friendly::SpanParser;
 use jiff::{SignedDuration, Span, SpanRound, Unit};
 
+/// What an error message says about the syntax that [`parse`] accepts.
+pub const SYNTAX_HINT: &str =
+    "put the largest unit first, and write minutes as m, and 36h for 1.5d";
+
 const DAY_SECONDS: i64 = 86_400;
 /// 30.44 days.
 const MONTH_SECONDS: i64 = 2_630_016;
 /// 365.25 days.
 const YEAR_SECONDS: i64 = 31_557_600;
 
-/// Parses numbers with units, largest first. Units are case-insensitive and may be spelled out.
+/// Parses numbers with units, largest first. Units are case-insensitive and may be spelled out. Zero
+/// needs no unit.
 ///
 /// Returns `None` for other text. That includes what has two readings: `5M` (minutes or months),
 /// `12:30:00` (a duration or a time of day) and `1,500s`.
 pub fn parse(text: &str) -> Option<Duration> {
+    if text.trim() == "0" {
+        return Some(Duration::ZERO);
+    }
     let mut units = text.split(|char: char| !char.is_ascii_alphabetic());
     if units.any(|unit| unit == "M") || text.contains([':', ',']) {
         return None;
@@ -55,6 +63,7 @@ mod tests {
             assert_eq!(parse_ms(text), Some(DAY_MS), "{text}");
         }
         for (text, ms) in [
+            ("0", 0),
             ("0s", 0),
             ("1.5h", 5_400_000),
             ("15min", 900_000),

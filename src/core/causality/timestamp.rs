@@ -1,9 +1,11 @@
 //! Converts between text and microseconds since the Unix epoch.
+//!
+//! The parsers are those of `time`, because jiff's guess: they read `T03-15` as an hour with an offset, and an
+//! unknown zone name as UTC.
 
-use jiff::SignedDuration;
 use jiff::civil::{DateTime, date};
-use jiff::fmt::rfc2822;
-use jiff::fmt::temporal::Pieces;
+use time::OffsetDateTime;
+use time::format_description::well_known::{Rfc2822, Rfc3339};
 
 /// A civil time, because [`jiff::Timestamp`] ends before `9999-12-31`, which often stands for "never".
 const UNIX_EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
@@ -18,19 +20,20 @@ pub fn format(time_us: u64, digits: usize) -> String {
     format!("{:.digits$}Z", to_utc(time_us))
 }
 
-/// Parses an ISO 8601 date and time, which is in UTC unless it has an offset. Returns `None` if it is
-/// invalid, names a time zone, or is before 1970.
+/// Parses an RFC 3339 timestamp, which is in UTC if it lacks an offset. Returns `None` if it is invalid or
+/// before 1970.
 pub fn parse(text: &str) -> Option<u64> {
-    let pieces = Pieces::parse(text).ok().filter(|it| it.time_zone_annotation().is_none())?;
-    let offset_seconds = pieces.to_numeric_offset().map_or(0, |offset| offset.seconds());
-    let local = pieces.date().to_datetime(pieces.time()?).duration_since(UNIX_EPOCH);
-    u64::try_from((local - SignedDuration::from_secs(offset_seconds.into())).as_micros()).ok()
+    let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
+    to_micros(parse(text).or_else(|| parse(&format!("{text}Z")))?)
 }
 
 /// Parses a date such as `Sun, 31 Jan 2027 12:00:00 GMT`. Returns `None` if it is invalid or before 1970.
 pub fn parse_http_date(text: &str) -> Option<u64> {
-    let time = rfc2822::DateTimeParser::new().relaxed_weekday(true).parse_timestamp(text).ok()?;
-    u64::try_from(time.as_microsecond()).ok()
+    to_micros(OffsetDateTime::parse(text, &Rfc2822).ok()?)
+}
+
+fn to_micros(time: OffsetDateTime) -> Option<u64> {
+    u64::try_from(time.unix_timestamp_nanos() / 1_000).ok()
 }
 
 #[cfg(test)]
@@ -53,18 +56,25 @@ mod tests {
         for time_us in [0, NOON_US + 1, 253_402_300_799_999_999] {
             assert_eq!(parse(&format(time_us, 6)), Some(time_us));
         }
+        // A form encodes the space between date and time as a plus sign.
+        assert_eq!(parse("2027-01-31+13:00:00+01:00"), Some(NOON_US));
         assert_eq!(parse_http_date("Sun, 31 Jan 2027 12:00:00 GMT"), Some(NOON_US));
     }
 
     #[test]
-    fn incomplete_or_zoned_time_is_rejected() {
+    fn incomplete_or_ambiguous_time_is_rejected() {
         for text in [
             "2027-01-31",
             "2027-02-30T12:00:00Z",
             "1969-12-31T23:59:59Z",
             "2027-01-31T12:00:00[Europe/Berlin]",
+            "2027-01-31T03-15",
+            "2027-01-31T12",
+            "2027-01-31T12:00:00+12",
+            "2027-01-31T12:00:00+25:00",
         ] {
             assert_eq!(parse(text), None, "{text}");
         }
+        assert_eq!(parse_http_date("Sun, 31 Jan 2027 12:00:00 CET"), None);
     }
 }

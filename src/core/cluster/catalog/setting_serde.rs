@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use bytesize::ByteSize;
+use kinfold_causality::duration::{SYNTAX_HINT, parse_ms};
 use kinfold_causality::expiry::{self, MAX_TTL_MS, MIN_TTL_MS};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
@@ -164,12 +165,12 @@ pub(super) mod duration {
             return Ok(None);
         };
         let invalid_duration_error =
-            |reason| de::Error::custom(format_args!("{text:?} {reason}; {advice}"));
+            |reason: &str| de::Error::custom(format_args!("{text:?} {reason}; {advice}"));
         if text.trim().eq_ignore_ascii_case("never") {
             return Ok(None);
         }
-        let duration_ms = kinfold_causality::duration::parse_ms(&text)
-            .ok_or_else(|| invalid_duration_error("is not a duration"))?;
+        let duration_ms = parse_ms(&text)
+            .ok_or_else(|| invalid_duration_error(&format!("is not a duration ({SYNTAX_HINT})")))?;
         if allowed_range_ms.contains(&duration_ms) {
             Ok(Some(duration_ms))
         } else {
