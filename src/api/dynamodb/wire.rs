@@ -103,9 +103,9 @@ async fn handle_request(
     limiter: &ConcurrencyLimiter,
     call: &mut ApiRequest<'_>,
 ) -> Response<Body> {
-    let requested_type = header(call, "content-type").map(kinfold_net::headers::media_type);
+    let requested_type = header(call, "content-type").and_then(|value| value.split(';').next());
     let is_requested = |supported: &&str| {
-        requested_type.is_some_and(|value| value.eq_ignore_ascii_case(supported))
+        requested_type.is_some_and(|value| value.trim().eq_ignore_ascii_case(supported))
     };
     let content_type = match (&call.parts.method, CONTENT_TYPES.into_iter().find(is_requested)) {
         (&Method::POST, Some(content_type)) => content_type,

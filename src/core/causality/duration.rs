@@ -1,6 +1,7 @@
 //! Durations as users write them, such as `30d` or `1h 30m`.
 
-use std::time::Duration;
+// Unlike its counterpart in `std`, this module has no clocks.
+use core::time::Duration;
 
 use jiff::fmt::friendly::SpanParser;
 use jiff::{SignedDuration, Span, SpanRound, Unit};

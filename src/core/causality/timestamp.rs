@@ -12,7 +12,7 @@ const UNIX_EPOCH: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
 
 /// Returns the date and time in UTC, clamped to the end of the year 9999.
 pub fn to_utc(time_us: u64) -> DateTime {
-    UNIX_EPOCH.saturating_add(std::time::Duration::from_micros(time_us))
+    UNIX_EPOCH.saturating_add(core::time::Duration::from_micros(time_us))
 }
 
 /// Formats a time as RFC 3339 in UTC, with `digits` decimal places.

@@ -26,7 +26,7 @@ impl From<ModuleKind> for Kind {
             ModuleKind::Reconciler => Kind::Reconciler,
             ModuleKind::Validator => Kind::Validator,
             // Existing clients know only one label for data types. The fields `strict_only` and
-            // `editable` tell the three apart.
+            // `editable` distinguish the three.
             ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType => {
                 Kind::DataType
             }
