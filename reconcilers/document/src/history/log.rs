@@ -119,7 +119,7 @@ impl<'a> Log<'a> {
         actors: &[Actor<'_>],
     ) -> Result<Vec<u8>, Fault> {
         let mut edits = self.edits.to_vec()?;
-        // Counters cannot tell which edits a log has: it lacks those that a deletion discarded, even if their
+        // Counters do not show which edits a log has: it lacks those that a deletion discarded, even if their
         // actor wrote again.
         let ours = BTreeSet::from_iter(edits.iter().map(|it| (it.stamp.actor, it.stamp.counter)));
         let mut new_edits =

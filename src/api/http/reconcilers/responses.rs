@@ -60,7 +60,8 @@ struct HistoryEntry {
     at: Timestamp,
     node: Arc<str>,
     #[schemars(extend("enum" = ["uploaded", "rolled back"]))]
-    deed: &'static str,
+    #[serde(rename = "deed")]
+    action: &'static str,
     digest: DigestText,
 }
 
@@ -120,7 +121,7 @@ impl Reconciler {
         let history = catalog.history(name).map(|entry| HistoryEntry {
             at: Timestamp(entry.at_us),
             node: entry.node_name.clone(),
-            deed: entry.action.as_str(),
+            action: entry.action.as_str(),
             digest: DigestText(entry.digest),
         });
         Reconciler {
