@@ -102,7 +102,7 @@ pub fn request(table: &str, number: u64, operation: ItemOperation) -> ItemReques
         strict_quorum: false,
         timeout_ms: 5_000,
         idempotency: None,
-        expires_at_us: None,
+        expires: Default::default(),
     }
 }
 

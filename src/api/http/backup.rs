@@ -528,7 +528,7 @@ fn item_request(
         strict_quorum: quorum.strict,
         timeout_ms: quorum.timeout_ms.max(DEFAULT_TIMEOUT_MS),
         idempotency: None,
-        expires_at_us: None,
+        expires: Default::default(),
     })
 }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::{Method, Response};
 use kinfold_base::clock::Stopwatch;
-use kinfold_causality::expiry::KEEP_EXPIRY_US;
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_causality::id::TableId;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::catalog::Table;
@@ -414,7 +414,7 @@ async fn removal_warnings(
 /// request must read it. Otherwise returns 0.
 pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
     let keeps_expiry = matches!(&entry.node_request,
-        NodeRequest::Eventual(item) if item.expires_at_us == Some(KEEP_EXPIRY_US));
+        NodeRequest::Eventual(item) if item.expires == RequestedExpiry::Keep);
     match entry.kind {
         EntryKind::Put if entry.table.module.is_none() && !keeps_expiry => 0,
         EntryKind::Check => 0,
@@ -465,6 +465,7 @@ impl BatchUsage {
                     }
                     ItemOperation::Get { .. }
                     | ItemOperation::GetAfterOperations
+                    | ItemOperation::GetStoredState
                     | ItemOperation::Explain => usage::SINGLE_READ,
                 },
                 NodeRequest::Strict(item, _) => match &item.kind {

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use kinfold_cluster::catalog::Table;
-use kinfold_protocol::editing::decimals;
-use kinfold_protocol::editing::documents::{BodyFormat, WriteWarning};
+
+use kinfold_protocol::editing::documents::{BodyFormat, DocumentBody, WriteWarning};
 use kinfold_strict::request::{RequestKind, Response};
 use serde_json::Value;
 
@@ -50,8 +50,8 @@ pub(crate) fn for_strict_write(
     let RequestKind::ApplyOperation { operation, .. } = write else { return None };
     let (document, _) = index_warnings::written_value(result).filter(|_| !ordered.is_empty())?;
     let document: Value = serde_json::from_slice(document).ok()?;
-    let (format, body) = BodyFormat::split(decimals::strip_prefix(operation));
-    let body: Value = serde_json::from_slice(body).ok()?;
+    let DocumentBody { format, json, .. } = DocumentBody::decode(operation);
+    let body: Value = serde_json::from_slice(json).ok()?;
     // Each assigned value with its pointer, the last one first.
     let assigned = match (&body, format) {
         (Value::Array(operations), None | Some(BodyFormat::JsonPatch)) => {

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use hyper::HeaderMap;
-use kinfold_causality::expiry::{KEEP_EXPIRY_US, MAX_TTL_MS, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::{MAX_TTL_MS, NEVER_EXPIRES_US, RequestedExpiry};
 use kinfold_causality::{duration, timestamp};
 use kinfold_node::Node;
 
@@ -60,19 +60,19 @@ pub fn parse_timestamp(text: &str) -> Option<u64> {
     timestamp::parse(&text)
 }
 
-/// Returns a write's `expires` parameter, both raw and parsed, or `None` if it is absent.
+/// Returns a write's `expires` parameter, raw if it is present, and parsed.
 pub fn from_request<'a>(
     node: &Node,
     query: &'a Query,
     headers: &HeaderMap,
-) -> Result<Option<(&'a str, u64)>, Problem> {
+) -> Result<(Option<&'a str>, RequestedExpiry), Problem> {
     if headers.contains_key(headers::EXPIRES) {
         return Err(Problem::bad_request(
             "Kinfold-Expires is a response header; set a write's TTL with ?expires=30d",
         ));
     }
-    let Some(text) = query.get(EXPIRES_PARAM) else { return Ok(None) };
-    parse_item_expiry(node, text).map(Some).map_err(|problem| {
+    let Some(text) = query.get(EXPIRES_PARAM) else { return Ok((None, RequestedExpiry::Default)) };
+    parse_item_expiry(node, Some(text)).map(|expires| (Some(text), expires)).map_err(|problem| {
         if idempotency::may_be_retry(headers) && has_passed(node, text) {
             problem.with_unknown_outcome()
         } else {
@@ -86,12 +86,13 @@ pub fn has_passed(node: &Node, text: &str) -> bool {
     parse_timestamp(text.trim()).is_some_and(|time_us| time_us <= node.cluster.cluster_time_us())
 }
 
-/// Parses an item's expiry, which may be [`KEEP_EXPIRY_US`].
-pub fn parse_item_expiry<'a>(node: &Node, text: &'a str) -> Result<(&'a str, u64), Problem> {
-    if text.trim().eq_ignore_ascii_case("keep") {
-        return Ok((text, KEEP_EXPIRY_US));
+/// Parses the `expires` of a write to an item.
+pub fn parse_item_expiry(node: &Node, text: Option<&str>) -> Result<RequestedExpiry, Problem> {
+    match text {
+        None => Ok(RequestedExpiry::Default),
+        Some(text) if text.trim().eq_ignore_ascii_case("keep") => Ok(RequestedExpiry::Keep),
+        Some(text) => parse(text, node.cluster.cluster_time_us()).map(RequestedExpiry::At),
     }
-    Ok((text, parse(text, node.cluster.cluster_time_us())?))
 }
 
 #[cfg(test)]

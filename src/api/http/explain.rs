@@ -13,9 +13,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
 use hyper::{Response, StatusCode};
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::{ItemKey, NodeId};
-use kinfold_causality::incarnation::absent_context;
 use kinfold_causality::siblings::Version;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
@@ -300,7 +300,7 @@ pub fn explanation_response(
         explanation.replicas.iter().map(|replica| replica_to_json(&names, replica)).collect();
     let context = if explanation.set.is_empty() {
         let is_absent = status == 404;
-        is_absent.then(|| context_token::encode_for_read(key, &absent_context()))
+        is_absent.then(|| context_token::encode_for_read(key, &ClientBase::Absent.to_context()))
     } else {
         Some(context_token::encode_for_read(key, explanation.set.context()))
     };

@@ -10,6 +10,7 @@ pub(super) mod documents;
 pub mod edits;
 mod endpoint;
 pub(super) mod keep_expiry;
+pub(super) mod operation_body;
 pub(super) mod removal_warning;
 mod unsupported_headers;
 
@@ -22,11 +23,11 @@ use hyper::header::{HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, VARY};
 use hyper::{HeaderMap, Method, Response, StatusCode};
 
 pub(super) use self::unsupported_headers::reject_partial_content;
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
-use kinfold_causality::expiry::KEEP_EXPIRY_US;
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::incarnation::absent_context;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::Table;
@@ -37,6 +38,7 @@ use kinfold_protocol::message::{
     ItemOperation, ItemRequest, Rejection, Response as NodeResponse, ValueResponse,
 };
 
+use self::operation_body::OperationBody;
 use self::removal_warning::Removal;
 use self::unsupported_headers::{reject_conditional_write, reject_preconditions};
 use crate::access::rate_limits::{RateLimitScope, usage};
@@ -212,10 +214,9 @@ impl ItemTarget<'_> {
         quorum: QuorumOptions,
         item_op: ItemOperation,
         idempotency: Option<IdempotencyRecord>,
-        expires_at_us: Option<u64>,
+        expires: RequestedExpiry,
     ) -> impl Future<Output = NodeResponse> + use<'a> {
-        let write =
-            ItemRequest { idempotency, expires_at_us, ..self.request(node, quorum, item_op) };
+        let write = ItemRequest { idempotency, expires, ..self.request(node, quorum, item_op) };
         if keep_expiry::needs_read(&write) {
             // Box this path, so that it does not enlarge the future of every request.
             Either::Left(Box::pin(keep_expiry::read_and_write(node, &self.table, write)))
@@ -235,7 +236,7 @@ impl ItemTarget<'_> {
             strict_quorum: quorum.strict,
             timeout_ms: quorum.timeout_ms,
             idempotency: None,
-            expires_at_us: None,
+            expires: Default::default(),
         }
     }
 
@@ -367,7 +368,7 @@ async fn put(
     let (parts, header_flags) = (request.parts, request.header_flags);
     let query = Query::parse(parts.uri.query(), &WRITE_PARAMS)?;
     let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
-    let expires = expires::from_request(node, &query, &parts.headers)?;
+    let (expires_text, expires) = expires::from_request(node, &query, &parts.headers)?;
     reject_conditional_write(header_flags, &parts.headers)?;
     write_checks::ensure_accepts_values(&target.table)?;
     let content_type: Arc<str> =
@@ -394,7 +395,7 @@ async fn put(
     let value = Box::pin(permit.read_body(&mut request.body, max_bytes)).await?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(value.len()))?;
-    let (expires_text, expires_at_us) = expires.unzip();
+
     let fingerprint_parts = [b"PUT", content_type.as_bytes(), &value];
     let idempotency = idempotency::record_from_headers(
         header_flags,
@@ -403,7 +404,7 @@ async fn put(
         &fingerprint_parts,
         expires_text,
     )?;
-    let keeps_expiry = expires_at_us == Some(KEEP_EXPIRY_US);
+    let keeps_expiry = expires == RequestedExpiry::Keep;
     if return_representation || keeps_expiry || target.table.module.is_some() {
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
@@ -412,8 +413,8 @@ async fn put(
         (value, content_type),
         client_context,
         return_representation,
-    );
-    let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    )?;
+    let result = target.submit_write(node, quorum, item_op, idempotency, expires).await;
     if target.table.is_editable() {
         let (result, warnings) = result.split_warnings();
         let preference = return_representation.then_some("return=representation");
@@ -468,7 +469,8 @@ async fn delete(
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
     let item_op = ItemOperation::Delete { client_context };
-    let result = target.submit_write(node, quorum, item_op, idempotency, None).await;
+    let result =
+        target.submit_write(node, quorum, item_op, idempotency, RequestedExpiry::Default).await;
     let (result, warnings) = result.split_warnings();
     let item = (&*target.table, &target.key);
     let warning = removal_warning::start_check(node, item, quorum, Removal::Delete, &result).await;
@@ -495,16 +497,17 @@ async fn apply_operation(
     let (parts, header_flags) = (request.parts, request.header_flags);
     let query = Query::parse(parts.uri.query(), &WRITE_PARAMS)?;
     let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
-    let (expires_text, expires_at_us) =
-        expires::from_request(node, &query, &parts.headers)?.unzip();
+    let (expires_text, expires) = expires::from_request(node, &query, &parts.headers)?;
     reject_conditional_write(header_flags, &parts.headers)?;
     let format = documents::check_operation(&target.table, request)?;
     reject_partial_content(header_flags, &parts.headers)?;
     let operation = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
-    let operation = documents::to_operation(format, operation);
+    let content_type = headers::content_type_or_empty(&parts.headers);
+    let OperationBody { operation, fingerprint } =
+        OperationBody::new(&target.table, (operation, content_type), format)?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
-    let fingerprint_parts: [&[u8]; 2] = [b"POST", &operation];
+    let fingerprint_parts: [&[u8]; 2] = [b"POST", &fingerprint];
     let idempotency = idempotency::record_from_headers(
         header_flags,
         &parts.headers,
@@ -525,16 +528,15 @@ async fn apply_operation(
     let has_context =
         client_context.as_ref().is_some_and(|it| !it.is_empty() || !target.table.has_documents());
     let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
-    let content_type = headers::content_type_or_empty(&parts.headers);
-    let operation = documents::with_number_type(&target.table, content_type, operation);
+
     let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
-    let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    let result = target.submit_write(node, quorum, item_op, idempotency, expires).await;
     let (result, warnings) = result.split_warnings();
     let result = match result {
         // A 404 would mean that the operation was rejected.
-        NodeResponse::Absent { context } => {
-            NodeResponse::Written { context: context.unwrap_or_else(absent_context) }
-        }
+        NodeResponse::Absent { context } => NodeResponse::Written {
+            context: context.unwrap_or_else(|| ClientBase::Absent.to_context()),
+        },
         result => result,
     };
     let warning = match &cleared_read {
@@ -591,7 +593,7 @@ fn to_http_response(
     access: AccessKind<'_>,
 ) -> ApiResult {
     let with_context = |problem: Problem, context: Option<Context>| {
-        let context = context.unwrap_or_else(absent_context);
+        let context = context.unwrap_or_else(|| ClientBase::Absent.to_context());
         problem.with_header(headers::CONTEXT, context_token::header_for_read(&target.key, &context))
     };
     if let AccessKind::Write = access {

@@ -158,7 +158,7 @@ impl Document {
             strict_quorum: quorum.strict || needs_primaries,
             timeout_ms: quorum.timeout_ms,
             idempotency: None,
-            expires_at_us: None,
+            expires: Default::default(),
         });
         // The editor has no place for a warning, and its update is complete without a read.
         match response.await.split_warnings().0 {
@@ -206,7 +206,7 @@ impl Document {
     fn to_snapshot(&self, response: Response) -> Result<Snapshot, Problem> {
         let (incarnation, expires_at_us, context, content) = match response {
             Response::Value(value) => {
-                let incarnation = ItemIncarnation::recorded_in(&value.context);
+                let incarnation = value.context.incarnation();
                 (
                     incarnation,
                     value.expires_at_us,

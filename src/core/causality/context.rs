@@ -14,8 +14,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::dot::{Actor, Dot};
-use crate::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use crate::dot::{Actor, ActorKind, Dot};
+use crate::idempotency::MAX_IDEMPOTENCY_KEYS;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sorted_map::SortedMap;
 
@@ -163,7 +163,7 @@ impl Context {
             if *actor != dot.actor {
                 // If this context lacks an entry for an idempotency key, treat the entry as
                 // covered: it may have been evicted, and it identifies no sibling.
-                return own_counters.map_or(is_idempotency_key(*actor), |own_counters| {
+                return own_counters.map_or(actor.is_idempotency_key(), |own_counters| {
                     own_counters.covers_all(other_counters)
                 });
             }
@@ -173,10 +173,23 @@ impl Context {
         })
     }
 
-    /// Returns the context entries that record idempotency keys. These entries sort before the
-    /// entries of nodes.
-    pub fn idempotency_keys(&self) -> impl Iterator<Item = (Actor, &ActorCounters)> {
-        self.iter().take_while(|(actor, _)| is_idempotency_key(*actor))
+    /// Returns the entries of the nodes that have written the item.
+    pub fn writers(&self) -> impl Iterator<Item = (Actor, &ActorCounters)> {
+        self.iter().filter(|(actor, _)| actor.kind() == ActorKind::Writer)
+    }
+
+    /// Returns the hash of each recorded idempotency key, with the hashes of its requests as counters.
+    pub fn idempotency_keys(&self) -> impl Iterator<Item = (u64, &ActorCounters)> {
+        // These entries sort before all others.
+        self.iter().map_while(|(actor, counters)| match actor.kind() {
+            ActorKind::IdempotencyKey { key_hash } => Some((key_hash, counters)),
+            ActorKind::Writer | ActorKind::Incarnation => None,
+        })
+    }
+
+    /// Returns whether the context records the idempotency key with this hash.
+    pub fn has_idempotency_key(&self, key_hash: u64) -> bool {
+        self.max_counter(Actor::of_idempotency_key(key_hash)) > 0
     }
 
     /// Returns whether the context records any idempotency key.
@@ -188,7 +201,7 @@ impl Context {
     /// or several keys have that timestamp.
     pub fn unique_idempotency_key_at(&self, written_at_us: u64) -> Option<Actor> {
         let mut keys = self.actors.iter().filter(|(actor, counters)| {
-            is_idempotency_key(**actor) && counters.newest_us == written_at_us
+            actor.is_idempotency_key() && counters.newest_us == written_at_us
         });
         let (actor, _) = keys.next()?;
         keys.next().is_none().then_some(*actor)
@@ -225,7 +238,7 @@ impl Context {
         // Bump the timestamp of a node's entry, not of an idempotency key's entry: idempotency keys
         // are looked up by timestamp.
         let nodes = after_expiry.actors.iter().map(|(actor, _)| *actor);
-        let last_node = nodes.filter(|actor| !is_idempotency_key(*actor)).max();
+        let last_node = nodes.filter(|actor| !actor.is_idempotency_key()).max();
         if let Some(counters) = last_node.and_then(|node| after_expiry.actors.get_mut(&node)) {
             counters.newest_us = newest_us.saturating_add(1);
         }
@@ -286,7 +299,7 @@ impl Context {
             let actors = self
                 .actors
                 .iter()
-                .filter(|(actor, _)| is_idempotency_key(**actor) == selects_idempotency_keys);
+                .filter(|(actor, _)| actor.is_idempotency_key() == selects_idempotency_keys);
             let mut actors_by_age: Vec<(u64, Actor)> =
                 actors.map(|(actor, counters)| (counters.newest_us, *actor)).collect();
             actors_by_age.sort_unstable();
@@ -391,7 +404,7 @@ mod tests {
         fn expiry_changes_context_but_not_covered_dots(dots in dots()) {
             let before = context(&dots);
             let expired = before.after_expiry();
-            let has_node_actor = dots.iter().any(|dot| !is_idempotency_key(dot.actor));
+            let has_node_actor = dots.iter().any(|dot| !dot.actor.is_idempotency_key());
             prop_assert_eq!(expired != before, has_node_actor);
             prop_assert!(expired.is_well_formed());
             for dot in (0..4).flat_map(|actor| (1..9).map(move |counter| dot(actor, counter))) {

@@ -29,7 +29,24 @@ pub struct Actor {
     pub epoch: Epoch,
 }
 
+/// What an entry of a causal context records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ActorKind {
+    /// The writes of one node.
+    Writer,
+    /// The requests that have used an [idempotency key](crate::idempotency).
+    IdempotencyKey { key_hash: u64 },
+    /// The item's [incarnation](crate::incarnation).
+    Incarnation,
+}
+
 impl Actor {
+    /// Returns whether the actor represents an idempotency key.
+    #[inline]
+    pub fn is_idempotency_key(self) -> bool {
+        matches!(self.kind(), ActorKind::IdempotencyKey { .. })
+    }
+
     /// Returns the order-preserving 16-byte encoding that is passed to reconcilers.
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];

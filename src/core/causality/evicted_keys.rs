@@ -16,6 +16,7 @@ use crate::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{Mutation, MutationOutcome, Row, apply};
 use crate::siblings::{SiblingSet, StateHash, Version};
+use crate::version::VersionOrigin;
 
 /// Minimum retention of an evicted idempotency key, in milliseconds. Clients retry for about 30
 /// seconds, or for a few minutes if their requests are queued.
@@ -36,9 +37,9 @@ pub struct EvictedKey {
 
 /// Returns each idempotency key in the context, with its request hash and timestamp.
 fn keys_in_context(context: &Context) -> impl Iterator<Item = EvictedKey> + '_ {
-    context.idempotency_keys().flat_map(|(actor, counters)| {
+    context.idempotency_keys().flat_map(|(key_hash, counters)| {
         let to_record =
-            move |request_hash: &u64| IdempotencyRecord::from_hashes(actor.epoch.0, *request_hash);
+            move |request_hash: &u64| IdempotencyRecord::from_hashes(key_hash, *request_hash);
         counters.dot_cloud.iter().map(move |request_hash| EvictedKey {
             idempotency: to_record(request_hash),
             written_at_us: counters.newest_us,
@@ -56,7 +57,7 @@ fn may_have_evicted_keys(set: &SiblingSet) -> bool {
 pub fn key_gap(a: &SiblingSet, b: &SiblingSet) -> usize {
     let gap = |ahead: &SiblingSet, behind: &SiblingSet| {
         let keys = ahead.context().idempotency_keys();
-        let missing = keys.filter(|(key, _)| behind.context().max_counter(*key) == 0);
+        let missing = keys.filter(|(key_hash, _)| !behind.context().has_idempotency_key(*key_hash));
         if may_have_evicted_keys(ahead) { missing.count() } else { 0 }
     };
     gap(a, b).max(gap(b, a))
@@ -67,12 +68,11 @@ pub fn keys_of_siblings(
     set: &SiblingSet,
     min_newer_keys: usize,
 ) -> impl Iterator<Item = IdempotencyRecord> {
-    set.siblings().filter_map(move |(_, version)| {
-        let dot = version.idempotency_dot()?;
+    set.siblings().filter_map(move |(dot, version)| {
+        let VersionOrigin::KeyedWrite(key) = version.origin(dot) else { return None };
         let newer_keys =
             keys_in_context(set.context()).filter(|key| key.written_at_us > version.written_at_us);
-        (newer_keys.count() >= min_newer_keys)
-            .then(|| IdempotencyRecord::from_hashes(dot.actor.epoch.0, dot.counter))
+        (newer_keys.count() >= min_newer_keys).then_some(key)
     })
 }
 
@@ -99,8 +99,8 @@ pub fn keys_to_look_up(row: Option<&Row>, mutation: &Mutation) -> Vec<u64> {
         // Look up nothing: a compare-and-swap does not depend on evicted idempotency keys.
         Mutation::Replace { .. } => Vec::new(),
         _ => (incoming_context(mutation).idempotency_keys())
-            .filter(|(key, _)| context.max_counter(*key) == 0)
-            .map(|(key, _)| key.epoch.0)
+            .map(|(key_hash, _)| key_hash)
+            .filter(|key_hash| !context.has_idempotency_key(*key_hash))
             .collect(),
     }
 }

@@ -20,8 +20,6 @@ use crate::time::Now;
 
 /// Sentinel expiry time of a value that never expires.
 pub const NEVER_EXPIRES_US: u64 = u64::MAX;
-/// Sentinel expiry time of a request that keeps the item's. No version has it.
-pub const KEEP_EXPIRY_US: u64 = 0;
 
 /// Minimum TTL that a table can set, in milliseconds.
 pub const MIN_TTL_MS: u64 = 1_000;
@@ -30,6 +28,24 @@ pub const MAX_TTL_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
 
 /// The format version that introduced [`ExpiryChange`].
 pub const EXPIRY_CHANGE_FORMAT_VERSION: u32 = 9;
+
+/// What a write says about the item's expiry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum RequestedExpiry {
+    /// Nothing, so the table's TTL applies.
+    #[default]
+    Default,
+    /// An existing item keeps its expiry, and a new one gets the table's TTL.
+    Keep,
+    /// This time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
+    At(u64),
+}
+
+impl From<Option<u64>> for RequestedExpiry {
+    fn from(at_us: Option<u64>) -> Self {
+        at_us.map_or(Self::Default, Self::At)
+    }
+}
 
 /// Expiry (TTL) metadata stored with each version of an item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Deduplication of retried writes, even when the attempts reach different nodes.
 //!
 //! A client retries with the same `Idempotency-Key`, from which every node derives the same
-//! synthetic [`Dot`]. That dot is added to the item's [`Context`] and stored in the version, which
+//! synthetic [dot](IdempotencyRecord::dot). That dot is added to the item's [`Context`] and stored in the version, which
 //! also has a regular dot that contexts cover permanently. When replicas merge two versions of the
 //! same write, the one with the lower dot survives with the earlier timestamp, and a context that
 //! covers either covers both.
@@ -21,7 +21,7 @@
 //!
 //! A module that deduplicates by operation id merges both states itself and may depend on either,
 //! so neither is dropped. A tombstone, however, has no state in which to record the id. Such a
-//! version therefore carries the key's [marker dot](IdempotencyRecord::marker_dot), and is dropped
+//! version therefore has the key as its [origin](crate::version::VersionOrigin), and is dropped
 //! on merging with a tombstone that has seen another attempt and everything else in the version.
 //!
 //! # Limits
@@ -32,8 +32,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::dot::{Actor, Dot, Epoch};
-use crate::id::{ItemKey, NodeId};
+use crate::format::reserved::MIN_REQUEST_HASH;
+use crate::id::ItemKey;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sha256;
 
@@ -44,14 +44,6 @@ pub const MAX_IDEMPOTENCY_KEYS: usize = 16;
 
 /// Minimum time that a deleted item retains its idempotency keys, in microseconds (one day).
 pub const RETENTION_AFTER_DELETE_US: u64 = 24 * 3600 * 1_000_000;
-
-/// Lower bound for a request hash. The hash is stored as a counter in a causal context, where
-/// counter 1 would be folded into the version vector.
-const MIN_REQUEST_HASH: u64 = 2;
-
-/// Reserved write counter that tags a sibling as the result of a CRDT operation that the merge
-/// module deduplicates itself. Never appears in a causal context.
-const MARKER_COUNTER: u64 = MIN_REQUEST_HASH - 1;
 
 /// 64-bit hashes of a write's idempotency key and of its request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -101,25 +93,9 @@ impl IdempotencyRecord {
         self.request_hash
     }
 
-    fn actor(self) -> Actor {
-        Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(self.key_hash) }
-    }
-
-    /// Returns the synthetic dot (write id) that records this idempotency key and request hash in a
-    /// causal context.
-    pub fn dot(self) -> Dot {
-        Dot { actor: self.actor(), counter: self.request_hash }
-    }
-
-    /// Returns the synthetic dot (write id) that tags a sibling as the result of an operation that
-    /// the merge module deduplicates.
-    pub fn marker_dot(self) -> Dot {
-        Dot { actor: self.actor(), counter: MARKER_COUNTER }
-    }
-
     /// Returns whether `context` records this idempotency key, regardless of the request hash.
     pub fn is_key_in(self, context: &Context) -> bool {
-        context.max_counter(self.actor()) > 0
+        context.has_idempotency_key(self.key_hash)
     }
 
     /// Returns the id that merge modules use to deduplicate the operation, derived from the
@@ -141,16 +117,6 @@ impl IdempotencyRecord {
     }
 }
 
-/// Returns whether the actor represents an idempotency key instead of a node.
-pub fn is_idempotency_key(actor: Actor) -> bool {
-    actor.node == NodeId::UNSPECIFIED
-}
-
-/// Returns whether `dot` is the [marker dot](IdempotencyRecord::marker_dot) of an idempotency key.
-pub fn is_marker_dot(dot: Dot) -> bool {
-    is_idempotency_key(dot.actor) && dot.counter == MARKER_COUNTER
-}
-
 #[cfg(test)]
 mod tests {
     mod deletions;
@@ -162,12 +128,16 @@ mod tests {
 
     use super::*;
     use crate::context::ContextLimits;
+    use crate::dot::{Actor, Epoch};
+    use crate::id::NodeId;
     use crate::id::TableId;
+    use crate::replica::OperationKey;
     use crate::replica::{
         AppliedWrite, ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits,
         apply, mint_operation_dot, plan_operation,
     };
     use crate::siblings::SiblingSet;
+    use crate::siblings::Version;
 
     fn item() -> ItemKey {
         ItemKey::new(TableId(1), b"cart", None)
@@ -320,13 +290,11 @@ mod tests {
         *counter = dot.counter;
         operations.push(operation_number);
         let state = Bytes::from(postcard::to_vec(&merged_state).expect("the state serializes"));
-        let state = (state, "application/octet-stream".into());
+        let version = Version::new(Some(state), "application/octet-stream".into(), at_us);
         *row = plan_operation(
             planned_row,
-            (dot, at_us),
-            state,
-            None,
-            idempotency,
+            (dot, version),
+            idempotency.map_or(OperationKey::None, OperationKey::CheckedByReplicas),
             ContextLimits::new(10),
         );
     }

@@ -1,11 +1,11 @@
 //! Distinguishes an item from an earlier one with the same key that was deleted or has expired.
 //!
 //! The write that creates the item again replaces its tombstone. That write therefore records the
-//! incarnation in the causal context, as the timestamp of a reserved actor. Replicas join it like any
+//! incarnation in the causal context. Replicas join it like any
 //! other entry, and never truncate it.
 //!
-//! The tombstone of a document records the incarnation that its client read, in its otherwise unused media
-//! type. It has no effect on a later one.
+//! The tombstone of a document records the incarnation that its client read.
+//! It has no effect on a later one.
 //!
 //! Guarantees: writers that create an item concurrently agree on its incarnation. Each deletion or
 //! expiry raises it. Only tombstone GC resets it, so compare incarnations by order.
@@ -13,28 +13,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::dot::{Actor, Dot, Epoch};
-use crate::id::NodeId;
 use crate::siblings::{SiblingSet, Version};
-
-/// The actor whose timestamp is the recorded incarnation.
-pub const INCARNATION_ACTOR: Actor = Actor { node: NodeId(u64::MAX), epoch: Epoch(0) };
-const TOMBSTONE_TYPE_PREFIX: &str = "application/vnd.kinfold.deleted; incarnation=";
-
-/// Returns the context of a read that found no trace of the item.
-///
-/// It covers no write, like the empty context. But a write to a document with the empty context refers
-/// to the current version, and one with this context to the time before the item's first write.
-pub fn absent_context() -> Context {
-    let mut context = Context::new();
-    context.add(Dot { actor: INCARNATION_ACTOR, counter: 1 }, 0);
-    context
-}
-
-/// Returns whether `context` is the [`absent_context`].
-pub fn is_absent_context(context: &Context) -> bool {
-    context.len() == 1 && context.newest_us() == 0 && context.max_counter(INCARNATION_ACTOR) == 1
-}
+use crate::tombstone::TombstoneRecord;
 
 /// The timestamp of the last write to the item's predecessor, or 0 if none is known.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -47,40 +27,21 @@ impl ItemIncarnation {
             return Self::after(set.context());
         }
         // A restore leaves the tombstone as a sibling.
-        let recorded = Self::recorded_in(set.context());
+        let recorded = set.context().incarnation();
         let versions = set.siblings().map(|(_, version)| version);
         let tombstones = versions
             .filter(|version| version.is_tombstone() && !recorded.is_newer_than_tombstone(version));
         tombstones.map(|tombstone| Self(tombstone.written_at_us)).fold(recorded, Self::max)
     }
 
-    /// Returns the media type of a tombstone whose client has read this incarnation.
-    pub fn tombstone_media_type(self) -> String {
-        format!("{TOMBSTONE_TYPE_PREFIX}{}", self.0)
-    }
-
     /// Returns whether `version` is the tombstone of an earlier incarnation.
     pub fn is_newer_than_tombstone(self, version: &Version) -> bool {
-        let deleted = version.content_type.strip_prefix(TOMBSTONE_TYPE_PREFIX);
-        version.is_tombstone()
-            && deleted.and_then(|it| it.parse().ok()).is_some_and(|it| Self(it) < self)
+        matches!(version.tombstone_record(), Some(TombstoneRecord::Incarnation(it)) if it < self)
     }
 
     /// Returns the incarnation that follows an absent item with this context.
     pub fn after(context: &Context) -> Self {
         Self(context.newest_us())
-    }
-
-    /// Returns the latest incarnation that a write has recorded.
-    pub fn recorded_in(context: &Context) -> Self {
-        Self(context.last_write_us(INCARNATION_ACTOR))
-    }
-
-    /// Records this incarnation, before a write replaces the siblings.
-    pub fn record_in(self, set: &mut SiblingSet) {
-        if self > Self::recorded_in(set.context()) {
-            set.add_to_context(Dot { actor: INCARNATION_ACTOR, counter: 1 }, self.0);
-        }
     }
 }
 
@@ -88,13 +49,15 @@ impl ItemIncarnation {
 mod tests {
     use super::*;
     use crate::context::ContextLimits;
+    use crate::dot::{Actor, Dot, Epoch};
     use crate::expiry::Expiry;
+    use crate::id::NodeId;
     use crate::restore::rewrite_for_restore;
 
     /// Returns the item after a new actor's write with a TTL of 100 µs.
     fn write(set: &SiblingSet, value: Option<&'static str>, now_us: u64) -> SiblingSet {
         let mut set = set.clone();
-        ItemIncarnation::of(&set, now_us).record_in(&mut set);
+        set.record_incarnation(ItemIncarnation::of(&set, now_us));
         let mut version = Version::new(value.map(Into::into), "".into(), now_us);
         version.expires = value.map(|_| Expiry::new(Some(now_us + 100), 0));
         let actor = Actor { node: NodeId(now_us), epoch: Epoch(1) };

@@ -10,6 +10,7 @@
 //! Guarantees: this crate does no I/O, reads no clock and has no source of entropy. Replicas
 //! that have seen the same writes encode to identical bytes ([`mod@format`]).
 
+pub mod client_base;
 pub mod context;
 pub mod dot;
 pub mod duration;
@@ -35,6 +36,8 @@ pub mod siblings;
 pub mod sorted_map;
 pub mod time;
 pub mod timestamp;
+pub mod tombstone;
+pub mod version;
 
 #[cfg(test)]
 mod tests {

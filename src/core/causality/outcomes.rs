@@ -1,14 +1,7 @@
 //! Records the outcomes of keyed requests that changed nothing, so that no other attempt takes effect.
 //!
-//! A record is the request's [`IdempotencyRecord`] with another request hash, which encodes the outcome:
-//!
-//! ```text
-//! ┌───────────────┬─────────┬──────────────────────────────────────────┐
-//! │ RECORD_PREFIX │ outcome │ hash of the request and its context      │
-//! │ 32 bits       │ 4 bits  │ 28 bits                                  │
-//! └───────────────┴─────────┴──────────────────────────────────────────┘
-//! ```
-//!
+//! A record is the request's [`IdempotencyRecord`] with another request hash, which
+//! [encodes](crate::format::reserved) the outcome.
 //! It travels in the causal context of a message, and a store keeps it with the
 //! [evicted keys](crate::evicted_keys). A node that receives a set must [take the records
 //! out](SiblingSet::take_outcomes) before joining it.
@@ -20,10 +13,6 @@ use crate::context::Context;
 use crate::idempotency::IdempotencyRecord;
 use crate::sha256;
 use crate::siblings::SiblingSet;
-
-/// Distinguishes a record from a request hash.
-const RECORD_PREFIX: u64 = 0xffff_fffe;
-const REQUEST_BITS: u32 = 28;
 
 /// Why a request has changed nothing. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,9 +40,7 @@ impl IdempotencyRecord {
     pub fn with_outcome(self, client_context: Option<&Context>, outcome: Outcome) -> Self {
         let request = postcard::to_vec(&(self.request_hash(), client_context));
         let [a, b, c, d, ..] = sha256::hash(&request.expect("a context always encodes"));
-        let request_bits = u64::from(u32::from_be_bytes([a, b, c, d]) >> (32 - REQUEST_BITS));
-        let record = RECORD_PREFIX << 32 | (outcome as u64) << REQUEST_BITS | request_bits;
-        IdempotencyRecord::from_hashes(self.key_hash(), record)
+        self.encode_outcome(outcome, u32::from_be_bytes([a, b, c, d]))
     }
 
     /// Returns the outcome that `records` has for this request, if any.
@@ -63,11 +50,6 @@ impl IdempotencyRecord {
         }
         let mut outcomes = OUTCOMES.into_iter();
         outcomes.find(|outcome| records.contains(&self.with_outcome(client_context, *outcome)))
-    }
-
-    /// Returns whether this is the record of an outcome, and not the key of a stored write.
-    pub fn is_outcome(self) -> bool {
-        self.request_hash() >> 32 == RECORD_PREFIX
     }
 }
 
@@ -80,11 +62,8 @@ impl SiblingSet {
 
     /// Removes and returns the records of outcomes.
     pub fn take_outcomes(&mut self) -> Vec<IdempotencyRecord> {
-        let keys = self.context().idempotency_keys().flat_map(|(key, counters)| {
-            counters
-                .dot_cloud
-                .iter()
-                .map(move |it| IdempotencyRecord::from_hashes(key.epoch.0, *it))
+        let keys = self.context().idempotency_keys().flat_map(|(key_hash, counters)| {
+            counters.dot_cloud.iter().map(move |it| IdempotencyRecord::from_hashes(key_hash, *it))
         });
         let records = Vec::from_iter(keys.filter(|key| key.is_outcome()));
         records.iter().for_each(|record| self.remove_from_dot_cloud(record.dot()));
@@ -95,7 +74,7 @@ impl SiblingSet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::incarnation::absent_context;
+    use crate::client_base::ClientBase;
 
     #[test]
     fn record_keeps_its_encoding() {
@@ -110,7 +89,7 @@ mod tests {
         for outcome in OUTCOMES {
             let records = [request.with_outcome(None, outcome)];
             assert_eq!(request.outcome_in(None, &records), Some(outcome));
-            assert_eq!(request.outcome_in(Some(&absent_context()), &records), None);
+            assert_eq!(request.outcome_in(Some(&ClientBase::Absent.to_context()), &records), None);
             assert_eq!(corrected.outcome_in(None, &records), None);
         }
     }

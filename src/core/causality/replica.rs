@@ -19,6 +19,7 @@ use crate::id::NodeId;
 use crate::idempotency::{IdempotencyRecord, IdempotencyStatus};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::siblings::{SiblingSet, StateHash, Version};
+use crate::version::VersionOrigin;
 
 /// A node's stored record of an item: the replicated sibling set, plus the last dot (write id) that
 /// this node issued for the item. That dot is not replicated.
@@ -255,12 +256,13 @@ pub fn plan_write(
     let idempotency = write.idempotency.filter(|_| !is_planted(PlantedBug::IdempotencyKeysIgnored));
     // The metadata of a tombstone shows a later write with `expires=keep` that the item had a TTL.
     let deletes_expiring_item = write.value.is_none() && row.set.expires_at_us().is_some();
+    let origin = idempotency.map_or(VersionOrigin::UnkeyedWrite, VersionOrigin::KeyedWrite);
     let version = Version {
-        origin_dot: idempotency.map(IdempotencyRecord::dot),
         expires: (write.expires_at_us.is_some() || created_at_us > 0 || deletes_expiring_item)
             .then(|| Expiry::new(write.expires_at_us, created_at_us)),
         ..Version::new(write.value.clone(), write.content_type.clone(), written_at_us)
-    };
+    }
+    .with_origin(dot, origin);
     let delta = if is_planted(PlantedBug::DeltaCarriesRow) {
         let mut row_context = row.set.context().clone();
         row_context.join(&write.client_context);
@@ -294,12 +296,14 @@ pub fn plan_merge(
         .max();
     let (dot, _) = mint_dot(&mut row, &Context::new(), mint_params);
     let written_at_us = newest_input.map_or(mint_params.now_us, |(written_at_us, _)| written_at_us);
+    let origin = newest_input.map_or(VersionOrigin::UnkeyedWrite, |(_, newest_input)| {
+        VersionOrigin::Merge { newest_input }
+    });
     let version = Version {
-        origin_dot: newest_input.map(|(_, dot)| dot),
         expires: expires.filter(|_| value.is_some()),
         ..Version::new(value, content_type, written_at_us)
     };
-    row.set.supersede_all_except(unmerged, dot, version);
+    row.set.supersede_all_except(unmerged, dot, version.with_origin(dot, origin));
     row.set.truncate(limits);
     (row, dot)
 }
@@ -311,43 +315,37 @@ pub fn mint_operation_dot(mut row: Row, mint_params: &MintParams) -> (Row, Dot, 
     (row, dot, written_at_us)
 }
 
-/// Replaces all siblings with the state that an operation produced. Unlike a merge, this is a new
+/// An operation's idempotency key, and who detects its retries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OperationKey {
+    /// The operation has no key.
+    None,
+    /// Replicas drop the result of a second attempt.
+    CheckedByReplicas(IdempotencyRecord),
+    /// The module counts the operation once when it merges the results of two attempts.
+    CheckedByModule(IdempotencyRecord),
+}
+
+/// Replaces all siblings with the version that an operation produced. Unlike a merge, this is a new
 /// write with its own timestamp, dot and optional idempotency key.
 pub fn plan_operation(
     mut row: Row,
-    dot_and_timestamp: (Dot, u64),
-    (state, content_type): (Bytes, Arc<str>),
-    expires: Option<Expiry>,
-    idempotency: Option<IdempotencyRecord>,
+    (dot, version): (Dot, Version),
+    key: OperationKey,
     limits: ContextLimits,
 ) -> Row {
-    let (dot, written_at_us) = dot_and_timestamp;
-    if let Some(idempotency) = idempotency {
-        row.set.record_idempotency_key(idempotency, written_at_us);
+    if let OperationKey::CheckedByReplicas(key) | OperationKey::CheckedByModule(key) = key {
+        row.set.record_idempotency_key(key, version.written_at_us);
     }
-    let version = Version {
-        origin_dot: idempotency.map(|_| dot),
-        expires,
-        ..Version::new(Some(state), content_type, written_at_us)
+    let origin = match key {
+        OperationKey::None => VersionOrigin::UnkeyedWrite,
+        OperationKey::CheckedByReplicas(_) => VersionOrigin::KeyedOperation,
+        OperationKey::CheckedByModule(key) => {
+            VersionOrigin::DeduplicatedOperation { key_hash: key.key_hash() }
+        }
     };
-    row.set.supersede_all(dot, version);
+    row.set.supersede_all(dot, version.with_origin(dot, origin));
     row.set.truncate(limits);
-    row
-}
-
-/// Stores a CRDT operation's result like [`plan_operation`], for a merge module that deduplicates
-/// retries itself. Tags the new sibling with the operation's idempotency key.
-pub fn plan_deduplicated_operation(
-    mut row: Row,
-    dot_and_timestamp: (Dot, u64),
-    state: (Bytes, Arc<str>),
-    expires: Option<Expiry>,
-    idempotency: IdempotencyRecord,
-    limits: ContextLimits,
-) -> Row {
-    row.set.record_idempotency_key(idempotency, dot_and_timestamp.1);
-    let mut row = plan_operation(row, dot_and_timestamp, state, expires, None, limits);
-    row.set.set_marker_dot(dot_and_timestamp.0, idempotency);
     row
 }
 
@@ -426,7 +424,7 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, MutationOutc
         }
         Mutation::Accept { new_key_hashes, .. }
             if (row.set.context().idempotency_keys())
-                .any(|(key, _)| new_key_hashes.contains(&key.epoch.0))
+                .any(|(key_hash, _)| new_key_hashes.contains(&key_hash))
                 && !is_planted(PlantedBug::ProposalIgnoresStoredKeys) =>
         {
             (None, MutationOutcome::KeyReused)

@@ -18,86 +18,15 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::context::{Context, ContextLimits};
-use crate::dot::{Actor, Dot};
-use crate::expiry::{Expiry, ExpiryChange, ItemExpiry, NEVER_EXPIRES_US, merged_expiry};
-use crate::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
-use crate::incarnation::INCARNATION_ACTOR;
+use crate::dot::{Actor, ActorKind, Dot};
+use crate::expiry::{Expiry, ItemExpiry, merged_expiry};
+use crate::idempotency::IdempotencyRecord;
+use crate::incarnation::ItemIncarnation;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sha256;
 use crate::sorted_map::SortedMap;
-
-/// One version of an item. The type parameters allow borrowing the value and content type from an
-/// encoded row.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Version<Value = Bytes, Text = Arc<str>> {
-    /// The value, or `None` for a tombstone.
-    pub value: Option<Value>,
-    /// The media type that the client supplied. A tombstone has none, or a record of what it removed.
-    pub content_type: Text,
-    /// Write timestamp from the coordinator's clock, in microseconds since the Unix epoch. Never
-    /// earlier than a causal predecessor.
-    pub written_at_us: u64,
-    /// Identifies the write that this version originates from:
-    ///
-    /// - For a merge result, the dot of its newest input. Later merges use this dot, which keeps
-    ///   merging associative.
-    /// - For a client write with an idempotency key, the key's dot.
-    /// - For an operation with an idempotency key, the key's marker dot if the module deduplicates
-    ///   operations, and otherwise the version's own dot.
-    pub origin_dot: Option<Dot>,
-    /// Expiry metadata, present if this item version or an earlier version of the item had a TTL.
-    #[serde(
-        skip_serializing_if = "crate::format::needs::<4, _>",
-        deserialize_with = "crate::format::since::<4, _, _>"
-    )]
-    pub expires: Option<Expiry>,
-}
-
-impl Version {
-    /// Creates an item version with `origin_dot` and `expires` unset.
-    pub fn new(value: Option<Bytes>, content_type: Arc<str>, written_at_us: u64) -> Self {
-        Version { value, content_type, written_at_us, origin_dot: None, expires: None }
-    }
-
-    /// Returns the synthetic dot (write id) that encodes the write's idempotency key. Returns
-    /// `None` unless this sibling is a client write with an idempotency key.
-    pub fn idempotency_dot(&self) -> Option<Dot> {
-        self.origin_dot.filter(|dot| is_idempotency_key(dot.actor) && !is_marker_dot(*dot))
-    }
-
-    /// Returns the media type that clients see, which is empty for a tombstone.
-    pub fn media_type(&self) -> &str {
-        if self.is_tombstone() { "" } else { &self.content_type }
-    }
-
-    /// Returns whether this version, stored under `dot`, is the result of merging siblings.
-    pub fn is_merge_result(&self, dot: Dot) -> bool {
-        self.effective_dot(dot) != dot
-    }
-}
-
-impl<Value, Text> Version<Value, Text> {
-    /// Returns the dot (write id) that reconcilers see for this sibling: the newest input's dot for
-    /// a merge result, and otherwise the sibling's own `dot`.
-    pub fn effective_dot(&self, dot: Dot) -> Dot {
-        self.origin_dot.filter(|dot| !is_idempotency_key(dot.actor)).unwrap_or(dot)
-    }
-
-    /// Returns the expiry time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
-    pub fn expires_at_us(&self) -> u64 {
-        self.expires.map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us)
-    }
-
-    /// Returns the operation that set the expiry time, if that is recorded.
-    pub fn expiry_change(&self) -> Option<ExpiryChange> {
-        self.expires?.change
-    }
-
-    /// Returns whether this version is a delete.
-    pub fn is_tombstone(&self) -> bool {
-        self.value.is_none()
-    }
-}
+pub use crate::version::Version;
+use crate::version::VersionOrigin;
 
 /// A SHA-256 of an item's context and dots, truncated to 16 bytes.
 ///
@@ -372,21 +301,14 @@ impl SiblingSet {
         self.context.add(idempotency.dot(), written_at_us);
     }
 
-    /// Adds an entry to the causal context without adding a sibling.
-    pub(crate) fn add_to_context(&mut self, dot: Dot, written_at_us: u64) {
-        self.context.add(dot, written_at_us);
+    /// Records the item's incarnation, before a write replaces the siblings.
+    pub fn record_incarnation(&mut self, incarnation: ItemIncarnation) {
+        self.context.record_incarnation(incarnation);
     }
 
     /// Removes a dot that identifies no sibling from the causal context.
     pub(crate) fn remove_from_dot_cloud(&mut self, dot: Dot) {
         self.context.remove_from_dot_cloud(dot);
-    }
-
-    /// Tags the sibling at `dot` as the result of an operation that the merge module deduplicates.
-    pub(crate) fn set_marker_dot(&mut self, dot: Dot, idempotency: IdempotencyRecord) {
-        if let Some(version) = self.siblings.get_mut(&dot) {
-            version.origin_dot = Some(idempotency.marker_dot());
-        }
     }
 
     /// Merges another replica's state or a delta into this set. Returns whether this set changed.
@@ -471,9 +393,11 @@ impl SiblingSet {
             return Vec::new();
         }
         let duplicates = other.siblings.iter().filter(|(dot, version)| {
-            let is_duplicate = match version.origin_dot.filter(|dot| is_marker_dot(*dot)) {
-                Some(marker) => self.is_absent() && self.context.max_counter(marker.actor) > 0,
-                None => (other.operation_idempotency_key(**dot, version))
+            let is_duplicate = match version.origin(**dot) {
+                VersionOrigin::DeduplicatedOperation { key_hash } => {
+                    self.is_absent() && self.context.has_idempotency_key(key_hash)
+                }
+                _ => (other.operation_idempotency_key(**dot, version))
                     .is_some_and(|key| self.context.last_write_us(key) > version.written_at_us),
             };
             is_duplicate && self.dominates_except(**dot, other)
@@ -489,7 +413,7 @@ impl SiblingSet {
     fn dominates_except(&self, dot: Dot, other: &SiblingSet) -> bool {
         let mut versions = self.siblings.iter();
         versions.all(|(dot, version)| {
-            let is_latest_attempt = version.origin_dot != Some(*dot)
+            let is_latest_attempt = version.origin(*dot) != VersionOrigin::KeyedOperation
                 || self.operation_idempotency_key(*dot, version).is_some();
             is_latest_attempt && (other.siblings.contains_key(dot) || !other.context.covers(*dot))
         }) && self.context.covers_all_except(dot, &other.context)
@@ -498,7 +422,7 @@ impl SiblingSet {
     /// Returns the idempotency key of the CRDT operation that produced this sibling, matched by
     /// timestamp. Returns `None` if the operation had no idempotency key or several keys match.
     fn operation_idempotency_key(&self, dot: Dot, version: &Version) -> Option<Actor> {
-        let has_idempotency_key = version.origin_dot == Some(dot);
+        let has_idempotency_key = version.origin(dot) == VersionOrigin::KeyedOperation;
         has_idempotency_key
             .then(|| self.context.unique_idempotency_key_at(version.written_at_us))?
     }
@@ -513,8 +437,8 @@ impl SiblingSet {
             let uses_idempotency_key =
                 |version: &Version| version.idempotency_dot().is_some_and(|key| key.actor == actor);
             next_sibling.is_some_and(|(dot, _)| dot.actor == actor)
-                || actor == INCARNATION_ACTOR
-                || (is_idempotency_key(actor) && siblings.values().any(uses_idempotency_key))
+                || actor.kind() == ActorKind::Incarnation
+                || (actor.is_idempotency_key() && siblings.values().any(uses_idempotency_key))
         };
         self.context.truncate(limits.max_actors, is_live);
         self.context.truncate_dot_clouds(limits.max_cloud_dots, |dot| siblings.contains_key(&dot));

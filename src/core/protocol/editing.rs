@@ -11,17 +11,17 @@
 //! saw. The context in a minimal response covers only the client's own copy, so its next edit
 //! preserves concurrent changes. Once that context is too long for a header, the client must read.
 
-mod clear;
 pub mod decimals;
 pub mod deletion;
 pub mod documents;
+pub(crate) mod removal_scope;
 
 use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context, MAX_CLOUD_DOTS};
 use kinfold_causality::dot::{Actor, Dot};
 use kinfold_causality::format::token::{MAX_ISSUED_CHARS, min_token_chars};
-use kinfold_causality::idempotency::{IdempotencyRecord, is_idempotency_key};
-use kinfold_causality::incarnation::{INCARNATION_ACTOR, ItemIncarnation};
+use kinfold_causality::idempotency::IdempotencyRecord;
+
 use serde::{Deserialize, Serialize};
 
 use crate::message::Rejection;
@@ -57,11 +57,6 @@ pub struct EditBase {
     pub document: documents::DocumentBase,
 }
 
-/// Returns the context's entries for nodes, skipping idempotency keys and the incarnation.
-fn node_entries(context: &Context) -> impl Iterator<Item = (Actor, &ActorCounters)> {
-    context.iter().filter(|(actor, _)| !is_idempotency_key(*actor) && *actor != INCARNATION_ACTOR)
-}
-
 impl DocumentEdit {
     /// Compares the client's context with the item's to find the writes that the client has not
     /// seen.
@@ -78,10 +73,8 @@ impl DocumentEdit {
         max_actors: usize,
         purge_horizon_us: u64,
     ) -> Result<EditBase, Rejection> {
-        let oldest_entry =
-            node_entries(item_context).min_by_key(|(_, counters)| counters.newest_us);
-        let oldest_entry =
-            oldest_entry.filter(|_| node_entries(item_context).count() >= max_actors);
+        let oldest_entry = item_context.writers().min_by_key(|(_, counters)| counters.newest_us);
+        let oldest_entry = oldest_entry.filter(|_| item_context.writers().count() >= max_actors);
         if oldest_entry.is_some_and(|(actor, counters)| {
             counters.newest_us >= created_at_us
                 && self.client_context.max_counter(actor) < counters.max_counter()
@@ -98,7 +91,7 @@ impl DocumentEdit {
                 oldest_entry.is_some_and(|(_, entry)| counters.newest_us <= entry.newest_us);
             item_context.max_counter(actor) < counters.max_counter() && !is_truncated
         };
-        let missing = node_entries(&self.client_context).filter(is_missing);
+        let missing = self.client_context.writers().filter(is_missing);
         let newest_missing_us = missing.map(|(_, counters)| counters.newest_us).max();
         if newest_missing_us.is_some_and(|written_at_us| written_at_us < purge_horizon_us) {
             return Err(Rejection::BadOperation(
@@ -115,7 +108,8 @@ impl DocumentEdit {
                     .to_owned(),
             ));
         }
-        let unseen_writes = node_entries(item_context)
+        let unseen_writes = item_context
+            .writers()
             .flat_map(|(actor, counters)| self.unseen_writes(actor, counters));
         Ok(EditBase {
             is_full_document: self.is_full_document,
@@ -133,7 +127,7 @@ impl DocumentEdit {
     /// Returns whether truncation may have dropped dots that the client has not seen from one of the
     /// item's dot clouds, so that its unseen writes are unknown.
     fn predates_dot_cloud(&self, item_context: &Context) -> bool {
-        node_entries(item_context).any(|(actor, counters)| {
+        item_context.writers().any(|(actor, counters)| {
             let (contiguous_counter, dot_cloud) = self.seen_writes(actor);
             counters.dot_cloud.len() >= MAX_CLOUD_DOTS
                 && dot_cloud.is_empty()
@@ -172,8 +166,7 @@ fn lowest_retained(counters: &ActorCounters) -> Option<u64> {
 pub(crate) fn has_unseen_writes(client_context: &Context, item_context: &Context) -> bool {
     let client_context = client_context.clone();
     let edit = DocumentEdit { client_context, ..DocumentEdit::default() };
-    node_entries(item_context)
-        .any(|(actor, counters)| !edit.unseen_writes(actor, counters).is_empty())
+    item_context.writers().any(|(actor, counters)| !edit.unseen_writes(actor, counters).is_empty())
 }
 
 /// Returns the context of a client's `copy` after an edit with this dot and timestamp.
@@ -186,11 +179,9 @@ pub(crate) fn context_after(
     item_context: &Context,
 ) -> Context {
     // The writes of truncated actors count as seen.
-    copy.retain(|actor| !is_idempotency_key(actor) && item_context.max_counter(actor) > 0);
+    copy.retain(|actor| !actor.is_idempotency_key() && item_context.max_counter(actor) > 0);
     copy.add(dot, written_at_us);
-    if let ItemIncarnation(timestamp @ 1..) = ItemIncarnation::recorded_in(item_context) {
-        copy.add(Dot { actor: INCARNATION_ACTOR, counter: 1 }, timestamp);
-    }
+    copy.record_incarnation(item_context.incarnation());
     let chars = min_token_chars(&copy);
     let is_too_long = chars > MAX_ISSUED_CHARS && {
         // With a large `max_actors`, the context of a read is long too.
@@ -209,7 +200,7 @@ pub(crate) fn context_after_retry(
 ) -> Context {
     let written_at_us = item_context.last_write_us(idempotency.dot().actor);
     let mut writers =
-        node_entries(item_context).filter(|(_, counters)| counters.newest_us == written_at_us);
+        item_context.writers().filter(|(_, counters)| counters.newest_us == written_at_us);
     match (writers.next(), writers.next()) {
         (Some((actor, counters)), None) => {
             let dot = Dot { actor, counter: counters.max_counter() };

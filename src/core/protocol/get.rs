@@ -12,7 +12,7 @@
 use kinfold_causality::context::Context;
 use kinfold_causality::evicted_keys::{key_gap, keys_of_siblings};
 use kinfold_causality::id::NodeId;
-use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use crate::message::ReadResponse;
@@ -225,7 +225,7 @@ impl QuorumRead {
     /// Returns the writes whose values later responses may omit, or `None` before the first state.
     pub fn known_writes(&self) -> Option<Context> {
         let mut known = self.joined_state.context().clone();
-        known.retain(|actor| !is_idempotency_key(actor));
+        known.retain(|actor| !actor.is_idempotency_key());
         (!known.is_empty()).then_some(known)
     }
 

@@ -105,7 +105,7 @@ mod item;
 pub mod jobs;
 pub mod strict_tables;
 pub use cluster::ReadinessError;
-pub use item::kept_expiry::KeptExpiry;
+pub use item::kept_expiry::resolve_kept_expiry;
 pub use item::rendering::{
     ensure_reconciler_known, holds_states, may_hold_states, merged_content_type, read_request,
     render_with_module,

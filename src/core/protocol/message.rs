@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::NEVER_EXPIRES_US;
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::ItemIncarnation;
@@ -61,29 +61,20 @@ pub struct ItemRequest {
     pub timeout_ms: u64,
     /// The idempotency key that deduplicates retries of a write.
     pub idempotency: Option<IdempotencyRecord>,
-    /// Expiry time of the written value in microseconds since the Unix epoch, or
-    /// [`NEVER_EXPIRES_US`]. `None` uses the table's TTL. An operation can have [`KEEP_EXPIRY_US`].
-    pub expires_at_us: Option<u64>,
+    /// The expiry of the written value. A put has resolved [`RequestedExpiry::Keep`] already.
+    pub expires: RequestedExpiry,
 }
 
 impl ItemRequest {
-    /// Returns a read of the same item for which `reads_stored_state` is true.
+    /// Returns a [read of the stored state](ItemOperation::GetStoredState) of the same item.
     pub fn to_stored_state_read(&self) -> Self {
         ItemRequest {
             key: self.key.clone(),
-            operation: ItemOperation::Get { raw: true },
+            operation: ItemOperation::GetStoredState,
             idempotency: None,
-            expires_at_us: Some(NEVER_EXPIRES_US),
+            expires: RequestedExpiry::Default,
             ..*self
         }
-    }
-
-    /// Returns whether this is a raw read with expiry disabled, which clients cannot
-    /// send. The response is always the stored sibling set, even if empty or expired.
-    /// With R = 1, a primary reads only its own replica.
-    pub(crate) fn reads_stored_state(&self) -> bool {
-        self.expires_at_us == Some(NEVER_EXPIRES_US)
-            && matches!(self.operation, ItemOperation::Get { raw: true })
     }
 }
 
@@ -116,6 +107,10 @@ pub enum ItemOperation {
     /// begun. Every other operation will see the writes that were acknowledged before this request.
     #[serde(skip)]
     GetAfterOperations,
+    /// Reads the stored sibling set, even if it is empty or has expired. With R = 1, a primary reads only
+    /// its own replica.
+    #[serde(skip)]
+    GetStoredState,
 }
 
 impl ItemOperation {
@@ -128,6 +123,7 @@ impl ItemOperation {
             ItemOperation::Restore { set } => set.max_encoded_bytes(),
             ItemOperation::Get { .. }
             | ItemOperation::GetAfterOperations
+            | ItemOperation::GetStoredState
             | ItemOperation::Delete { .. }
             | ItemOperation::Explain => 0,
         }
@@ -151,7 +147,10 @@ impl ItemOperation {
     pub fn is_read(&self) -> bool {
         matches!(
             self,
-            ItemOperation::Get { .. } | ItemOperation::GetAfterOperations | ItemOperation::Explain
+            ItemOperation::Get { .. }
+                | ItemOperation::GetAfterOperations
+                | ItemOperation::GetStoredState
+                | ItemOperation::Explain
         )
     }
 }

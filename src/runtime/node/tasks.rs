@@ -231,7 +231,7 @@ mod tests {
             strict_quorum: false,
             timeout_ms: 60_000,
             idempotency: None,
-            expires_at_us: None,
+            expires: Default::default(),
         }
     }
 

@@ -13,7 +13,6 @@ use kinfold_base::clock::SeededRng;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::idempotency::is_idempotency_key;
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 use kinfold_protocol::changes::{
     ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
@@ -232,7 +231,7 @@ impl FeedConsumer {
 /// write that all replicas have since lost.
 fn saw_lost_write(reader_context: &Context, stored_siblings: &SiblingSet) -> bool {
     let covers = |context: &Context, other: &Context| {
-        let mut writers = other.iter().filter(|(actor, _)| !is_idempotency_key(*actor));
+        let mut writers = other.iter().filter(|(actor, _)| !actor.is_idempotency_key());
         writers.all(|(actor, counters)| {
             let dots = (1..=counters.max_counter()).map(|counter| Dot { actor, counter });
             dots.filter(|dot| other.covers(*dot)).all(|dot| context.covers(dot))

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_causality::dot::Dot;
-use kinfold_causality::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use kinfold_causality::idempotency::MAX_IDEMPOTENCY_KEYS;
 use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_cluster::catalog::DEFAULT_MAX_ACTORS;
 use kinfold_protocol::machine::RepairSettings;
@@ -385,7 +385,7 @@ fn is_excused_by_truncation(
     let (_, version) =
         set.siblings().find(|(sibling, _)| *sibling == dot).expect("it is a sibling");
     let later_actors = set.context().iter().filter(|(actor, counters)| {
-        !is_idempotency_key(*actor)
+        !actor.is_idempotency_key()
             && *actor != dot.actor
             && counters.newest_us >= version.written_at_us
     });
@@ -495,13 +495,13 @@ fn check_counter(run: &mut WorkloadRun, item_index: usize) -> CheckResult {
 /// Returns true if the causal context entry `dot` stands for an idempotency key that may have been
 /// evicted, because the item holds the maximum number of idempotency keys.
 fn may_be_evicted_idempotency_key(dot: Dot, set: &SiblingSet) -> bool {
-    is_idempotency_key(dot.actor) && may_have_evicted_idempotency_keys(set)
+    dot.actor.is_idempotency_key() && may_have_evicted_idempotency_keys(set)
 }
 
 /// Returns true if an item's causal context holds the maximum number of idempotency keys, so that
 /// the oldest may have been evicted.
 fn may_have_evicted_idempotency_keys(set: &SiblingSet) -> bool {
-    let idempotency_keys = set.context().iter().filter(|(actor, _)| is_idempotency_key(*actor));
+    let idempotency_keys = set.context().iter().filter(|(actor, _)| actor.is_idempotency_key());
     idempotency_keys.count() >= MAX_IDEMPOTENCY_KEYS
 }
 
@@ -607,7 +607,7 @@ fn max_actors(kind: WorkloadKind) -> usize {
 
 /// Returns true if the causal context has reached its limit, and so may have been truncated.
 fn context_may_be_truncated(kind: WorkloadKind, set: &SiblingSet) -> bool {
-    let actors = set.context().iter().filter(|(actor, _)| !is_idempotency_key(*actor));
+    let actors = set.context().iter().filter(|(actor, _)| !actor.is_idempotency_key());
     actors.count() >= max_actors(kind)
 }
 

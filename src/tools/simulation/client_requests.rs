@@ -83,7 +83,7 @@ impl Simulation {
             strict_quorum: false,
             timeout_ms: 1_000,
             idempotency: None,
-            expires_at_us: None,
+            expires: Default::default(),
         });
         if let Some(tracer) = &mut self.tracer {
             tracer.on_request(id, &item.key);

@@ -247,7 +247,7 @@ mod tests {
                     sim.send_request(session_count % 3, RAW_TABLE, key.as_bytes(), |request| {
                         ItemRequest {
                             operation: put_text(Context::new(), Bytes::from_static(b"alice")),
-                            expires_at_us: Some(expires_at_us),
+                            expires: Some(expires_at_us).into(),
                             timeout_ms: 10_000,
                             ..request
                         }

@@ -129,7 +129,9 @@ pub(super) fn describe_operation(operation: &ItemOperation) -> String {
     match operation {
         ItemOperation::Get { .. } => "a read".to_owned(),
         ItemOperation::Edit(edit) => format!("the edit {}", edit.body.escape_ascii()),
-        ItemOperation::GetAfterOperations => "a read after operations".to_owned(),
+        ItemOperation::GetAfterOperations | ItemOperation::GetStoredState => {
+            "a read after operations".to_owned()
+        }
         ItemOperation::Explain => "an explained read".to_owned(),
         ItemOperation::Put { client_context, value, .. } => {
             format!("a write of {} over {client_context:?}", value.escape_ascii())

@@ -371,7 +371,7 @@ impl WorkloadRun {
             w: write_quorum,
             strict_quorum,
             idempotency: retryable_request.idempotency,
-            expires_at_us: retryable_request.expires_at_us,
+            expires: retryable_request.expires_at_us.into(),
             ..request
         });
         self.pending_requests.insert(id, retryable_request.pending_request);

@@ -98,7 +98,7 @@ pub fn eventual_request(
         strict_quorum: true,
         timeout_ms: TIMEOUT_MS,
         idempotency: None,
-        expires_at_us: None,
+        expires: Default::default(),
     })
 }
 

@@ -21,7 +21,8 @@ use serde_json::value::RawValue;
 
 use super::MAX_BATCH_REQUESTS;
 use crate::access::{Caller, StateAccess};
-use crate::items::{clear, documents, edits};
+use crate::items::operation_body::OperationBody;
+use crate::items::{clear, edits};
 use crate::lookup_errors::{blocked_table, no_such_table};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::QuorumOptions;
@@ -466,8 +467,7 @@ impl EntryFields<'_> {
         }
         let quorum =
             QuorumOptions::from_params(|name| self.quorum_param(name), 0, &table.definition)?;
-        let expiry = self.expires.as_deref();
-        let expiry = expiry.map(|expires| expires::parse_item_expiry(node, expires));
+
         let (item_op, idempotency) = self.item_operation(kind, table, key)?;
         Ok(NodeRequest::Eventual(ItemRequest {
             table: table.id,
@@ -479,7 +479,7 @@ impl EntryFields<'_> {
             strict_quorum: quorum.strict,
             timeout_ms: 0,
             idempotency,
-            expires_at_us: expiry.transpose()?.map(|(_, expires_at_us)| expires_at_us),
+            expires: expires::parse_item_expiry(node, self.expires.as_deref())?,
         }))
     }
 
@@ -495,7 +495,7 @@ impl EntryFields<'_> {
         Ok((value, content_type))
     }
 
-    fn operation(&self, table: &Table) -> Result<Bytes, Problem> {
+    fn operation(&self, table: &Table) -> Result<OperationBody, Problem> {
         write_checks::ensure_accepts_operations(table)?;
         let text = self.body.map(RawValue::get);
         let body = item_json::parse_bytes_field("body", text, self.body_base64.as_deref())?
@@ -504,7 +504,11 @@ impl EntryFields<'_> {
             })?;
         let operation = Bytes::copy_from_slice(&body);
         check_size(table, &operation)?;
-        Ok(operation)
+        OperationBody::new(
+            table,
+            (operation, self.content_type.as_deref().unwrap_or_default()),
+            None,
+        )
     }
 
     /// Builds the item operation and its idempotency record exactly as for a standalone request, so
@@ -538,19 +542,18 @@ impl EntryFields<'_> {
                 let (value, content_type) = self.put_value(table)?;
                 let idempotency = idempotency(&[b"PUT", content_type.as_bytes(), &value]);
                 let put = (value, content_type.into());
-                (edits::build_put(table, put, context.unwrap_or_default(), false), idempotency)
+                (edits::build_put(table, put, context.unwrap_or_default(), false)?, idempotency)
             }
             EntryKind::Operation => {
-                let operation = self.operation(table)?;
-                let idempotency = idempotency(&[b"POST", &operation]);
+                let OperationBody { operation, fingerprint } = self.operation(table)?;
+                let idempotency = idempotency(&[b"POST", &fingerprint]);
                 let is_clear = clear::recognize(table, &operation);
                 if context.is_some() && !is_clear && !table.has_documents() {
                     return Err(Problem::bad_request(
                         "context cannot be combined with an operation other than clear or a patch",
                     ));
                 }
-                let content_type = text(&self.content_type).unwrap_or_default();
-                let operation = documents::with_number_type(table, content_type, operation);
+
                 (edits::build_operation(table, operation, context, false), idempotency)
             }
         };

@@ -1,8 +1,8 @@
 //! Builds the per-request responses of a batch, with the same content as for single requests.
 
 use hyper::Method;
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
-use kinfold_causality::incarnation::absent_context;
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_strict::request::{RequestKind, Response as StrictResponse, Version, WriteOutcome};
 use serde::Serialize;
@@ -188,8 +188,10 @@ impl<'a> EntryResponse<'a> {
     /// Builds the response for an absent item: a get or delete found nothing, or a module merged a
     /// write into a deletion.
     fn absent(entry: &ValidatedEntry, context: Option<&Context>) -> Self {
-        let context =
-            context_token::encode_for_read(&entry.key, context.unwrap_or(&absent_context()));
+        let context = context_token::encode_for_read(
+            &entry.key,
+            context.unwrap_or(&ClientBase::Absent.to_context()),
+        );
         if matches!(entry.kind, EntryKind::Put | EntryKind::Operation) {
             let mut item = ItemJson::default();
             (item.status, item.context) = (Some(204), Some(context));
@@ -209,7 +211,8 @@ impl<'a> EntryResponse<'a> {
         let is_quorum_unmet = matches!(rejection, Rejection::QuorumUnmet { .. });
         let mut problem = Problem::from(rejection.clone());
         if *rejection == Rejection::ItemDeleted {
-            let context = context_token::encode_for_read(&entry.key, &absent_context());
+            let context =
+                context_token::encode_for_read(&entry.key, &ClientBase::Absent.to_context());
             problem = problem.with_field("context", context.into());
         }
         Self::problem(

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use kinfold_causality::context::Context;
-use kinfold_causality::idempotency::is_idempotency_key;
 use kinfold_cluster::catalog::Table;
 use kinfold_reconcile::built_in_updates::supports_clear;
 
@@ -35,14 +34,14 @@ pub fn sums_additions(table: &Table) -> bool {
 /// contexts are those of the clear's response, and of the item now.
 pub fn may_have_summed(read: &Context, cleared: &Context, current: &Context) -> bool {
     let clear = cleared.iter().find(|(actor, counters)| {
-        !is_idempotency_key(*actor) && counters.newest_us == cleared.newest_us()
+        !actor.is_idempotency_key() && counters.newest_us == cleared.newest_us()
     });
     current.iter().any(|(actor, counters)| {
         let last_read = read.max_counter(actor);
         let has_cleared = clear.is_some_and(|(coordinator, _)| coordinator == actor);
         let later =
             counters.max_counter().saturating_sub(last_read).saturating_sub(has_cleared.into());
-        !is_idempotency_key(actor) && last_read > 0 && later >= CART_SEPARATE_ADDITIONS
+        !actor.is_idempotency_key() && last_read > 0 && later >= CART_SEPARATE_ADDITIONS
     })
 }
 

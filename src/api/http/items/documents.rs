@@ -1,13 +1,12 @@
 //! What tables of JSON documents add to the item routes: PATCH, and the list of conflicts.
 
-use bytes::Bytes;
 use hyper::Method;
 use hyper::header::HeaderName;
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_net::headers::{JSON_PATCH, MERGE_PATCH};
 use kinfold_node::Node;
-use kinfold_protocol::editing::decimals;
+
 use kinfold_protocol::editing::documents::BodyFormat;
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask};
 use kinfold_protocol::message::{Rejection, Response};
@@ -17,7 +16,7 @@ use crate::headers::JSON;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::Query;
 use crate::siblings::views::ReadForm;
-use crate::{ApiRequest, headers, json_body, write_checks};
+use crate::{ApiRequest, headers, write_checks};
 
 const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 const ADVICE: &str =
@@ -51,18 +50,6 @@ pub fn check_operation(
                 .with_header(ACCEPT_PATCH, accepted))
         }
     }
-}
-
-/// Returns the operation for the body of a POST or PATCH.
-pub fn to_operation(format: Option<BodyFormat>, body: Bytes) -> Bytes {
-    let body = json_body::strip_operation_bom(&body).map_or(body, Bytes::from);
-    format.map_or_else(|| body.clone(), |format| format.tag(&body))
-}
-
-/// Adds the parameter `numbers=decimal` of a write's `content_type` to its operation on a document.
-pub fn with_number_type(table: &Table, content_type: &str, operation: Bytes) -> Bytes {
-    let has_decimals = table.has_documents() && decimals::is_declared_in(content_type);
-    if has_decimals { decimals::add_prefix(&operation) } else { operation }
 }
 
 /// Returns whether a read has `view=conflicts`.

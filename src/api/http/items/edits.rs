@@ -9,17 +9,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::incarnation::is_absent_context;
 use kinfold_causality::planted_bugs::is_planted;
 use kinfold_cluster::catalog::Table;
 use kinfold_protocol::editing::DocumentEdit;
-use kinfold_protocol::editing::documents::lost_context;
+
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 use kinfold_protocol::planted_bugs::PlantedBug;
 
-use super::{AccessKind, ItemTarget, documents, set_context_header, to_http_response};
+use super::{AccessKind, ItemTarget, OperationBody, set_context_header, to_http_response};
 use crate::headers::HeaderFlags;
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::no_content;
@@ -32,11 +32,15 @@ pub fn build_put(
     (value, content_type): (Bytes, Arc<str>),
     client_context: Context,
     return_representation: bool,
-) -> ItemOperation {
-    if table.is_editable() {
-        let body = if table.has_documents() { documents::to_operation(None, value) } else { value };
+) -> Result<ItemOperation, Problem> {
+    Ok(if table.is_editable() {
+        let body = if table.has_documents() {
+            OperationBody::new(table, (value, &content_type), None)?.operation
+        } else {
+            value
+        };
         ItemOperation::Edit(DocumentEdit {
-            body: documents::with_number_type(table, &content_type, body),
+            body,
             is_full_document: true,
             client_context,
             minimal_response: !return_representation,
@@ -48,7 +52,7 @@ pub fn build_put(
             content_type,
             return_item: return_representation,
         }
-    }
+    })
 }
 
 /// Builds the item operation for a POST. Without a causal context, the operation applies to the
@@ -61,7 +65,7 @@ pub fn build_operation(
 ) -> ItemOperation {
     match client_context {
         // A clear of an absent item has nothing to remove, and must not create the item.
-        Some(read) if is_absent_context(&read) && !table.is_editable() => {
+        Some(read) if ClientBase::of(&read) == ClientBase::Absent && !table.is_editable() => {
             ItemOperation::Get { raw: false }
         }
         Some(client_context) => ItemOperation::Edit(DocumentEdit {
@@ -88,7 +92,7 @@ pub fn context_token_after_edit(
     context: &Context,
 ) -> Result<String, Problem> {
     if context.is_empty() && table.has_documents() && !is_planted(PlantedBug::StoredSaveRejected) {
-        return Ok(context_token::encode_for_read(key, &lost_context()));
+        return Ok(context_token::encode_for_read(key, &ClientBase::Lost.to_context()));
     }
     if context.is_empty() {
         let detail = "the edit is stored, but other writes have changed the item, and no context can \

@@ -4,16 +4,15 @@
 //! and may lack the item, so the expiry comes from a read quorum before the put.
 
 use kinfold_base::clock::Stopwatch;
-use kinfold_causality::expiry::{KEEP_EXPIRY_US, NEVER_EXPIRES_US};
-use kinfold_causality::idempotency::IdempotencyStatus;
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
-use kinfold_protocol::KeptExpiry;
-use kinfold_protocol::message::{ItemRequest, Rejection, Response};
+use kinfold_protocol::message::{ItemRequest, Response};
+use kinfold_protocol::resolve_kept_expiry;
 
 /// Returns whether a write needs [`read_and_write`].
 pub fn needs_read(write: &ItemRequest) -> bool {
-    write.expires_at_us == Some(KEEP_EXPIRY_US) && !write.operation.is_operation()
+    write.expires == RequestedExpiry::Keep && !write.operation.is_operation()
 }
 
 /// Reads the item's expiry time, and executes the write with it. Both share the write's timeout.
@@ -24,18 +23,10 @@ pub async fn read_and_write(node: &Node, table: &Table, write: ItemRequest) -> R
         Response::Rejected(rejection) => return Response::Rejected(rejection),
         other => unreachable!("unexpected response to a read of the stored state: {other:?}"),
     };
-    let read = write.operation.client_context().cloned().unwrap_or_default();
-    let is_duplicate = (write.idempotency)
-        .is_some_and(|key| key.status_in(set.context()) == IdempotencyStatus::AlreadyApplied);
-    let expires_at_us = match KeptExpiry::of(table, &set, &read, node.cluster.cluster_time_us()) {
-        // Most items have no TTL, and need no expiry metadata.
-        KeptExpiry::At(NEVER_EXPIRES_US) if table.definition.expire_after.is_none() => None,
-        KeptExpiry::At(at_us) => Some(at_us),
-        KeptExpiry::Unknown if !is_duplicate => {
-            return Response::Rejected(Rejection::VersionTooOld);
-        }
-        KeptExpiry::Unknown | KeptExpiry::NewItem => None,
+    let expires = match resolve_kept_expiry(table, &set, &write, node.cluster.cluster_time_us()) {
+        Ok(expires) => expires,
+        Err(rejection) => return Response::Rejected(rejection),
     };
     let timeout_ms = write.timeout_ms.saturating_sub(stopwatch.elapsed_ns() / 1_000_000);
-    node.requests.execute_item(ItemRequest { expires_at_us, timeout_ms, ..write }).await
+    node.requests.execute_item(ItemRequest { expires, timeout_ms, ..write }).await
 }

@@ -6,9 +6,10 @@
 //! Clients recognize the warnings by the prefix `not_deleted`, and one without evidence of kept
 //! contents by `not_deleted: unconfirmed`.
 
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::incarnation::{ItemIncarnation, is_absent_context};
+
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::editing::deletion::removes_observed_contents;
@@ -73,7 +74,7 @@ pub fn start_check<'a>(
                 strict_quorum: quorum.strict,
                 timeout_ms: quorum.timeout_ms.min(MAX_READ_MS),
                 idempotency: None,
-                expires_at_us: None,
+                expires: Default::default(),
             });
             Some((read, context))
         }
@@ -106,10 +107,11 @@ fn warning(
         (Removal::Delete, Response::Siblings { set, .. }) => {
             // A replica that has not received the delete still returns the deleted versions.
             let mut kept = set.siblings().filter(|(dot, _)| !written.covers(*dot));
-            let is_successor =
-                ItemIncarnation::recorded_in(written) < ItemIncarnation::recorded_in(set.context());
+            let is_successor = written.incarnation() < set.context().incarnation();
             let warning = match clear::is_supported(table) {
-                _ if table.has_documents() && (is_successor || is_absent_context(written)) => {
+                _ if table.has_documents()
+                    && (is_successor || ClientBase::of(written) == ClientBase::Absent) =>
+                {
                     IS_NEW
                 }
                 true if removes_observed_contents(table) => READ_AGAIN,

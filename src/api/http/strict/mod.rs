@@ -35,6 +35,7 @@ use tokio::time::timeout;
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::index_warnings::Warning;
+use crate::items::operation_body::OperationBody;
 use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
@@ -318,11 +319,12 @@ async fn apply_operation(
     let format = documents::check_operation(&target.table, request)?;
     reject_partial_content(request.header_flags, &request.parts.headers)?;
     let operation = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
-    let operation = documents::to_operation(format, operation);
+
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(operation.len()))?;
     let content_type = headers::content_type_or_empty(&request.parts.headers);
-    let write = options.apply_operation(&target.table, &target.key, operation, content_type)?;
+    let body = OperationBody::new(&target.table, (operation, content_type), format)?;
+    let write = options.apply_operation(&target.table, &target.key, body)?;
     let result = submit(node, target, write.kind.clone(), write.attempt, timeout_ms).await;
     let warning = operation_warning(&target.table, &write.kind, &result);
     response::for_operation(target, request, &write.precondition, result)
@@ -341,7 +343,7 @@ pub(crate) fn operation_warning(
 
 async fn delete(node: &Node, target: &ItemTarget<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let (_, timeout_ms) = parse_write_params(request, false)?;
-    let options = WriteOptions::from_request(node, request, &target.key, None)?;
+    let options = WriteOptions::from_request(node, request, &target.key, Default::default())?;
     RateLimitScope::new(request.caller, &target.table).admit(node, usage::for_write(0))?;
     let write = options.delete(&target.key)?;
     let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;

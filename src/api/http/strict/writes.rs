@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::duration;
-use kinfold_causality::expiry::{KEEP_EXPIRY_US, NEVER_EXPIRES_US};
+use kinfold_causality::expiry::{NEVER_EXPIRES_US, RequestedExpiry};
 use kinfold_causality::id::ItemKey;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
@@ -16,7 +16,7 @@ use kinfold_strict::request::{Condition, ExpiryPolicy, RequestAttempt, RequestKi
 
 use super::attempt::RetryInfo;
 use super::condition::{Precondition, RawPreconditions};
-use crate::items::documents;
+use crate::items::operation_body::OperationBody;
 use crate::problem::Problem;
 use crate::{ApiRequest, idempotency};
 
@@ -26,8 +26,8 @@ pub struct WriteOptions<'a> {
     /// The client's idempotency key, without quotes.
     pub idempotency_key: Option<&'a [u8]>,
     pub precondition: Precondition,
-    /// The requested expiry, as raw text and in microseconds since the Unix epoch.
-    pub expires: Option<(&'a str, u64)>,
+    /// The requested expiry, as raw text and parsed.
+    pub expires: (Option<&'a str>, RequestedExpiry),
 }
 
 /// A strict write, ready to submit to the node.
@@ -43,7 +43,7 @@ impl<'a> WriteOptions<'a> {
         node: &Node,
         request: &ApiRequest<'a>,
         item_key: &ItemKey,
-        expires: Option<(&'a str, u64)>,
+        expires: (Option<&'a str>, RequestedExpiry),
     ) -> Result<Self, Problem> {
         Ok(WriteOptions {
             retry_info: RetryInfo::from_request(node, request)?,
@@ -70,8 +70,8 @@ impl<'a> WriteOptions<'a> {
         let attempt = self.attempt(item_key, &[b"PUT", content_type.as_bytes(), &value])?;
         let (expiry, condition) = (self.expiry(table)?, self.precondition.condition.clone());
         let kind = if table.has_documents() {
-            let operation = documents::to_operation(Some(BodyFormat::Whole), value);
-            let operation = documents::with_number_type(table, &content_type, operation);
+            let OperationBody { operation, .. } =
+                OperationBody::new(table, (value, &content_type), Some(BodyFormat::Whole))?;
             RequestKind::ApplyOperation { operation, expiry, condition }
         } else {
             RequestKind::Put { value, content_type, expiry, condition }
@@ -84,16 +84,17 @@ impl<'a> WriteOptions<'a> {
         self,
         table: &Table,
         item_key: &ItemKey,
-        operation: Bytes,
-        content_type: &str,
+        OperationBody { operation, fingerprint }: OperationBody,
     ) -> Result<StrictWrite, Problem> {
-        let attempt = self.attempt(item_key, &[b"POST", &operation])?;
+        let attempt = self.attempt(item_key, &[b"POST", &fingerprint])?;
         let expiry = match self.expiry(table)? {
-            ExpiryPolicy::Never if self.expires.is_none() => ExpiryPolicy::Unchanged,
+            ExpiryPolicy::Never if self.expires.1 == RequestedExpiry::Default => {
+                ExpiryPolicy::Unchanged
+            }
             expiry => expiry,
         };
         let kind = RequestKind::ApplyOperation {
-            operation: documents::with_number_type(table, content_type, operation),
+            operation,
             expiry,
             condition: self.precondition.condition.clone(),
         };
@@ -124,7 +125,7 @@ impl<'a> WriteOptions<'a> {
         fingerprint_parts: &[&[u8]],
     ) -> Result<Option<RequestAttempt>, Problem> {
         let precondition = self.precondition.to_bytes();
-        let expires = self.expires.map(|(text, _)| text.as_bytes());
+        let expires = self.expires.0.map(str::as_bytes);
         let fingerprint_parts =
             fingerprint_parts.iter().copied().chain([&precondition[..]]).chain(expires);
         self.retry_info.attempt(
@@ -139,9 +140,9 @@ impl<'a> WriteOptions<'a> {
         let relative_expiry = |ttl_ms: u64| ExpiryPolicy::After(ttl_ms.saturating_mul(1_000));
         let default_expiry = table.definition.expire_after.map(relative_expiry);
         Ok(match self.expires {
-            None => default_expiry.unwrap_or(ExpiryPolicy::Never),
+            (_, RequestedExpiry::Default) => default_expiry.unwrap_or(ExpiryPolicy::Never),
             // The condition determines whether the write creates the item.
-            Some((_, KEEP_EXPIRY_US)) => match (&self.precondition.condition, default_expiry) {
+            (_, RequestedExpiry::Keep) => match (&self.precondition.condition, default_expiry) {
                 (Condition::Absent, Some(default_expiry)) => default_expiry,
                 (Condition::None, Some(_)) => {
                     return Err(Problem::bad_request(
@@ -151,12 +152,12 @@ impl<'a> WriteOptions<'a> {
                 }
                 _ => ExpiryPolicy::Unchanged,
             },
-            Some((_, NEVER_EXPIRES_US)) => ExpiryPolicy::Never,
+            (_, RequestedExpiry::At(NEVER_EXPIRES_US)) => ExpiryPolicy::Never,
             // Pass a duration such as `30d` on as a relative TTL, so that the Raft leader counts it
             // from the time of the write.
-            Some((text, expires_at_us)) => {
-                duration::parse_ms(text).map_or(ExpiryPolicy::At(expires_at_us), relative_expiry)
-            }
+            (text, RequestedExpiry::At(expires_at_us)) => text
+                .and_then(duration::parse_ms)
+                .map_or(ExpiryPolicy::At(expires_at_us), relative_expiry),
         })
     }
 }

@@ -46,6 +46,7 @@
 //! Increment both constants once per release, because peers derive a node's release from it. A test
 //! compares all encodings with the golden samples and fails with this advice.
 
+pub mod reserved;
 pub mod row;
 pub mod token;
 

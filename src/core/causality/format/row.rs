@@ -236,10 +236,8 @@ fn deletion_time_us(context: &Context, versions: impl Iterator<Item = (bool, u64
         // the deletion time.
         newest_us = Some(context.newest_us());
     }
-    let has_idempotency_keys =
-        context.iter().any(|(actor, _)| idempotency::is_idempotency_key(actor));
     let retention_us =
-        if has_idempotency_keys { idempotency::RETENTION_AFTER_DELETE_US } else { 0 };
+        if context.has_idempotency_keys() { idempotency::RETENTION_AFTER_DELETE_US } else { 0 };
     newest_us.map(|newest_us| newest_us.saturating_add(retention_us))
 }
 

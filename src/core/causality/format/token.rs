@@ -28,7 +28,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crate::context::{Context, MAX_CLOUD_DOTS};
 use crate::dot::Actor;
 use crate::id::ItemKey;
-use crate::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use crate::idempotency::MAX_IDEMPOTENCY_KEYS;
 use crate::sha256;
 use crate::siblings::SiblingSet;
 
@@ -124,7 +124,7 @@ fn drop_oldest(context: &mut Context, may_drop: impl Fn(Actor) -> bool) {
 /// Returns the length of the shortest token that covers all writes in `context`.
 pub fn min_token_chars(context: &Context) -> usize {
     let mut context = context.clone();
-    context.retain(|actor| !is_idempotency_key(actor));
+    context.retain(|actor| !actor.is_idempotency_key());
     token_chars(&context)
 }
 
@@ -138,7 +138,7 @@ pub fn shortened_context(set: &SiblingSet) -> Option<Context> {
         return None;
     }
     let mut context = set.context().clone();
-    context.retain(|actor| !is_idempotency_key(actor));
+    context.retain(|actor| !actor.is_idempotency_key());
     context.truncate_dot_clouds(1, |dot| set.is_live(dot));
     drop_oldest(&mut context, |actor| set.siblings().all(|(dot, _)| dot.actor != actor));
     drop_oldest(&mut context, |_| true);
@@ -159,7 +159,7 @@ pub fn with_read_token<T>(key: &ItemKey, context: &Context, consume: impl Fn(&[u
     let consume_if_short = |token: &[u8]| (token.len() <= MAX_ISSUED_CHARS).then(|| consume(token));
     with_encoded_token(key, context, consume_if_short).unwrap_or_else(|| {
         let mut context = context.clone();
-        drop_oldest(&mut context, is_idempotency_key);
+        drop_oldest(&mut context, Actor::is_idempotency_key);
         if token_chars(&context) > MAX_TOKEN_CHARS {
             context.truncate_dot_clouds(MAX_CLOUD_DOTS, |_| false);
         }

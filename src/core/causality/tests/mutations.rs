@@ -5,11 +5,13 @@ use bytes::Bytes;
 use crate::context::{Context, ContextLimits};
 use crate::dot::{Dot, Epoch};
 use crate::id::NodeId;
+use crate::replica::OperationKey;
 use crate::replica::{
     ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply,
     mint_operation_dot, plan_merge, plan_operation,
 };
 use crate::siblings::SiblingSet;
+use crate::siblings::Version;
 use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
 
 #[test]
@@ -127,10 +129,8 @@ fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
     let state = Bytes::from_static(b"s");
     let operation_row = plan_operation(
         planned_row,
-        (dot, written_at_us),
-        (state, "t/p".into()),
-        None,
-        None,
+        (dot, Version::new(Some(state), "t/p".into(), written_at_us)),
+        OperationKey::None,
         ContextLimits::new(20),
     );
     let join_mutation = Mutation::Join {

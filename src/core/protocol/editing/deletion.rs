@@ -2,28 +2,22 @@
 //! races with it.
 //!
 //! The racing operation's version has the item's whole state, and an empty tombstone cannot remove
-//! anything from it. The tombstone therefore records the version vector of the client's read, in its
-//! otherwise unused media type. The module receives it as a state that has seen those writes and
+//! anything from it. The tombstone therefore records the version vector of the client's read.
+//! The module receives it as a state that has seen those writes and
 //! contains none of them. The three built-in types share that encoding; see
 //! `kinfold_reconciler::causal`.
 //!
 //! Guarantees: a restore from a backup is not affected by earlier deletes.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use data_encoding::BASE64URL_NOPAD;
 use kinfold_causality::context::Context;
-use kinfold_causality::incarnation::ItemIncarnation;
 use kinfold_causality::restore::is_restored;
 use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::tombstone::TombstoneRecord;
 use kinfold_cluster::catalog::{ModuleOptions, Table};
 
-use super::node_entries;
 use crate::effect::ModuleSibling;
 use crate::planted_bugs::{PlantedBug, is_planted};
 
-const MEDIA_TYPE_PREFIX: &str = "application/vnd.kinfold.deleted; state=";
 const STATE_VERSION: u8 = 1;
 
 /// Returns whether the table has a built-in observed-remove type.
@@ -35,7 +29,7 @@ pub fn removes_observed_contents(table: &Table) -> bool {
 /// Returns whether a document still stores values, but reads as deleted because they are concurrent with a
 /// delete and the table lets deletes win.
 pub(crate) fn has_lost_to_delete(table: &Table, set: &SiblingSet) -> bool {
-    let incarnation = ItemIncarnation::recorded_in(set.context());
+    let incarnation = set.context().incarnation();
     let has_current_tombstone = set.siblings().any(|(_, version)| {
         version.is_tombstone() && !incarnation.is_newer_than_tombstone(version)
     });
@@ -45,22 +39,22 @@ pub(crate) fn has_lost_to_delete(table: &Table, set: &SiblingSet) -> bool {
         && table.definition.reconciler_options.as_ref().is_some_and(ModuleOptions::deletes_win)
 }
 
-/// Returns the media type of a tombstone that supersedes the writes in `context`.
-pub(crate) fn tombstone_media_type(table: &Table, context: &Context) -> Arc<str> {
+/// Returns the record of a tombstone that supersedes the writes in `context`.
+pub(crate) fn tombstone_record(table: &Table, context: &Context) -> TombstoneRecord {
     if table.has_documents() {
-        return ItemIncarnation::recorded_in(context).tombstone_media_type().into();
+        return TombstoneRecord::Incarnation(context.incarnation());
     }
     if !removes_observed_contents(table) || is_planted(PlantedBug::TombstoneRemovesNothing) {
-        return Arc::from("");
+        return TombstoneRecord::None;
     }
-    let entries = node_entries(context).filter(|(_, counters)| counters.contiguous > 0);
+    let entries = context.writers().filter(|(_, counters)| counters.contiguous > 0);
     let mut seen = Vec::from_iter(
         entries.map(|(actor, counters)| (actor.to_bytes().to_vec(), counters.contiguous)),
     );
     seen.sort_unstable();
     // Postcard writes lengths and numbers as the modules' varints. The last one counts the keys.
     let state = postcard::to_vec(&(STATE_VERSION, seen, 0_u64)).expect("numbers always encode");
-    format!("{MEDIA_TYPE_PREFIX}{}", BASE64URL_NOPAD.encode(&state)).into()
+    TombstoneRecord::EmptiedState(state.into())
 }
 
 /// Replaces each tombstone that has a record with its state, or drops it if it is for an earlier
@@ -74,9 +68,7 @@ pub(crate) fn expand_tombstones(
         return;
     }
     if table.has_documents() {
-        siblings.retain(|sibling| {
-            !ItemIncarnation::recorded_in(context).is_newer_than_tombstone(&sibling.version)
-        });
+        siblings.retain(|sibling| !context.incarnation().is_newer_than_tombstone(&sibling.version));
     }
     if !removes_observed_contents(table) {
         return;
@@ -85,11 +77,10 @@ pub(crate) fn expand_tombstones(
     let restores =
         Vec::from_iter(values.map(|value| value.dot.actor).filter(|actor| is_restored(*actor)));
     for ModuleSibling { dot, version } in siblings {
-        if version.is_tombstone()
-            && (restores.is_empty() || restores.contains(&dot.actor))
-            && let Some(state) = version.content_type.strip_prefix(MEDIA_TYPE_PREFIX)
+        if (restores.is_empty() || restores.contains(&dot.actor))
+            && let Some(TombstoneRecord::EmptiedState(state)) = version.tombstone_record()
         {
-            version.value = BASE64URL_NOPAD.decode(state.as_bytes()).ok().map(Bytes::from);
+            version.value = Some(state);
         }
     }
 }

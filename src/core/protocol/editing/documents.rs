@@ -1,41 +1,33 @@
 //! Describes a write to a document type: the format of its body, and the version that it refers to.
-//!
-//! A format travels as the first byte of an operation, which no JSON text starts with. Eventual and
-//! strict tables, transactions and retries therefore need no field for it.
 
-use bytes::Bytes;
 use kinfold_causality::context::{Context, MAX_CLOUD_DOTS};
-use kinfold_causality::dot::{Actor, Dot, Epoch};
-use kinfold_causality::id::NodeId;
+use kinfold_causality::dot::Actor;
 use kinfold_causality::incarnation::ItemIncarnation;
 use serde::{Deserialize, Serialize};
 
-use super::{DocumentEdit, DotRange, EditBase, has_unseen_writes, node_entries};
+use super::{DocumentEdit, DotRange, EditBase, has_unseen_writes};
 use crate::message::Rejection;
 
 /// What the body of an operation on a document is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BodyFormat {
     /// The document.
-    Whole = 0xf6,
+    Whole,
     /// RFC 7396.
-    MergePatch = 0xf7,
+    MergePatch,
     /// RFC 6902.
-    JsonPatch = 0xf8,
+    JsonPatch,
 }
 
-impl BodyFormat {
-    /// Returns the operation for a body of this format.
-    pub fn tag(self, body: &[u8]) -> Bytes {
-        [&[self as u8], body].concat().into()
-    }
-
-    /// Splits an operation into its format, if it has one, and its body.
-    pub fn split(operation: &[u8]) -> (Option<Self>, &[u8]) {
-        let mut formats = [Self::Whole, Self::MergePatch, Self::JsonPatch].into_iter();
-        let format = formats.find(|format| operation.first() == Some(&(*format as u8)));
-        (format, &operation[usize::from(format.is_some())..])
-    }
+/// The body of a write to a document.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DocumentBody<'a> {
+    /// `None` if the body's shape decides: an object is a merge patch, and an array a JSON Patch.
+    pub format: Option<BodyFormat>,
+    /// Whether the write has the parameter [`numbers=decimal`](super::decimals).
+    pub has_decimals: bool,
+    /// The text that the client has sent.
+    pub json: &'a [u8],
 }
 
 /// The version to which a write refers.
@@ -89,28 +81,10 @@ pub enum WriteWarning {
     PartialRead,
 }
 
-/// A write that no item has.
-const LOST_WRITE: Dot =
-    Dot { actor: Actor { node: NodeId(u64::MAX), epoch: Epoch(1) }, counter: 1 };
-
-/// Returns the context of a client whose write is stored, but whose copy no context describes.
-///
-/// A write with it is rejected. Release 0.7 takes it for a version that was purged long ago.
-pub fn lost_context() -> Context {
-    let mut context = Context::new();
-    context.add(LOST_WRITE, 1);
-    context
-}
-
-/// Returns whether `context` is the [`lost_context`].
-pub(crate) fn is_lost_context(context: &Context) -> bool {
-    context.covers(LOST_WRITE)
-}
-
 /// Returns the writes that a context lists.
 fn listed_writes(context: &Context) -> Vec<DotRange> {
     let mut ranges: Vec<DotRange> = Vec::new();
-    for (actor, counters) in node_entries(context) {
+    for (actor, counters) in context.writers() {
         let contiguous = (counters.contiguous > 0).then_some((1, counters.contiguous));
         let cloud = counters.dot_cloud.iter().map(|counter| (*counter, *counter));
         for (first_counter, last_counter) in contiguous.into_iter().chain(cloud) {
@@ -127,8 +101,8 @@ fn listed_writes(context: &Context) -> Vec<DotRange> {
 
 /// Returns whether a context has reached a limit, beyond which it drops its oldest writes.
 fn may_be_truncated(context: &Context, max_actors: usize) -> bool {
-    node_entries(context).count() >= max_actors
-        || node_entries(context).any(|(_, counters)| counters.dot_cloud.len() >= MAX_CLOUD_DOTS)
+    context.writers().count() >= max_actors
+        || context.writers().any(|(_, counters)| counters.dot_cloud.len() >= MAX_CLOUD_DOTS)
 }
 
 /// Returns the item's actors that a client has not seen, if its context is full after one more write.
@@ -140,13 +114,10 @@ pub(crate) fn unseen_actors_of_full_context(
     item: &Context,
     max_actors: usize,
 ) -> Vec<Actor> {
-    if client.is_empty() || node_entries(client).count() + 1 < max_actors {
+    if client.is_empty() || client.writers().count() + 1 < max_actors {
         return Vec::new();
     }
-    node_entries(item)
-        .map(|(actor, _)| actor)
-        .filter(|actor| client.max_counter(*actor) == 0)
-        .collect()
+    item.writers().map(|(actor, _)| actor).filter(|actor| client.max_counter(*actor) == 0).collect()
 }
 
 /// Returns the base of an edit, or of an operation without a context. `resolve` is
@@ -171,7 +142,7 @@ pub(crate) fn resolve_base(
     let has_read_absence =
         |read| matches!(ItemIncarnation::after(read).0.checked_sub(incarnation.0), Some(0 | 1));
     let predates_deletion = edit.is_some_and(|DocumentEdit { client_context: read, .. }| {
-        ItemIncarnation::recorded_in(read) < incarnation
+        read.incarnation() < incarnation
             && !has_read_absence(read)
             && (is_gone || has_unseen_writes(read, item_context))
     });

@@ -2,6 +2,7 @@
 
 pub mod backup_stream;
 pub mod frame;
+pub mod operation_body;
 pub mod samples;
 mod well_formed;
 

@@ -101,7 +101,7 @@ fn forward_message(id: u64, operation: ItemOperation) -> Message {
             strict_quorum: true,
             timeout_ms: 5000,
             idempotency: None,
-            expires_at_us: None,
+            expires: Default::default(),
         }),
     }
 }

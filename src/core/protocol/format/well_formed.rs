@@ -22,6 +22,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
             ItemOperation::Restore { set } => set.is_well_formed(),
             ItemOperation::Get { .. }
             | ItemOperation::GetAfterOperations
+            | ItemOperation::GetStoredState
             | ItemOperation::ApplyOperation { .. }
             | ItemOperation::Explain => true,
         },

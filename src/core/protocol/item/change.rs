@@ -2,11 +2,11 @@
 
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::KEEP_EXPIRY_US;
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::Table;
 
-use crate::editing::deletion::tombstone_media_type;
+use crate::editing::deletion::tombstone_record;
 use crate::io::Io;
 use crate::message::ItemOperation;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -16,7 +16,7 @@ use crate::replica::{AppliedWrite, ClientWrite};
 pub(super) struct Change {
     pub operation: ItemOperation,
     pub idempotency: Option<IdempotencyRecord>,
-    pub expires_at_us: Option<u64>,
+    pub expires: RequestedExpiry,
 }
 
 impl Change {
@@ -28,12 +28,15 @@ impl Change {
 
     /// Returns whether the request has `expires=keep`.
     pub fn keeps_expiry(&self) -> bool {
-        self.expires_at_us == Some(KEEP_EXPIRY_US)
+        self.expires == RequestedExpiry::Keep
     }
 
     /// Returns the expiry time that the request sets, if any.
     pub fn requested_expiry_us(&self) -> Option<u64> {
-        self.expires_at_us.filter(|_| !self.keeps_expiry())
+        match self.expires {
+            RequestedExpiry::At(at_us) => Some(at_us),
+            RequestedExpiry::Default | RequestedExpiry::Keep => None,
+        }
     }
 
     /// Returns the expiry time from the request or else the table's TTL, in microseconds since the
@@ -60,7 +63,7 @@ impl Change {
             ItemOperation::Put { value, content_type, .. } => {
                 (Some(value.clone()), content_type.clone())
             }
-            _ => (None, tombstone_media_type(table, &client_context)),
+            _ => (None, tombstone_record(table, &client_context).encode()),
         };
         ClientWrite {
             client_context,

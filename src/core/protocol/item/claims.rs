@@ -198,7 +198,7 @@ impl KeyClaims {
     /// Records that a write with this context is being stored. Returns the hashes of its claimed keys.
     pub fn begin_write(&mut self, context: &Context) -> Vec<u64> {
         let mut key_hashes = Vec::new();
-        for key_hash in context.idempotency_keys().map(|(key, _)| key.epoch.0) {
+        for (key_hash, _) in context.idempotency_keys() {
             let Some(entry) = self.by_key_hash.get_mut(&key_hash) else { continue };
             let was_first =
                 matches!(entry.claim, Claim::First | Claim::Storing { was_first: true });

@@ -5,18 +5,20 @@
 //! would bring that value back with a new TTL, or with none. Only editable types detect a delete after
 //! which the item was created again.
 
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
-use kinfold_causality::expiry::NEVER_EXPIRES_US;
-use kinfold_causality::incarnation::is_absent_context;
+use kinfold_causality::expiry::{NEVER_EXPIRES_US, RequestedExpiry};
+use kinfold_causality::idempotency::IdempotencyStatus;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 
 use super::rendering::merged_expiry;
 use crate::editing::deletion::has_lost_to_delete;
+use crate::message::{ItemRequest, Rejection};
 
 /// The expiry of a write that keeps the item's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum KeptExpiry {
+pub(super) enum KeptExpiry {
     /// The item exists, and expires at this time, which may be [`NEVER_EXPIRES_US`].
     At(u64),
     /// The write creates the item, which gets the table's default TTL.
@@ -28,7 +30,8 @@ pub enum KeptExpiry {
 impl KeptExpiry {
     /// Returns what a write keeps of the item `set` at `now_us`. `read` is the write's context.
     pub fn of(table: &Table, set: &SiblingSet, read: &Context, now_us: u64) -> Self {
-        let has_read_writes = !read.is_empty() && !is_absent_context(read);
+        let has_read_writes =
+            !matches!(ClientBase::of(read), ClientBase::None | ClientBase::Absent);
         // The read of an expired item returns a context that is one microsecond newer than the item's.
         let (read_us, stored_us) = (read.newest_us(), set.context().newest_us());
         let has_expired = table.has_expired(set, now_us);
@@ -55,6 +58,27 @@ impl KeptExpiry {
             || set.siblings().any(|(_, version)| version.expires.is_some());
         if is_outdated && may_have_had_ttl { KeptExpiry::Unknown } else { KeptExpiry::NewItem }
     }
+}
+
+/// Returns the expiry of a put with `expires=keep`, given the item's state at a read quorum.
+pub fn resolve_kept_expiry(
+    table: &Table,
+    set: &SiblingSet,
+    put: &ItemRequest,
+    now_us: u64,
+) -> Result<RequestedExpiry, Rejection> {
+    let read = put.operation.client_context().cloned().unwrap_or_default();
+    let is_duplicate = (put.idempotency)
+        .is_some_and(|key| key.status_in(set.context()) == IdempotencyStatus::AlreadyApplied);
+    Ok(match KeptExpiry::of(table, set, &read, now_us) {
+        // Most items have no TTL, and need no expiry metadata.
+        KeptExpiry::At(NEVER_EXPIRES_US) if table.definition.expire_after.is_none() => {
+            RequestedExpiry::Default
+        }
+        KeptExpiry::At(at_us) => RequestedExpiry::At(at_us),
+        KeptExpiry::Unknown if !is_duplicate => return Err(Rejection::VersionTooOld),
+        KeptExpiry::Unknown | KeptExpiry::NewItem => RequestedExpiry::Default,
+    })
 }
 
 /// Returns whether the item has no value, or a delete wins over its values.

@@ -39,9 +39,9 @@ mod write;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
-use kinfold_causality::incarnation::is_absent_context;
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::Table;
@@ -61,7 +61,7 @@ use self::requests::Requests;
 use self::write::forward::ReceivedForwards;
 use self::write::{Next, Write};
 use crate::editing::DocumentEdit;
-use crate::editing::documents::is_lost_context;
+
 use crate::effect::{ModuleCost, ModuleResponse, StoreResult};
 use crate::io::Io;
 use crate::message::{ItemOperation, ItemRequest, MessageId, ReadResponse, Rejection, Response};
@@ -291,12 +291,14 @@ impl ItemCoordinator {
         match &mut item.operation {
             // The client read a 404, so there is nothing to delete. A tombstone could remove an item
             // that another client has created since.
-            ItemOperation::Delete { client_context: Some(read) } if is_absent_context(read) => {
+            ItemOperation::Delete { client_context: Some(read) }
+                if ClientBase::of(read) == ClientBase::Absent =>
+            {
                 return origin.respond(io, Response::Written { context: read.clone() });
             }
             ItemOperation::Delete { client_context: Some(read) }
             | ItemOperation::Edit(DocumentEdit { client_context: read, .. })
-                if is_lost_context(read) =>
+                if ClientBase::of(read) == ClientBase::Lost =>
             {
                 return origin.respond(io, Response::Rejected(Rejection::VersionTooOld));
             }
@@ -304,7 +306,7 @@ impl ItemCoordinator {
             // so that rows do not store its placeholder dot.
             ItemOperation::Put { client_context: read, .. }
             | ItemOperation::Edit(DocumentEdit { client_context: read, .. })
-                if is_absent_context(read) && !table.has_documents() =>
+                if ClientBase::of(read) == ClientBase::Absent && !table.has_documents() =>
             {
                 *read = Context::new();
             }
@@ -320,7 +322,7 @@ impl ItemCoordinator {
         let change = Change {
             operation: item.operation,
             idempotency: item.idempotency,
-            expires_at_us: item.expires_at_us,
+            expires: item.expires,
         };
         if self.requests.add_write(io, Write::new(envelope, origin, change)) == Next::JoinGroup {
             self.start_group(io, id);

@@ -6,12 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
 use kinfold_causality::expiry::{Expiry, ExpiryChange};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::incarnation::{ItemIncarnation, is_absent_context};
-use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::incarnation::ItemIncarnation;
+use kinfold_causality::siblings::{SiblingSet, Version};
 
 use super::change::Change;
 use super::envelope::Target;
@@ -25,7 +26,7 @@ use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{
-    MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_operation, plan_write,
+    MintParams, OperationKey, Row, mint_operation_dot, plan_operation, plan_write,
 };
 use crate::write_validation::{CheckStep, has_rules};
 
@@ -219,8 +220,10 @@ impl<'a> Operation<'a> {
             )
         });
         // A client that creates an item has missed none of its contents.
-        let creates_item =
-            |copy: &Context| (copy.is_empty() || is_absent_context(copy)) && row.set.is_absent();
+        let creates_item = |copy: &Context| {
+            matches!(ClientBase::of(copy), ClientBase::None | ClientBase::Absent)
+                && row.set.is_absent()
+        };
         let has_all = |copy: &Context| creates_item(copy) || report.is_copy_complete;
         let client_copy = self
             .client_copy()
@@ -229,12 +232,14 @@ impl<'a> Operation<'a> {
         let unseen_actors = client_copy.as_ref().filter(|_| table.has_documents()).map(|copy| {
             documents::unseen_actors_of_full_context(copy, row.set.context(), limits.max_actors)
         });
-        let row = match self.change.idempotency {
-            Some(key) if is_deduplicated_by_module => {
-                plan_deduplicated_operation(row, dot_and_timestamp, state, expires, key, limits)
-            }
-            key => plan_operation(row, dot_and_timestamp, state, expires, key, limits),
+        let operation_key = match self.change.idempotency {
+            None => OperationKey::None,
+            Some(key) if is_deduplicated_by_module => OperationKey::CheckedByModule(key),
+            Some(key) => OperationKey::CheckedByReplicas(key),
         };
+        let ((dot, written_at_us), (state, content_type)) = (dot_and_timestamp, state);
+        let version = Version { expires, ..Version::new(Some(state), content_type, written_at_us) };
+        let row = plan_operation(row, (dot, version), operation_key, limits);
         let set = &row.set;
         let response = match (view.filter(|_| self.returns_view), client_copy) {
             (Some(view), _) => Response::Value(ValueResponse {
@@ -307,7 +312,7 @@ impl<'a> Operation<'a> {
             let reason = "the item was deleted or has expired; read it again";
             return Err(Rejection::NotReady(reason.to_owned()));
         }
-        incarnation.record_in(set);
+        set.record_incarnation(incarnation);
         Ok(())
     }
 
@@ -483,14 +488,9 @@ mod tests {
             fresh_epoch: Epoch(now_us),
         };
         let (planned, dot, written_at_us) = prepare_operation(row.clone(), expires, params, now_us);
-        *row = plan_operation(
-            planned,
-            (dot, written_at_us),
-            Default::default(),
-            expires,
-            None,
-            ContextLimits::NONE,
-        );
+        let version =
+            Version { expires, ..Version::new(Some(Bytes::new()), Arc::default(), written_at_us) };
+        *row = plan_operation(planned, (dot, version), OperationKey::None, ContextLimits::NONE);
         dot.actor
     }
 

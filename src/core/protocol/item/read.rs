@@ -19,7 +19,7 @@ use crate::message::{ItemOperation, ItemRequest, Rejection, Response};
 enum Form {
     Value,
     Siblings,
-    /// See [`ItemRequest::reads_stored_state`].
+    /// See [`ItemOperation::GetStoredState`].
     StoredState,
 }
 
@@ -46,7 +46,7 @@ impl Read {
         item: &ItemRequest,
     ) -> Box<Self> {
         let form = match item.operation {
-            ItemOperation::Get { raw: true } if item.reads_stored_state() => Form::StoredState,
+            ItemOperation::GetStoredState => Form::StoredState,
             ItemOperation::Get { raw: true } | ItemOperation::GetAfterOperations => Form::Siblings,
             _ => Form::Value,
         };

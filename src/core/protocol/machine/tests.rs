@@ -374,7 +374,7 @@ fn build_get_request(node: &TestNode, partition: Partition) -> ItemRequest {
         strict_quorum: false,
         timeout_ms: 1_000,
         idempotency: None,
-        expires_at_us: None,
+        expires: Default::default(),
     }
 }
 

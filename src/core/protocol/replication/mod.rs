@@ -26,7 +26,6 @@ pub mod wire;
 
 use std::sync::Arc;
 
-use kinfold_causality::expiry::NEVER_EXPIRES_US;
 use kinfold_causality::id::{ItemKey, Partition, RingPosition, TableId};
 use kinfold_cluster::catalog::Table;
 use kinfold_cluster::membership::MemberStatus;
@@ -110,14 +109,14 @@ impl Site {
             strict_quorum: self.table.definition.strict,
             timeout_ms,
             idempotency: None,
-            expires_at_us: None,
+            expires: Default::default(),
         }
     }
 
     /// Builds a read of the sibling set that `r` primaries store, even if it has expired.
     fn read(&self, key: &ItemKey, r: u32) -> ItemRequest {
-        let request = self.request(key, ItemOperation::Get { raw: true });
-        ItemRequest { r, strict_quorum: true, expires_at_us: Some(NEVER_EXPIRES_US), ..request }
+        let request = self.request(key, ItemOperation::GetStoredState);
+        ItemRequest { r, strict_quorum: true, ..request }
     }
 }
 

@@ -1,7 +1,6 @@
 //! Rust types for the WIT interfaces `document` and `document-details`, and their conversions.
 
-use kinfold_protocol::editing::decimals;
-use kinfold_protocol::editing::documents::{BaseVersion, BodyFormat, WriteReport};
+use kinfold_protocol::editing::documents::{BaseVersion, BodyFormat, DocumentBody, WriteReport};
 use kinfold_protocol::effect::{Operation, OperationFault};
 use kinfold_protocol::strict_tables::conversions::STRICT_ITEM_ACTOR;
 use wasmtime::component::{ComponentType, Lift, Lower};
@@ -51,13 +50,13 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     pub fn new(operation: &'a Operation) -> Self {
         let edit = operation.edit_base.as_ref();
-        let body = decimals::strip_prefix(&operation.body);
-        let (format, body) = match BodyFormat::split(body) {
-            _ if edit.is_some_and(|edit| edit.is_full_document) => (Format::Whole, body),
-            (Some(BodyFormat::Whole), body) => (Format::Whole, body),
-            (Some(BodyFormat::MergePatch), body) => (Format::MergePatch, body),
-            (Some(BodyFormat::JsonPatch), body) => (Format::JsonPatch, body),
-            (None, body) => (Format::Patch, body),
+        let DocumentBody { format, json: body, .. } = DocumentBody::decode(&operation.body);
+        let format = match format {
+            _ if edit.is_some_and(|edit| edit.is_full_document) => Format::Whole,
+            Some(BodyFormat::Whole) => Format::Whole,
+            Some(BodyFormat::MergePatch) => Format::MergePatch,
+            Some(BodyFormat::JsonPatch) => Format::JsonPatch,
+            None => Format::Patch,
         };
         let base = edit.map_or(Base::Current, |edit| match edit.document.version {
             BaseVersion::Current => Base::Current,

@@ -192,7 +192,7 @@ async fn execute_eventual(node: &Node, key: &str, operation: ItemOperation) -> R
         strict_quorum: false,
         timeout_ms: 10_000,
         idempotency: None,
-        expires_at_us: None,
+        expires: Default::default(),
     };
     node.requests.execute_items(vec![request]).await.remove(0)
 }

@@ -29,7 +29,7 @@ impl Client {
         let customize = |request| ItemRequest {
             r: 1,
             w: 1,
-            expires_at_us: expires,
+            expires: expires.into(),
             idempotency: None,
             ..request
         };

@@ -7,7 +7,6 @@ use kinfold_causality::context::Context;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::format::{row, token};
 use kinfold_causality::id::ItemKey;
-use kinfold_causality::idempotency::is_idempotency_key;
 use kinfold_causality::replica::{Mutation, Row};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::editing::DocumentEdit;
@@ -254,7 +253,7 @@ impl AgedItem {
         for node in self.sim.members() {
             let set = self.sim.stored_state(node, TABLE, KEY);
             let actors = set.context().iter().map(|(actor, _)| actor);
-            self.actors.extend(actors.filter(|actor| !is_idempotency_key(*actor)));
+            self.actors.extend(actors.filter(|actor| !actor.is_idempotency_key()));
             let sizes = Vec::from_iter(
                 set.siblings().filter_map(|(_, version)| Some(version.value.as_ref()?.len())),
             );

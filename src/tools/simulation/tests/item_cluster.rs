@@ -27,7 +27,7 @@ pub static MODULES: LazyLock<Vec<(&str, ModuleInfo)>> = LazyLock::new(|| {
     modules
 });
 
-fn run_built_in(request: &ModuleRequest) -> ModuleResponse {
+pub fn run_built_in(request: &ModuleRequest) -> ModuleResponse {
     static SANDBOX: LazyLock<Sandbox> =
         LazyLock::new(|| Sandbox::new(SandboxLimits::default(), user_cache::open()).unwrap());
     static DIGESTS: [OnceLock<Digest>; 16] = [const { OnceLock::new() }; _];

@@ -57,8 +57,8 @@ impl EntryFields<'_> {
             }
             EntryKind::Operation => {
                 let operation = self.operation(table)?;
-                let content_type = self.content_type.as_deref().unwrap_or_default();
-                options()?.apply_operation(table, key, operation, content_type)?
+
+                options()?.apply_operation(table, key, operation)?
             }
         };
         Ok(NodeRequest::Strict(item(kind, attempt), precondition))
@@ -85,7 +85,7 @@ impl EntryFields<'_> {
             retry_info,
             idempotency_key: idempotency_key.map(idempotency::parse_key).transpose()?,
             precondition: Precondition::new(&conditions, key)?,
-            expires: expires.map(|text| expires::parse_item_expiry(node, text)).transpose()?,
+            expires: (expires, expires::parse_item_expiry(node, expires)?),
         })
     }
 }

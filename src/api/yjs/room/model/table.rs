@@ -57,7 +57,7 @@ impl Table {
     fn store(&mut self, value: Option<Bytes>) {
         self.previous = self.set.clone();
         self.write_count += 1;
-        ItemIncarnation::of(&self.set, 0).record_in(&mut self.set);
+        self.set.record_incarnation(ItemIncarnation::of(&self.set, 0));
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
         let version = Version::new(value, "".into(), self.write_count);
         self.set.supersede_all(Dot { actor, counter: self.write_count }, version);

@@ -7,12 +7,15 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::context::ContextLimits;
+use crate::dot::Epoch;
+use crate::id::NodeId;
 use crate::id::TableId;
 use crate::idempotency::*;
 use crate::replica::{
-    ClientWrite, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_write,
+    ClientWrite, MintParams, OperationKey, Row, mint_operation_dot, plan_operation, plan_write,
 };
 use crate::siblings::SiblingSet;
+use crate::siblings::Version;
 
 /// One node's replica of a set of numbers.
 #[derive(Clone, Debug)]
@@ -50,13 +53,11 @@ impl Replica {
         }
         let state: Bytes = self.elements().into_iter().chain([element]).collect();
         let (planned_row, dot, at_us) = mint_operation_dot(self.row.clone(), &self.mint_params());
-        let state = (state, "application/octet-stream".into());
-        self.row = plan_deduplicated_operation(
+        let version = Version::new(Some(state), "application/octet-stream".into(), at_us);
+        self.row = plan_operation(
             planned_row,
-            (dot, at_us),
-            state,
-            None,
-            idempotency,
+            (dot, version),
+            OperationKey::CheckedByModule(idempotency),
             ContextLimits::new(10),
         );
     }

@@ -22,7 +22,7 @@ use kinfold_causality::siblings::SiblingSet;
 
 use super::{Draft, Group, GroupContext, Stage};
 use crate::editing::decimals;
-use crate::editing::deletion::{removes_observed_contents, tombstone_media_type};
+use crate::editing::deletion::{removes_observed_contents, tombstone_record};
 use crate::effect::ModuleResponse;
 use crate::io::Job;
 use crate::item::envelope::Target;
@@ -171,7 +171,7 @@ impl Group {
                     merged_content_type(&siblings, value)
                 }
             }
-            None if unmerged.is_empty() => tombstone_media_type(table, inputs.context()),
+            None if unmerged.is_empty() => tombstone_record(table, inputs.context()).encode(),
             None => Arc::from(""),
         };
         let (expires, limits) = (merged_expiry(table, &inputs), cx.io.cluster.context_limits(key));

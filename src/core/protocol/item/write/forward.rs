@@ -222,7 +222,7 @@ impl Write {
             strict_quorum,
             timeout_ms: (remaining_ms * 9 / 10).max(1),
             idempotency: self.change.idempotency,
-            expires_at_us: self.change.expires_at_us,
+            expires: self.change.expires,
         });
         self.envelope.send_rpc(io, node, PendingRpc::Forward, |id| Message::Forward { id, item });
     }

@@ -3,7 +3,7 @@
 
 use std::mem;
 
-use kinfold_causality::incarnation::INCARNATION_ACTOR;
+use kinfold_causality::dot::ActorKind;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Ack, Next, SharedState, Stage, Write};
@@ -101,7 +101,7 @@ impl Write {
             // Keep only the incarnation. A client whose context lists nothing means the current one.
             let read = if context.is_empty() { set.context() } else { &*context };
             let mut incarnation = read.clone();
-            incarnation.retain(|actor| actor == INCARNATION_ACTOR);
+            incarnation.retain(|actor| actor.kind() == ActorKind::Incarnation);
             self.unused_context = Some(mem::replace(context, incarnation));
         }
         self.has_partial_read = self.read.as_ref().is_some_and(|read| read.partial.is_some());

@@ -4,6 +4,8 @@
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::evicted_keys::RETENTION_PERIODS;
 use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
+use kinfold_causality::replica::OperationKey;
+use kinfold_causality::siblings::Version;
 use kinfold_protocol::replica::{AppliedWrite, mint_operation_dot, plan_operation};
 
 use super::*;
@@ -159,13 +161,11 @@ pub fn idempotency_keys_of_operations_are_retained(store: &impl TestStore) {
         let base_row = read(store, 0, "a").expect("reads").unwrap_or_default();
         let expected_hash = base_row.set.hash();
         let (planned_row, dot, at_us) = mint_operation_dot(base_row, &mint_params(5));
-        let state = (Bytes::from_static(b"state"), "text/plain".into());
+        let version = Version::new(Some(Bytes::from_static(b"state")), "text/plain".into(), at_us);
         let row = plan_operation(
             planned_row,
-            (dot, at_us),
-            state,
-            None,
-            Some(idempotency_record(number)),
+            (dot, version),
+            OperationKey::CheckedByReplicas(idempotency_record(number)),
             ContextLimits::new(20),
         );
         let replace = Mutation::Replace { expected: expected_hash, row };

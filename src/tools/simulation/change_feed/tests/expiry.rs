@@ -70,7 +70,7 @@ pub(crate) fn put(
     let value = Bytes::from(format!("{key} of {node}"));
     sim.send_request(node, table, key.as_bytes(), |request| ItemRequest {
         operation: put_text(Context::new(), value),
-        expires_at_us: Some(to_expiry_us(expiry_ms)),
+        expires: Some(to_expiry_us(expiry_ms)).into(),
         ..request
     });
 }

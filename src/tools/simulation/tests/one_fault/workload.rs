@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use kinfold_causality::context::Context;
 use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::editing::documents::BodyFormat;
+use kinfold_protocol::editing::documents::DocumentBody;
 use kinfold_protocol::message::ItemOperation;
 use serde_json::{Value, json};
 
@@ -77,7 +78,13 @@ fn save(document: &Value) -> ItemOperation {
 }
 
 fn json_patch(patch: &Value) -> ItemOperation {
-    let operation = BodyFormat::JsonPatch.tag(patch.to_string().as_bytes());
+    let operation = DocumentBody {
+        format: Some(BodyFormat::JsonPatch),
+        has_decimals: false,
+        json: patch.to_string().as_bytes(),
+    }
+    .encode()
+    .unwrap();
     ItemOperation::ApplyOperation { operation, minimal_response: false, incarnation: None }
 }
 

@@ -1,6 +1,7 @@
 //! Samples and pins of the messages and records that release 0.6 added or extended.
 
 use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::ItemIncarnation;
@@ -46,7 +47,7 @@ pub(super) fn persisted_membership() -> MembershipRecord {
 /// Returns the row of an item that was deleted and created again.
 pub(super) fn recreated_row() -> Row {
     let mut set = SiblingSet::new();
-    ItemIncarnation(1_000).record_in(&mut set);
+    set.record_incarnation(ItemIncarnation(1_000));
     let dot = Dot { actor: Actor { node: NodeId(2), epoch: Epoch(3) }, counter: 1 };
     set.supersede_all(dot, Version::new(Some("value".into()), "text/plain".into(), 2_000));
     Row { set, last_minted: None }
@@ -83,7 +84,7 @@ pub(super) fn messages() -> Vec<Message> {
         strict_quorum: true,
         timeout_ms: 7,
         idempotency: Some(idempotency),
-        expires_at_us: Some(8),
+        expires: RequestedExpiry::At(8),
     };
     vec![
         gossip_update(),

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::sample_key;
 use crate::data_loss::{DataLoss, DataLossLog};
 use crate::editing::documents::BodyFormat;
+use crate::editing::documents::DocumentBody;
 use crate::format::{self, samples};
 use crate::message::{Message, MessageId, Rejection, Response};
 use crate::rpc::PeerResponse;
@@ -33,9 +34,14 @@ pub(super) fn documents(version: u32) -> [(&'static str, Vec<u8>); 2] {
     let rejections =
         [Rejection::PatchConflict("why".into()), Rejection::VersionTooOld, Rejection::ItemDeleted];
     let formats = [BodyFormat::Whole, BodyFormat::MergePatch, BodyFormat::JsonPatch];
+    let encode = |format| {
+        DocumentBody { format: Some(format), has_decimals: false, json: b"{}" }
+            .encode()
+            .expect("it is JSON")
+    };
     [
         ("documents rejections", format::encode(&rejections, version).expect("they encode")),
-        ("documents formats", formats.map(|format| format.tag(b"{}")).concat()),
+        ("documents formats", formats.map(encode).concat()),
     ]
 }
 

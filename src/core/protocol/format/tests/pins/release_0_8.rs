@@ -1,17 +1,19 @@
 //! Samples of the messages and records that release 0.8 added or extended.
 
-use kinfold_causality::expiry::KEEP_EXPIRY_US;
+use kinfold_causality::client_base::ClientBase;
+use kinfold_causality::expiry::RequestedExpiry;
 use kinfold_causality::format::token;
 use kinfold_causality::id::{Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
-use kinfold_causality::incarnation::{ItemIncarnation, absent_context};
+use kinfold_causality::incarnation::ItemIncarnation;
 use kinfold_causality::outcomes::Outcome;
+use kinfold_causality::tombstone::TombstoneRecord;
 use kinfold_cluster::catalog::Digest;
 use serde_json::json;
 
 use super::{hex, sample_key};
 use crate::editing::decimals;
-use crate::editing::documents::{BodyFormat, WriteWarning, lost_context};
+use crate::editing::documents::{BodyFormat, DocumentBody, WriteWarning};
 use crate::format::{self, samples};
 use crate::message::{ItemOperation, ItemRequest, Message, MessageId, ReadResponse, Response};
 use crate::module_violations::{ModuleViolation, ViolationsRequest};
@@ -30,7 +32,13 @@ pub(super) fn messages() -> [Message; 5] {
         partition: Partition(2),
         key: sample_key(),
         operation: ItemOperation::ApplyOperation {
-            operation: decimals::add_prefix(&BodyFormat::MergePatch.tag(b"{}")),
+            operation: DocumentBody {
+                format: Some(BodyFormat::MergePatch),
+                has_decimals: true,
+                json: b"{}",
+            }
+            .encode()
+            .expect("it is JSON"),
             minimal_response: false,
             incarnation: None,
         },
@@ -39,7 +47,7 @@ pub(super) fn messages() -> [Message; 5] {
         strict_quorum: false,
         timeout_ms: 500,
         idempotency: None,
-        expires_at_us: Some(KEEP_EXPIRY_US),
+        expires: RequestedExpiry::Keep,
     };
     let digest = Digest::of(b"module");
     let violation = ModuleViolation {
@@ -81,9 +89,12 @@ pub(super) fn records(version: u32) -> [(&'static str, String); 5] {
     .map(|outcome| IdempotencyRecord::from_hashes(4, 5).with_outcome(Some(&context), outcome));
     [
         ("outcomes", hex(&format::encode(&outcomes, version).expect("they encode"))),
-        ("token absent", token::encode_for_read(&sample_key(), &absent_context())),
-        ("token lost", token::encode_for_read(&sample_key(), &lost_context())),
-        ("media-type tombstone", ItemIncarnation(1_000).tombstone_media_type()),
+        ("token absent", token::encode_for_read(&sample_key(), &ClientBase::Absent.to_context())),
+        ("token lost", token::encode_for_read(&sample_key(), &ClientBase::Lost.to_context())),
+        (
+            "media-type tombstone",
+            TombstoneRecord::Incarnation(ItemIncarnation(1_000)).encode().to_string(),
+        ),
         ("media-type decimals", decimals::STATE_CONTENT_TYPE.to_owned()),
     ]
 }

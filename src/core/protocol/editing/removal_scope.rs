@@ -9,41 +9,27 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context};
 use kinfold_causality::dot::{Actor, Dot};
 
-use super::{DocumentEdit, node_entries};
+use super::DocumentEdit;
 use crate::message::Rejection;
 
 /// The writes to remove.
 #[derive(Debug)]
-pub(crate) struct ClearScope {
-    actors: BTreeMap<Actor, Counters>,
+pub(crate) struct RemovalScope {
+    pub actors: BTreeMap<Actor, Counters>,
     /// Whether the writes of all other actors remain.
-    keeps_unlisted: bool,
+    pub keeps_unlisted: bool,
 }
 
+/// The part of a scope that concerns one actor.
 #[derive(Debug, Default)]
-struct Counters {
+pub(crate) struct Counters {
     /// The counter up to which the writes in the coordinator's state are removed.
-    last_removed: u64,
+    pub last_removed: u64,
     /// The counter up to which writes are removed even if they arrive later.
-    last_seen: u64,
-}
-
-impl ClearScope {
-    /// Encodes the operation for the module, as `kinfold_reconciler::causal::clear` specifies.
-    pub fn encode(&self) -> Bytes {
-        let mut operation = b"\0clear".to_vec();
-        operation.push(self.keeps_unlisted.into());
-        for (actor, counters) in &self.actors {
-            operation.extend(actor.to_bytes());
-            operation.extend(counters.last_removed.to_be_bytes());
-            operation.extend(counters.last_seen.to_be_bytes());
-        }
-        operation.into()
-    }
+    pub last_seen: u64,
 }
 
 impl DocumentEdit {
@@ -56,7 +42,7 @@ impl DocumentEdit {
         item_context: &Context,
         max_actors: usize,
         purge_horizon_us: u64,
-    ) -> Result<ClearScope, Rejection> {
+    ) -> Result<RemovalScope, Rejection> {
         let client = &self.client_context;
         let item_horizon_us = truncation_horizon_us(item_context, max_actors);
         let may_be_truncated = truncation_horizon_us(client, max_actors).is_some();
@@ -74,7 +60,7 @@ impl DocumentEdit {
                 counters.newest_us >= horizon_us.max(purge_horizon_us)
                     && !item_context.covers(Dot { actor, counter: counters.max_counter() })
             };
-            if node_entries(client).any(is_missing) {
+            if client.writers().any(is_missing) {
                 return Err(Rejection::NotReady(
                     "the nodes that responded do not have the version that the Kinfold-Context \
                      names: retry shortly"
@@ -83,11 +69,11 @@ impl DocumentEdit {
             }
         }
 
-        let mut actors = BTreeMap::from_iter(node_entries(client).map(|(actor, seen)| {
+        let mut actors = BTreeMap::from_iter(client.writers().map(|(actor, seen)| {
             (actor, Counters { last_removed: seen.max_counter(), last_seen: seen.contiguous })
         }));
         let keeps_unlisted = client.is_empty() || item_horizon_us.is_some() && !may_be_truncated;
-        for (actor, item_counters) in node_entries(item_context) {
+        for (actor, item_counters) in item_context.writers() {
             let counters = actors.entry(actor).or_default();
             if keeps_unlisted {
                 counters.last_removed = counters.last_seen;
@@ -95,14 +81,14 @@ impl DocumentEdit {
                 counters.last_removed = unseen.first_counter - 1;
             }
         }
-        Ok(ClearScope { actors, keeps_unlisted })
+        Ok(RemovalScope { actors, keeps_unlisted })
     }
 }
 
 /// Returns the timestamp before which actors may have been truncated from `context`, or `None` if
 /// it has fewer than `max_actors`.
 fn truncation_horizon_us(context: &Context, max_actors: usize) -> Option<u64> {
-    let mut timestamps = Vec::from_iter(node_entries(context).map(|(_, entry)| entry.newest_us));
+    let mut timestamps = Vec::from_iter(context.writers().map(|(_, entry)| entry.newest_us));
     timestamps.sort_unstable();
     timestamps.get(timestamps.len().checked_sub(max_actors)?).copied()
 }
@@ -117,12 +103,15 @@ mod tests {
 
     const MAX_ACTORS: usize = 3;
 
-    fn resolve(client: &[(u64, &[u64])], item: &[(u64, &[u64])]) -> Result<ClearScope, Rejection> {
+    fn resolve(
+        client: &[(u64, &[u64])],
+        item: &[(u64, &[u64])],
+    ) -> Result<RemovalScope, Rejection> {
         edit(client).resolve_clear(&context(item), MAX_ACTORS, 0)
     }
 
     /// Returns each actor's node, last removed counter and last seen counter.
-    fn counters(scope: &ClearScope) -> Vec<[u64; 3]> {
+    fn counters(scope: &RemovalScope) -> Vec<[u64; 3]> {
         let actors = scope.actors.iter();
         actors.map(|(actor, entry)| [actor.node.0, entry.last_removed, entry.last_seen]).collect()
     }
@@ -133,7 +122,7 @@ mod tests {
         let actor = Actor { node: NodeId(2), epoch: Epoch(3) };
         let actors = [(actor, Counters { last_removed: 5, last_seen: 4 })].into();
         let pinned = [&b"\0clear\x01"[..], &[2_u64, 3, 5, 4].map(u64::to_be_bytes).concat()];
-        assert_eq!(ClearScope { actors, keeps_unlisted: true }.encode(), pinned.concat());
+        assert_eq!(RemovalScope { actors, keeps_unlisted: true }.encode(), pinned.concat());
     }
 
     #[test]
