@@ -649,17 +649,30 @@ fn command_line_shows_the_number_of_conflicts() {
 }
 
 #[test]
-fn save_with_the_context_of_a_lost_delete_repeats_nothing() {
+fn delete_that_would_lose_to_an_edit_is_rejected() {
     let (cluster, path) = (shared_cluster(), item_url("players", "undone"));
     let send = |node: usize, request| cluster.client(node).send(request);
-    let copy = json!({"coins": 10, "cards": ["ace"]});
-    send(0, put(&path, copy.clone())).assert_status(204);
+    send(0, put(&path, json!({"coins": 10, "cards": ["ace"]}))).assert_status(204);
     let start = read(&cluster, &path);
-    send(1, patch(&path, MERGE_PATCH, json!({"name": "A"}))).assert_status(200);
-    let deleted = send(2, after(&start, Request::delete(&path))).assert_status(204);
-    assert!(deleted.header("kinfold-warning").is_some_and(|it| it.starts_with("not_deleted")));
-    send(2, after(&deleted, put(&path, copy))).assert_status(204);
-    assert_eq!(body(&read(&cluster, &path)), json!({"coins": 10, "cards": ["ace"], "name": "A"}));
+    let edited = send(1, patch(&path, MERGE_PATCH, json!({"name": "A"}))).assert_status(200);
+    send(2, after(&start, Request::delete(&path))).assert_error(409, "version_too_old");
+    let unchanged = read(&cluster, &path);
+    assert_eq!(body(&unchanged), body(&edited));
+    assert_eq!(unchanged.context_token(), edited.context_token());
+    send(2, after(&unchanged, Request::delete(&path))).assert_status(204);
+    cluster.client(0).get(&path).assert_status(404);
+}
+
+#[test]
+fn operation_with_a_reserved_prefix_is_rejected() {
+    let cluster = shared_cluster();
+    for table in ["players", "users"] {
+        let (client, path) = (cluster.client(0), item_url(table, "prefixed"));
+        wait_for_response(204, || client.send(put(&path, json!({"name": "Ada"}))));
+        let operation = [&[0xF6], &br#"{"name":"Eve"}"#[..]].concat();
+        client.send(Request::post(format!("{path}/operations"), operation)).assert_status(400);
+        assert_eq!(body(&read(&cluster, &path)), json!({"name": "Ada"}));
+    }
 }
 
 #[test]

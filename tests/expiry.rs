@@ -172,3 +172,32 @@ fn write_with_keep_changes_no_expiry_time_and_brings_back_no_expired_value() {
     cluster.client(1).send(put).assert_status(204);
     get(&path).assert_status(404);
 }
+
+#[test]
+fn strict_write_returns_its_expiry_time() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let stored = |key: &str| {
+        let read = cluster.client(0).get(&item_url("leases", key)).assert_status(200);
+        read.header("kinfold-expires").map(str::to_owned)
+    };
+    for (key, query) in [("default", ""), ("set", "?expires=2d"), ("never", "?expires=never")] {
+        let put = Request::put(format!("{}{query}", item_url("leases", key)), "1");
+        let put = with_header(put, "idempotency-key", key);
+        // The later requests are retries.
+        for node in 0..3 {
+            let written = wait_for_response(204, || cluster.client(node).send(put.clone()));
+            assert_eq!(written.header("kinfold-expires"), stored(key).as_deref(), "{key}");
+        }
+        assert_eq!(stored(key).is_none(), key == "never");
+    }
+    // The larger transaction spans several Raft groups.
+    for (path, item_count) in [("/v1/batch", 2), ("/v1/transaction", 1), ("/v1/transaction", 8)] {
+        let put = |key: usize| json!({"put": {"table": "leases", "partition_key": key.to_string(), "value": 1}});
+        let body = json!({"requests": Vec::from_iter((0..item_count).map(put))});
+        let response = cluster.client(1).post(path, body.to_string()).assert_status(200);
+        for key in 0..item_count {
+            let expected = stored(&key.to_string()).expect("the table sets a TTL");
+            assert_eq!(response.json_body()["answers"][key]["expires"], expected, "{path}");
+        }
+    }
+}

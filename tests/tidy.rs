@@ -395,9 +395,10 @@ fn every_public_item_is_used() {
 }
 
 /// The files whose types are stored, and so keep the version attributes of every release.
-const STORED_FORMAT_FILES: [&str; 5] = [
+const STORED_FORMAT_FILES: [&str; 6] = [
     "src/core/causality/expiry.rs",
     "src/core/causality/siblings.rs",
+    "src/core/causality/version.rs",
     "src/core/cluster/catalog/modules.rs",
     "src/core/cluster/membership/member.rs",
     // The history records in a backup have no `source_version`.

@@ -119,6 +119,7 @@ pub fn version(size_bytes: usize) -> Version {
         content_type: Arc::from("application/json"),
         written_at_us: 1_700_000_000_000_000,
         origin_dot: None,
+        lineage: None,
         expires: None,
     }
 }

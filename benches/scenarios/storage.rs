@@ -115,6 +115,8 @@ impl StoreFixture {
                     content_type: "application/json".into(),
                     idempotency: None,
                     expires_at_us: None,
+                    kept: None,
+                    rules: Default::default(),
                     now_us: 0,
                 },
                 mint_params: MintParams {

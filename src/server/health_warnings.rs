@@ -48,7 +48,7 @@ impl HealthProblem {
 }
 
 /// Returns each live member's clock offset from the median, in microseconds. Cluster time follows
-/// the median, see [`kinfold_causality::expiry::ClusterClock`].
+/// the median, see [`kinfold_causality::cluster_clock::ClusterClock`].
 fn clock_offsets(view: &ClusterView) -> Vec<(&MemberView, i64)> {
     let reachable_members = view.members.iter().filter(|member| member.is_up);
     let reachable_members =

@@ -1,4 +1,4 @@
-//! Tests the operation `clear`, and the warning about a delete that leaves a data type's contents.
+//! Tests that deletes, `clear` and other removals take away what their client has read, or fail.
 
 use serde_json::{Value, json};
 
@@ -36,9 +36,13 @@ fn read_context(client: &HttpClient, table: &str) -> String {
     client.get(&item_url(table, "ada")).assert_status(200).context_token()
 }
 
-fn clear(table: &str, context: &str) -> Request {
+fn operation(table: &str, context: &str, body: &str) -> Request {
     let path = format!("{}/operations", item_url(table, "ada"));
-    Request::post(path, CLEAR).context(context).expect("a valid header")
+    Request::post(path, body.to_owned()).context(context).expect("a valid header")
+}
+
+fn clear(table: &str, context: &str) -> Request {
+    operation(table, context, CLEAR)
 }
 
 /// Sends one request to the batch or transaction endpoint.
@@ -66,12 +70,11 @@ fn delete_and_clear_remove_what_was_read() {
         let paid = read_context(client, table);
         add(client, table, "pen");
 
-        let warning = delete(&paid);
-        assert!(warning.starts_with("not_deleted") && warning.contains("remains"), "{warning}");
+        assert_eq!(delete(&paid), "");
         assert_eq!(client.get(&path).json_body(), view(table, &["pen"]));
         let request = json!({"delete": {"table": table, "partition_key": "ada", "context": paid}});
         let batch = send_one(client, "/v1/batch", request).json_body();
-        assert_eq!(batch["answers"][0]["warning"], warning);
+        assert_eq!(batch["answers"][0]["status"], 204);
 
         let checkout = || with_header(clear(table, &paid), "idempotency-key", "order-1");
         assert_eq!(client.send(checkout()).json_body(), view(table, &["pen"]));
@@ -81,7 +84,7 @@ fn delete_and_clear_remove_what_was_read() {
         assert_eq!(client.send(clear(table, &paid)).json_body(), view(table, &["ink", "pen"]));
 
         let batch = |body| send_one(client, "/v1/batch", batched_operation(table, &with_pen, body));
-        batch(json!({"remove": "pen"})).assert_error(400, "bad_request");
+        batch(json!({"add": "pen"})).assert_error(400, "bad_request");
         let cleared = batch(json!({"clear": true})).json_body();
         assert_eq!(cleared["answers"][0]["value"], view(table, &["ink"]));
 
@@ -91,7 +94,7 @@ fn delete_and_clear_remove_what_was_read() {
 }
 
 #[test]
-fn delete_of_a_counter_warns_whenever_a_racing_addition_keeps_the_sum() {
+fn delete_of_a_counter_leaves_only_a_racing_addition() {
     let config = ClusterConfig::from_toml("[tables.likes]\nreconciler = \"pn-counter\"\n");
     let cluster = Cluster::start(3, config);
     for round in 0..60 {
@@ -100,12 +103,14 @@ fn delete_of_a_counter_warns_whenever_a_racing_addition_keeps_the_sum() {
         let billed = client.get(&path).context_token();
         let delete = std::thread::scope(|scope| {
             let other = cluster.client((round + 1) % 3);
-            scope.spawn(|| other.apply_operation(&path, json!({"add": 1})));
+            let add = Request::post(format!("{path}/operations"), r#"{"add":1}"#);
+            scope.spawn(move || {
+                other.send(with_header(add, "idempotency-key", "one")).assert_status(200)
+            });
             client.send(Request::delete(&path).context(&billed).expect("a valid header"))
         });
-        let has_warning = delete.warnings().any(|warning| warning.starts_with("not_deleted"));
-        let sum = client.get(&format!("{path}?r=all"));
-        assert!(has_warning || sum.status == 404 || sum.json_body() == 1, "round {round}");
+        delete.assert_status(204);
+        assert_eq!(client.get(&format!("{path}?r=all")).json_body(), 1, "round {round}");
     }
 }
 
@@ -134,25 +139,83 @@ fn recreated_item_has_no_contents_that_a_replica_kept_from_before_the_delete() {
 }
 
 #[test]
-fn clear_of_a_cart_is_exact_or_has_a_warning() {
+fn removal_from_a_cart_is_exact_or_changes_nothing() {
     let cluster = start(1, "n = 1");
-    let (client, table) = (cluster.client(0), "or-cart");
-    for (later, is_exact) in [(7, true), (8, false)] {
-        client.apply_operation(&item_url(table, "ada"), json!({"set": "screw", "quantity": 0}));
-        client.apply_operation(&item_url(table, "ada"), json!({"add": "screw", "quantity": 100}));
-        let paid = read_context(client, table);
-        (0..later).for_each(|_| add(client, table, "screw"));
-        let response = client.send(clear(table, &paid));
-        assert_eq!(response.json_body() == json!({"screw": later}), is_exact);
-        assert_eq!(response.warnings().next().is_none(), is_exact);
+    let (client, table, path) = (cluster.client(0), "or-cart", item_url("or-cart", "ada"));
+    let removals: [&dyn Fn(&str) -> Request; 3] = [
+        &|paid| clear(table, paid),
+        &|paid| operation(table, paid, r#"{"remove":"screw"}"#),
+        &|paid| Request::delete(&path).context(paid).expect("a valid header"),
+    ];
+    for (later, left) in [(7, 7), (8, 108)] {
+        for removal in removals {
+            client.apply_operation(&path, json!({"set": "screw", "quantity": 0}));
+            client.apply_operation(&path, json!({"add": "screw", "quantity": 100}));
+            let paid = read_context(client, table);
+            (0..later).for_each(|_| add(client, table, "screw"));
+            let response = client.send(removal(&paid));
+            assert_eq!(response.status == 409, left != later, "{}", response.text());
+            assert_eq!(response.warnings().next(), None);
+            assert_eq!(client.get(&path).json_body(), json!({"screw": left}));
+        }
     }
     let paid = read_context(client, table);
     (0..8).for_each(|_| add(client, table, "screw"));
     let batch =
         send_one(client, "/v1/batch", batched_operation(table, &paid, json!({"clear": true})));
-    assert!(
-        batch.json_body()["answers"][0]["warning"].as_str().unwrap().starts_with("not_deleted")
-    );
+    assert_eq!(batch.json_body()["answers"][0]["code"], "operation_refused");
+}
+
+#[test]
+fn removal_of_elements_keeps_the_additions_that_it_has_not_read() {
+    let cluster = start(3, "");
+    let removals = [
+        ("or-cart", json!({"remove": "apple"}), json!({"apple": 1, "fig": 1})),
+        ("or-cart", json!({"set": "apple", "quantity": 3}), json!({"apple": 4, "fig": 1})),
+        ("or-set", json!({"remove": "apple"}), json!(["apple", "fig"])),
+        ("or-set", json!({"remove_all": ["apple", "fig"]}), json!(["apple"])),
+        ("lww-map", json!({"unset": ["apple", "fig"]}), json!({"apple": 1})),
+    ];
+    for (table, removal, expected) in removals {
+        // The later addition has the same coordinator as the removal, or another one.
+        for (adder, is_batch) in [(0, false), (1, false), (1, true)] {
+            let client = cluster.client(0);
+            client.apply_operation(&item_url(table, "ada"), json!({"clear": true}));
+            add(client, table, "apple");
+            add(client, table, "fig");
+            let read = read_context(client, table);
+            add(cluster.client(adder), table, "apple");
+            let result = if is_batch {
+                let request = batched_operation(table, &read, removal.clone());
+                send_one(client, "/v1/batch", request).json_body()["answers"][0]["value"].clone()
+            } else {
+                client.send(operation(table, &read, &removal.to_string())).json_body()
+            };
+            assert_eq!(result, expected, "{table}: {removal}");
+            assert_eq!(read_converged_value(&cluster, &item_url(table, "ada")), expected);
+        }
+    }
+}
+
+#[test]
+fn delete_of_a_merged_cart_union_is_rejected() {
+    let config = "[tables.baskets]\nreconciler = \"cart-union\"\nn = 1\n";
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(config));
+    let (client, path) = (cluster.client(0), item_url("baskets", "ada"));
+    let put =
+        |product: usize| client.put(&path, format!(r#"{{"{product}":1}}"#)).assert_status(204);
+    (0..16).for_each(|product| drop(put(product)));
+    let paid = read_context(client, "baskets");
+    // This one exceeds the limit of siblings, so it is merged with the others.
+    put(16);
+    let delete = |context: &str| {
+        client.send(Request::delete(&path).context(context).expect("a valid header"))
+    };
+    let before = client.get(&path);
+    delete(&paid).assert_error(409, "version_too_old");
+    assert_eq!(client.get(&path).context_token(), before.context_token());
+    delete(&before.context_token()).assert_status(204);
+    client.get(&path).assert_status(404);
 }
 
 #[test]
@@ -181,11 +244,21 @@ fn clear_of_a_counter_subtracts_what_was_read_once() {
 
     let billed = read_context(client, "likes");
     client.apply_operation(&path, json!({"add": 10}));
-    client.send(clear("likes", &billed)).assert_error(400, "bad_operation");
-    assert_eq!(client.get(&path).json_body(), 17);
+    client.send(clear("likes", &billed)).assert_error(409, "operation_refused");
     let delete = client.send(Request::delete(&path).context(&billed).expect("a valid header"));
-    assert!(delete.warnings().any(|warning| warning.contains("clear")));
+    delete.assert_error(409, "operation_refused");
+    assert_eq!(client.get(&path).json_body(), 17);
     assert_eq!(client.apply_operation(&path, json!({"clear": true})), 0);
+
+    // A delete that is sent again finds nothing to subtract.
+    for node in 0..3 {
+        client.apply_operation(&path, json!({"add": 5}));
+        let delete =
+            Request::delete(&path).context(&read_context(client, "likes")).expect("a valid header");
+        client.send(delete.clone()).assert_status(204);
+        cluster.client(node).send(delete).assert_status(204);
+        client.get(&path).assert_status(404);
+    }
 }
 
 #[test]
@@ -247,9 +320,9 @@ fn context_of_a_clear_is_a_condition_in_a_strict_table() {
 }
 
 #[test]
-fn context_of_a_response_without_a_view_removes_nothing() {
+fn context_of_a_response_without_a_view_is_rejected() {
     for (settings, [clear_status, delete_status]) in
-        [("n = 1", [200, 204]), ("consistency = \"strict\"", [412, 412])]
+        [("n = 1", [400, 400]), ("consistency = \"strict\"", [412, 412])]
     {
         let cluster = start(1, settings);
         let client = cluster.client(0);

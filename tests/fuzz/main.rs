@@ -304,6 +304,8 @@ fn rows() -> Vec<Vec<u8>> {
                 content_type: "text/plain".into(),
                 idempotency: None,
                 expires_at_us: None,
+                kept: None,
+                rules: Default::default(),
                 now_us: 0,
             },
             mint_params: MintParams {

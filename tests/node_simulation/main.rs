@@ -12,6 +12,7 @@ mod backups;
 mod client;
 mod cluster;
 mod config_files;
+mod deletion;
 mod disks;
 mod documents;
 mod dynamodb;

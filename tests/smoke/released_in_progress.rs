@@ -106,13 +106,13 @@ fn check_room(http: &HttpClient, token: &str) {
     http.get(&path("other")).assert_error(401, "unauthenticated");
 }
 
-/// Checks that the node has opened the old release's leaf index without rebuilding it.
+/// Checks that the node rebuilds the old release's leaf index, and serves reads meanwhile.
 fn check_leaf_index(node: &Node) {
     let get = |key: &str| retry_server_errors(|| node.http().get(&item_url("blobs", key)));
     assert_eq!(get("b0").assert_status(200).body.len(), 1 << 20);
     get("b1").assert_error(404, "not_found");
     let log = node.log_text();
-    assert!(!log.contains("leaf index"), "{log}");
+    assert!(log.contains("from another release; rebuilding"), "{log}");
 }
 
 #[test]

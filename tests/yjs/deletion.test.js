@@ -7,7 +7,7 @@ import { after, before, test } from "node:test";
 import { promisify } from "node:util";
 import { Cluster, KINFOLD } from "../common/cluster.mjs";
 import { tempDir, until } from "../common/processes.mjs";
-import { documentOf, Editor, expectStored, insertion, metric, request, send, setTable } from "./clients.js";
+import { documentOf, Editor, expectStored, insertion, metric, request, send, setTable, storedUpdate } from "./clients.js";
 
 let cluster;
 let a;
@@ -102,3 +102,25 @@ test("an expiry closes the idle tabs, and no later visitor", async () => {
 });
 
 test("concurrent creation of a document closes no socket", () => expectNewDocument("created"));
+
+for (const [ending, end] of [
+  ["deleted", remove],
+  ["expired", (room) => post(room, "last", "?expires=2s")],
+]) {
+  test(`a local copy does not bring back a document that is ${ending}`, async () => {
+    const room = `copy-of-${ending}`;
+    const tabs = await openTabs(room);
+    const copy = await storedUpdate(c, room);
+    await end(room);
+    await expectDeleted(tabs);
+    for (const tab of tabs) tab.destroy();
+    await waitForRoomsToClose();
+
+    const openCopies = () => cluster.nodes.map((node) => new Editor(node, room, { doc: documentOf(copy) }));
+    await expectDeleted(openCopies());
+    assert.equal((await request(b, "GET", `tables/docs/items/${room}`)).status, 404);
+    await expectNewDocument(room);
+    await expectDeleted(openCopies());
+    await expectStored("xxxxxx", b, room);
+  });
+}

@@ -342,7 +342,7 @@ impl PreparedWrite {
         {
             return Err(response_error(response).before_execution());
         }
-        let Response::Written { outcome, returned_item: current_item } = response else {
+        let Response::Written { outcome, returned_item: current_item, .. } = response else {
             return Err(response_error(response));
         };
         let report = match (outcome, current_item) {

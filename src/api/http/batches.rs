@@ -20,6 +20,7 @@ use kinfold_causality::id::TableId;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::{KeyAccess, Node};
+use kinfold_protocol::editing::removal_scope::Removal;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{RequestKind as StrictRequestKind, Response as StrictResponse};
@@ -33,7 +34,8 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use crate::headers::{self, JSON};
 use crate::held_bytes::{HeldBytes, Hold, Purpose};
 use crate::items::keep_expiry;
-use crate::items::removal_warning::{self, Removal};
+use crate::items::removal_check::{self, CheckedRemoval};
+use crate::items::removals;
 use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
@@ -174,7 +176,7 @@ impl Endpoint {
         },
         "context": {
           "type": ["string", "null"],
-          "description": "The read whose contents `clear` removes. In strict tables, a condition."
+          "description": "The read whose contents a removal takes away. In strict tables, a condition."
         },
         "idempotency_key": {"type": "string", "maxLength": 255},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"},
@@ -293,11 +295,11 @@ async fn handle(
             })
             .map(|(entry, _)| entry)
             .collect();
-        let result = execute_chunk(node, &to_execute, remaining_ms).await;
+        let mut result = execute_chunk(node, &to_execute, remaining_ms).await;
         cost.charge(node, to_execute.iter().copied().zip(&result));
         let timed_out = elapsed_ms() >= timeout_ms;
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
-        let warnings = removal_warnings(node, &to_execute, &result, remaining_ms).await;
+        let warnings = check_removals(node, &to_execute, &mut result, remaining_ms).await;
         let mut result = result.iter().zip(warnings);
         for (entry, has_memory) in chunk.iter().zip(has_memory) {
             match (has_memory, allow_reads || entry.kind != EntryKind::Get) {
@@ -381,31 +383,45 @@ async fn execute_chunk(
     result.map(|result| result.expect("each request has a result")).collect()
 }
 
-/// Returns the warning of each executed clear and delete, from concurrent reads.
-async fn removal_warnings(
+/// Returns the warning of each executed clear and delete, from concurrent reads. Replaces the result of a
+/// delete that has lost to a concurrent write.
+async fn check_removals(
     node: &Node,
     executed: &[&ValidatedEntry],
-    results: &[EntryResult],
+    results: &mut [EntryResult],
     timeout_ms: u64,
 ) -> Vec<Option<&'static str>> {
     let (mut checks, mut warnings) = (Vec::new(), vec![None; results.len()]);
-    for (index, (entry, result)) in executed.iter().zip(results).enumerate() {
+    for (index, (entry, result)) in executed.iter().zip(&*results).enumerate() {
         let (NodeRequest::Eventual(item), EntryResult::Eventual(result)) =
             (&entry.node_request, result)
         else {
             continue;
         };
         let removal = match &item.operation {
-            ItemOperation::Delete { .. } => Removal::Delete,
-            ItemOperation::Edit(edit) => Removal::Clear(&edit.client_context),
+            ItemOperation::Delete { .. } => CheckedRemoval::Delete,
+            ItemOperation::Edit(edit)
+                if removals::recognize(&entry.table, &edit.body) == Some(Removal::Everything) =>
+            {
+                CheckedRemoval::Clear(&edit.client_context)
+            }
             _ => continue,
         };
         let quorum = QuorumOptions { r: item.r, w: item.w, strict: item.strict_quorum, timeout_ms };
         let item = (&*entry.table, &entry.key);
-        checks.push((index, removal_warning::start_check(node, item, quorum, removal, result)));
+        checks.push((index, removal_check::start_check(node, item, quorum, removal, result)));
     }
+    let mut outcomes = Vec::with_capacity(checks.len());
     for (index, check) in checks {
-        warnings[index] = check.await;
+        outcomes.push((index, check.await));
+    }
+    for (index, outcome) in outcomes {
+        match outcome {
+            Ok(warning) => warnings[index] = warning,
+            Err(rejection) => {
+                results[index] = EntryResult::Eventual(NodeResponse::Rejected(rejection))
+            }
+        }
     }
     warnings
 }

@@ -281,6 +281,7 @@ impl<'a> ItemJson<'a> {
         key: &ItemKey,
         version: Version,
         context: String,
+        expires_at_us: Option<u64>,
         returned_value: Option<(&'a Bytes, &'a str)>,
     ) -> Self {
         let mut item = match returned_value {
@@ -299,6 +300,7 @@ impl<'a> ItemJson<'a> {
         item.context = Some(context);
         item.etag = Some(EntityTag::for_version(key, version));
         item.version = Some(version.0);
+        item.expires = expires_at_us.and_then(format_expiry);
         item
     }
 

@@ -5,13 +5,13 @@
 //! always means an operation, so an item whose sort key is `operations` is still reachable with the
 //! other methods.
 
-pub(super) mod clear;
 pub(super) mod documents;
 pub mod edits;
 mod endpoint;
 pub(super) mod keep_expiry;
 pub(super) mod operation_body;
-pub(super) mod removal_warning;
+pub(super) mod removal_check;
+pub(super) mod removals;
 mod unsupported_headers;
 
 use std::borrow::Cow;
@@ -34,12 +34,13 @@ use kinfold_cluster::catalog::Table;
 use kinfold_node::metrics::Metrics;
 use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::editing::documents::WriteWarning;
+use kinfold_protocol::editing::removal_scope::Removal;
 use kinfold_protocol::message::{
     ItemOperation, ItemRequest, Rejection, Response as NodeResponse, ValueResponse,
 };
 
 use self::operation_body::OperationBody;
-use self::removal_warning::Removal;
+use self::removal_check::CheckedRemoval;
 use self::unsupported_headers::{reject_conditional_write, reject_preconditions};
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::etag::EntityTag;
@@ -464,8 +465,9 @@ async fn delete(
         &[b"DELETE"],
         None,
     )?;
-    if client_context.is_none() || target.table.is_data_type() {
-        // These deletes read the item, for its causal context or for the warning.
+    removals::check_context(&target.table, client_context.as_ref())?;
+    if client_context.is_none() || target.table.module.is_some() {
+        // These deletes read the item, for its causal context or to check what they remove.
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
     let item_op = ItemOperation::Delete { client_context };
@@ -473,7 +475,8 @@ async fn delete(
         target.submit_write(node, quorum, item_op, idempotency, RequestedExpiry::Default).await;
     let (result, warnings) = result.split_warnings();
     let item = (&*target.table, &target.key);
-    let warning = removal_warning::start_check(node, item, quorum, Removal::Delete, &result).await;
+    let warning =
+        removal_check::start_check(node, item, quorum, CheckedRemoval::Delete, &result).await?;
     let response =
         to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
     Ok(index_warnings::attach(response, all_warnings(warning, &warnings)))
@@ -516,9 +519,12 @@ async fn apply_operation(
         expires_text,
     )?;
     target.reserve_memory(node, permit, &mut quorum).await?;
-    // Operations other than `clear` and edits ignore the causal context.
-    let is_clear = clear::recognize(&target.table, &operation);
-    let client_context = if is_clear || target.table.is_editable() {
+    // Operations other than removals and edits ignore the causal context.
+    let removal = header_flags
+        .has(HeaderFlags::CONTEXT)
+        .then(|| removals::recognize(&target.table, &operation))
+        .flatten();
+    let client_context = if removal.is_some() || target.table.is_editable() {
         context_token::from_headers(header_flags, &parts.headers, &target.key)?
     } else {
         None
@@ -527,9 +533,10 @@ async fn apply_operation(
     let omit_view = is_minimal || !target.may_read(request);
     let has_context =
         client_context.as_ref().is_some_and(|it| !it.is_empty() || !target.table.has_documents());
-    let cleared_read = client_context.as_ref().filter(|_| is_clear).cloned();
+    let cleared_read =
+        client_context.as_ref().filter(|_| removal == Some(Removal::Everything)).cloned();
 
-    let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
+    let item_op = edits::build_operation(&target.table, operation, client_context, omit_view)?;
     let result = target.submit_write(node, quorum, item_op, idempotency, expires).await;
     let (result, warnings) = result.split_warnings();
     let result = match result {
@@ -541,8 +548,8 @@ async fn apply_operation(
     };
     let warning = match &cleared_read {
         Some(read) => {
-            let (item, removal) = ((&*target.table, &target.key), Removal::Clear(read));
-            Box::pin(removal_warning::start_check(node, item, quorum, removal, &result)).await
+            let (item, removal) = ((&*target.table, &target.key), CheckedRemoval::Clear(read));
+            Box::pin(removal_check::start_check(node, item, quorum, removal, &result)).await?
         }
         None => None,
     };

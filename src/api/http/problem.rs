@@ -82,7 +82,7 @@ error_codes! {
         "The outcome of the request is no longer known";
     OperationRejected => CONFLICT, "operation_refused",
         "The item's state does not allow the operation";
-    VersionTooOld => CONFLICT, "version_too_old", "The edited version is no longer available";
+    VersionTooOld => CONFLICT, "version_too_old", "The version that was read is no longer available";
     EditAlreadyApplied => CONFLICT, "stored_before",
         "The edit is stored, but its context is not available";
     BatchIncomplete => CONFLICT, "batch_incomplete", "Some requests of the batch failed";

@@ -165,6 +165,7 @@ mod tests {
             content_type: "text/plain\r\nX-Forged: yes".into(),
             written_at_us: 1,
             origin_dot: None,
+            lineage: None,
             expires: None,
         };
         let dot = Dot { actor, counter: 1 };

@@ -12,12 +12,14 @@ use kinfold_api::write_checks;
 use kinfold_base::backoff::Backoff;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::incarnation::ItemIncarnation;
+use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::Table;
 use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleTask, SyncCall};
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 use kinfold_protocol::read_request;
 
+use crate::copies;
 use crate::frames::take_number;
 use crate::outbox::Close;
 use crate::room::{Check, Comparison, Content, Snapshot};
@@ -167,24 +169,47 @@ impl Document {
         }
     }
 
-    /// Reads the item at the table's read quorum, without calling the module.
+    /// Reads the item at the table's read quorum.
     pub async fn read(&self) -> Result<Snapshot, Problem> {
-        let read = async |needs_primaries| {
-            let get = ItemOperation::Get { raw: true };
-            self.to_snapshot(self.execute(get, needs_primaries, DEFAULT_TIMEOUT_MS).await?)
+        let read = async |needs_primaries| match self
+            .execute(ItemOperation::GetStoredState, needs_primaries, DEFAULT_TIMEOUT_MS)
+            .await?
+        {
+            Response::Siblings { set, .. } => self.to_snapshot(set),
+            _ => Err(unreadable()),
         };
-        match read(false).await? {
+        let snapshot = match read(false).await? {
             // Fallback nodes do not have the item, so only primaries can say that it is absent.
-            Snapshot { content: None, .. } => read(true).await,
-            snapshot => Ok(snapshot),
+            Snapshot { content: None, .. } => read(true).await?,
+            snapshot => snapshot,
+        };
+        // A later read repeats this if it fails.
+        let _ = self.record_editors(&snapshot).await;
+        Ok(snapshot)
+    }
+
+    /// Records the authors by which [copies] of a document are recognized, unless the item has them.
+    async fn record_editors(&self, snapshot: &Snapshot) -> Result<(), Problem> {
+        let Some(Content::Siblings(set)) = &snapshot.content else { return Ok(()) };
+        let is_recorded =
+            !copies::recorded_editors(set, |it| it >= snapshot.incarnation).is_empty();
+        if is_recorded || !self.writable_table()?.lifecycle_rules().is_upgraded {
+            return Ok(());
         }
+        let view = self.merge(Content::Siblings(set.clone())).await?;
+        let summary = self.call(SyncCall::Summarize { view }).await?;
+        let mut set = set.clone();
+        if set.join_past(copies::record(&summary, snapshot.incarnation).as_ref()) {
+            self.execute(ItemOperation::Restore { set }, false, DEFAULT_TIMEOUT_MS).await?;
+        }
+        Ok(())
     }
 
     /// Stores updates in one write, at the table's write quorum.
     pub async fn write(
         &self,
         mut operations: Vec<Bytes>,
-        incarnation: ItemIncarnation,
+        (incarnation, creates_document): (ItemIncarnation, bool),
         stored_bytes: usize,
     ) -> Result<Snapshot, Problem> {
         let table = self.writable_table()?;
@@ -200,45 +225,36 @@ impl Document {
         let response =
             self.execute(write, false, MAX_TIMEOUT_MS.min(DEFAULT_TIMEOUT_MS + merge_ms)).await?;
         write_checks::ensure_still_writable(&self.node, &table)?;
-        self.to_snapshot(response)
+        let Response::Value(value) = response else { return Err(unreadable()) };
+        if creates_document {
+            // Its author may leave with a copy before the room reads again. The write stands if this fails.
+            let _ = self.read().await;
+        }
+        Ok(Snapshot {
+            content: Some(Content::Merged(value.value)),
+            incarnation: value.context.incarnation(),
+            context: value.context,
+            expires_in: self.time_until(value.expires_at_us),
+            former_editors: None,
+        })
     }
 
-    fn to_snapshot(&self, response: Response) -> Result<Snapshot, Problem> {
-        let (incarnation, expires_at_us, context, content) = match response {
-            Response::Value(value) => {
-                let incarnation = value.context.incarnation();
-                (
-                    incarnation,
-                    value.expires_at_us,
-                    value.context,
-                    Some(Content::Merged(value.value)),
-                )
-            }
-            // The coordinator has found that the item has not expired.
-            Response::Siblings { set, .. } => (
-                ItemIncarnation::of(&set, 0),
-                set.expires_at_us(),
-                set.context().clone(),
-                (!set.is_absent()).then_some(Content::Siblings(set)),
-            ),
-            Response::Absent { context } => {
-                let context = context.unwrap_or_default();
-                (ItemIncarnation::after(&context), None, context, None)
-            }
-            _ => {
-                return Err(Problem::new(
-                    ErrorCode::NotReady,
-                    "the document cannot be read; try again",
-                ));
-            }
-        };
-        let ttl_us =
-            expires_at_us.map(|at_us| at_us.saturating_sub(self.node.cluster.cluster_time_us()));
+    fn time_until(&self, at_us: Option<u64>) -> Option<Duration> {
+        Some(Duration::from_micros(at_us?.saturating_sub(self.node.cluster.cluster_time_us())))
+    }
+
+    fn to_snapshot(&self, set: SiblingSet) -> Result<Snapshot, Problem> {
+        let item = self.table()?.lifecycle(&set, self.node.cluster.agreed_time_us());
+        if item.needs_cluster_time() {
+            return Err(unreadable());
+        }
+        let incarnation = item.incarnation();
         Ok(Snapshot {
-            content,
-            context,
+            context: set.context().clone(),
             incarnation,
-            expires_in: ttl_us.map(Duration::from_micros),
+            expires_in: self.time_until(item.expires_at_us()),
+            former_editors: Some(copies::recorded_editors(&set, |it| it < incarnation)),
+            content: item.exists().then_some(Content::Siblings(set)),
         })
     }
 
@@ -289,9 +305,27 @@ impl Document {
     }
 
     /// Validates and combines updates, without the stored deletions. Returns `None` if nothing is left.
-    pub async fn check(&self, check: Check) -> Result<Option<Bytes>, Problem> {
-        let update = self.call(SyncCall::Combine { operations: check.updates }).await?;
-        let Some(deletions) = check.stored_deletions.filter(|_| update != EMPTY_UPDATE) else {
+    pub async fn check(&self, check: Check) -> Result<Option<Bytes>, Close> {
+        let to_close = |problem| Close::for_message(&problem);
+        let update =
+            self.call(SyncCall::Combine { operations: check.updates }).await.map_err(to_close)?;
+        if !check.former_editors.is_empty() {
+            let summary =
+                self.call(SyncCall::Summarize { view: update.clone() }).await.map_err(to_close)?;
+            if copies::has_edits_of(&summary, &check.former_editors) {
+                return Err(Close::for_deleted_copy());
+            }
+        }
+        self.without_deletions(update, check.stored_deletions).await.map_err(to_close)
+    }
+
+    /// Removes the stored deletions from an update, if they are given. Returns `None` if nothing is left.
+    async fn without_deletions(
+        &self,
+        update: Bytes,
+        stored: Option<Bytes>,
+    ) -> Result<Option<Bytes>, Problem> {
+        let Some(deletions) = stored.filter(|_| update != EMPTY_UPDATE) else {
             return Ok((update != EMPTY_UPDATE).then_some(update));
         };
         // The first byte of an update without insertions is 0.
@@ -304,6 +338,10 @@ impl Document {
         }
         self.diff(&update, [EMPTY_STATE_VECTOR, &deletions].concat().into()).await.map(Some)
     }
+}
+
+fn unreadable() -> Problem {
+    Problem::new(ErrorCode::NotReady, "the document cannot be read; try again")
 }
 
 /// Removes a failed module's message, which can quote a state, because a room's clients share errors.

@@ -165,8 +165,7 @@ impl RoomDriver {
     }
 
     async fn check(self: Arc<Self>, id: ClientId, check: Check) {
-        let result =
-            self.document.check(check).await.map_err(|problem| Close::for_message(&problem));
+        let result = self.document.check(check).await;
         if result.as_ref().is_err_and(|close| close.cause == CloseCause::Unavailable) {
             sleep(CHECK_RETRY_DELAY).await;
         }
@@ -187,10 +186,14 @@ impl RoomDriver {
             Task::Write { updates, is_rate_limited: true, .. } if !self.admit(&updates)? => {
                 TaskResult::Throttled
             }
-            Task::Write { updates, incarnation, .. } => {
+            Task::Write { updates, incarnation, creates_document, .. } => {
                 let updates = updates.into_iter().map(|(_, update)| update).collect();
                 let stored_bytes = self.inspect(Room::stored_bytes);
-                TaskResult::Snapshot(self.document.write(updates, incarnation, stored_bytes).await?)
+                TaskResult::Snapshot(
+                    self.document
+                        .write(updates, (incarnation, creates_document), stored_bytes)
+                        .await?,
+                )
             }
             Task::Compare { content, state_vectors } => {
                 TaskResult::Compared(self.document.compare(content, state_vectors).await?)

@@ -12,6 +12,7 @@
 //!
 //! The table's module interprets updates; `keystroke` recognizes the most frequent ones without it.
 
+mod copies;
 mod document;
 mod driver;
 mod frames;

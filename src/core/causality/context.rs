@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::dot::{Actor, ActorKind, Dot};
 use crate::idempotency::MAX_IDEMPOTENCY_KEYS;
+use crate::incarnation::ItemIncarnation;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sorted_map::SortedMap;
 
@@ -237,7 +238,7 @@ impl Context {
         let mut after_expiry = self.clone();
         // Bump the timestamp of a node's entry, not of an idempotency key's entry: idempotency keys
         // are looked up by timestamp.
-        let nodes = after_expiry.actors.iter().map(|(actor, _)| *actor);
+        let nodes = self.timed_entries().map(|(actor, _)| actor);
         let last_node = nodes.filter(|actor| !actor.is_idempotency_key()).max();
         if let Some(counters) = last_node.and_then(|node| after_expiry.actors.get_mut(&node)) {
             counters.newest_us = newest_us.saturating_add(1);
@@ -262,7 +263,16 @@ impl Context {
 
     /// Returns the timestamp of the latest seen write, or 0 if the context is empty.
     pub fn newest_us(&self) -> u64 {
-        self.actors.values().map(|counters| counters.newest_us).max().unwrap_or(0)
+        self.timed_entries().map(|(_, counters)| counters.newest_us).max().unwrap_or(0)
+    }
+
+    /// Returns the entries that have a timestamp, which a counted incarnation is not.
+    #[inline]
+    fn timed_entries(&self) -> impl Iterator<Item = (Actor, &ActorCounters)> {
+        self.iter().filter(|(actor, counters)| {
+            actor.kind() != ActorKind::Incarnation
+                || !ItemIncarnation(counters.newest_us).is_counted()
+        })
     }
 
     /// Iterates over the actors and their counters, ordered by actor.

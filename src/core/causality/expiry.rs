@@ -1,22 +1,18 @@
-//! Item expiry (TTL).
+//! The expiry times (TTL) of versions, and those of an item that result from them.
 //!
 //! The expiry time is part of each version, so replicas agree on it, and none deletes a row based
-//! on its local clock. (Riak's replicas did, and anti-entropy restored the row.) An item becomes
-//! invisible once all its values have expired according to the [`ClusterClock`]. A background task
-//! removes the rows later.
-//!
-//! Guarantees: an expired value is never resurrected. A write to an expired item supersedes the
-//! existing versions and records when the item was re-created. A replica that receives the write
-//! drops all values that had expired by then, even those that the write did not see. An operation
-//! that keeps the expiry never undoes a concurrent one that [changes](ExpiryChange) it, unless it is
-//! written after the new expiry time.
+//! on its local clock. (Riak's replicas did, and anti-entropy restored the row.) The
+//! [life cycle](crate::lifecycle) has the rules.
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::dot::Dot;
+use crate::incarnation::ItemIncarnation;
+use crate::lineage::{Lineage, TtlChange};
 use crate::siblings::{SiblingSet, Version};
 use crate::sorted_map::SortedMap;
-use crate::time::Now;
 
 /// Sentinel expiry time of a value that never expires.
 pub const NEVER_EXPIRES_US: u64 = u64::MAX;
@@ -30,7 +26,7 @@ pub const MAX_TTL_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
 pub const EXPIRY_CHANGE_FORMAT_VERSION: u32 = 9;
 
 /// What a write says about the item's expiry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum RequestedExpiry {
     /// Nothing, so the table's TTL applies.
     #[default]
@@ -39,6 +35,8 @@ pub enum RequestedExpiry {
     Keep,
     /// This time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
     At(u64),
+    /// What a put has kept, according to a read before it.
+    Kept(Arc<Lineage>),
 }
 
 impl From<Option<u64>> for RequestedExpiry {
@@ -55,8 +53,7 @@ pub struct Expiry {
     /// When the item was created or re-created, in microseconds since the Unix epoch; 0 if the
     /// coordinator did not know the time. The write supersedes all values that had expired by then.
     pub created_at_us: u64,
-    /// The operation that set `at_us`, in a data type. Earlier releases can ignore it, and then
-    /// expire the item no earlier.
+    /// The operation that set `at_us`, in a version of a data type that has no [`Lineage`].
     #[serde(
         skip_serializing_if = "crate::format::before::<EXPIRY_CHANGE_FORMAT_VERSION, _>",
         deserialize_with = "crate::format::since::<EXPIRY_CHANGE_FORMAT_VERSION, _, _>"
@@ -64,7 +61,7 @@ pub struct Expiry {
     pub change: Option<ExpiryChange>,
 }
 
-/// Identifies the operation that set an item's expiry time.
+/// Identifies the operation that set an item's expiry time, in formats 9 and 10.
 ///
 /// An operation without a TTL copies the expiry that it has read, including this record. When its
 /// version meets that of a concurrent change, the record shows that the copy is outdated.
@@ -88,11 +85,44 @@ impl ExpiryChange {
         })
     }
 
-    /// Returns the record of an operation at `written_at_us` that sets the expiry of `set`.
-    pub fn replacing(set: &SiblingSet, written_at_us: u64) -> Self {
-        let seen = Self::join_all(set.siblings().map(|(_, version)| version));
+    /// Returns the record of a version that merges or keeps the expiry of `set`.
+    pub(crate) fn of_merge(set: &SiblingSet) -> Option<Self> {
+        Self::join_all(set.siblings().map(|(_, version)| version))
+    }
+
+    /// Returns the record of an operation at `written_at_us` during an upgrade, for the previous release.
+    /// In a table with a default TTL, that release needs one only if the item has one already.
+    pub fn of_operation(
+        set: &SiblingSet,
+        (written_at_us, is_change): (u64, bool),
+        has_default_ttl: bool,
+    ) -> Option<Self> {
+        let seen = Self::of_merge(set);
+        if !is_change {
+            return seen.filter(|_| !set.is_absent());
+        }
         let replaces_us = seen.map_or(0, |seen| seen.set_at_us);
-        ExpiryChange { set_at_us: written_at_us.max(replaces_us.saturating_add(1)), replaces_us }
+        let set_at_us = written_at_us.max(replaces_us.saturating_add(1));
+        (seen.is_some() || !has_default_ttl).then_some(ExpiryChange { set_at_us, replaces_us })
+    }
+
+    /// Returns a test of whether a value without a lineage still counts towards the item's expiry.
+    fn is_current<V, T>(
+        siblings: &SortedMap<Dot, Version<V, T>>,
+    ) -> impl Fn(&Version<V, T>) -> bool {
+        let versions = || siblings.values().filter(|version| version.lineage.is_none());
+        let changes = Self::join_all(versions());
+        let is_unreplaced = move |version: &Version<V, T>| {
+            let set_at_us = version.expiry_change().map_or(0, |change| change.set_at_us);
+            changes.is_none_or(|changes| set_at_us > changes.replaces_us)
+        };
+        let unreplaced =
+            versions().filter(|version| !version.is_tombstone() && is_unreplaced(version));
+        let expiry_us = unreplaced.map(Version::expires_at_us).max();
+        // In these formats, a write that has missed the change but follows its time keeps the item.
+        move |version| {
+            is_unreplaced(version) || expiry_us.is_some_and(|at_us| version.written_at_us >= at_us)
+        }
     }
 }
 
@@ -105,97 +135,83 @@ impl Expiry {
     }
 }
 
-/// An item's expiry time computed in two ways: the latest among all siblings, and that of the most
-/// recent write (for last-write-wins tables). Both are in microseconds since the Unix epoch.
+/// The times at which an item may end, in microseconds since the Unix epoch. Its table's
+/// [rules](crate::lifecycle::LifecycleRules) select one. All are `None` if the item has no value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ItemExpiry {
-    /// Latest expiry time among the item's siblings that was not replaced; `None` if all siblings are tombstones or any
-    /// value never expires.
+    /// The latest expiry among the changes of the TTL that were not replaced; `None` for never.
     pub latest_expiry_us: Option<u64>,
-    /// Expiry time of the most recent write; `None` if that write is a tombstone or has no TTL.
+    /// The expiry of the most recent change; `None` for never, or if a delete is more recent.
     pub last_write_expiry_us: Option<u64>,
+    /// The timestamp of the newest delete that is concurrent with the values.
+    pub concurrent_delete_us: Option<u64>,
+    /// Whether that delete is the item's most recent write.
+    pub is_delete_last: bool,
+}
+
+/// Returns the changes of the TTL among the siblings that no other change has replaced.
+pub(crate) fn current_changes<V, T>(
+    siblings: &SortedMap<Dot, Version<V, T>>,
+) -> impl Iterator<Item = TtlChange> {
+    let is_current = ExpiryChange::is_current(siblings);
+    let values = siblings.iter().filter(move |(_, version)| {
+        !version.is_tombstone() && (version.lineage.is_some() || is_current(version))
+    });
+    values.flat_map(|(dot, value)| value.ttl_changes(*dot)).filter(|change| {
+        let mut lineages = siblings.values().filter_map(|version| version.lineage.as_ref());
+        !lineages.any(|lineage| lineage.replaced.covers(change.dot))
+    })
+}
+
+/// Returns the most recent change of the TTL among the values that are newer than every tombstone.
+pub(crate) fn last_change<V, T>(siblings: &SortedMap<Dot, Version<V, T>>) -> Option<TtlChange> {
+    let order = |(dot, version): (&Dot, &Version<V, T>)| {
+        (version.written_at_us, version.effective_dot(*dot))
+    };
+    let last_delete =
+        siblings.iter().filter(|(_, version)| version.is_tombstone()).map(order).max();
+    let values = siblings.iter().filter(|sibling| Some(order(*sibling)) > last_delete);
+    values.flat_map(|(dot, value)| value.ttl_changes(*dot)).max()
 }
 
 impl ItemExpiry {
-    /// Computes an item's expiry times from its siblings.
-    pub(crate) fn from_siblings<V, T>(siblings: &SortedMap<Dot, Version<V, T>>) -> Self {
-        let expiry_us =
-            |version: &Version<V, T>| (!version.is_tombstone()).then(|| version.expires_at_us());
-        let changes = ExpiryChange::join_all(siblings.values());
-        let is_current = |version: &&Version<V, T>| {
-            let set_at_us = version.expiry_change().map_or(0, |change| change.set_at_us);
-            changes.is_none_or(|changes| set_at_us > changes.replaces_us)
+    /// Computes the times from the siblings of an item whose context has this incarnation.
+    #[inline]
+    pub(crate) fn from_siblings<V, T: AsRef<str>>(
+        siblings: &SortedMap<Dot, Version<V, T>>,
+        incarnation: impl Fn() -> ItemIncarnation,
+    ) -> Self {
+        let if_finite = |at_us: u64| (at_us != NEVER_EXPIRES_US).then_some(at_us);
+        let Some(value) = siblings.values().find(|version| !version.is_tombstone()) else {
+            return ItemExpiry::default();
         };
-        let current_expiry_us = siblings.values().filter(is_current).filter_map(expiry_us).max();
-        // A write that has missed the change, but follows its time, would otherwise be lost at once.
-        let is_later = |version: &&Version<V, T>| {
-            current_expiry_us.is_some_and(|at_us| version.written_at_us >= at_us)
-        };
-        let later_expiry_us = siblings.values().filter(is_later).filter_map(expiry_us).max();
-        let latest_expiry_us = current_expiry_us.max(later_expiry_us);
-        let last_write = siblings
-            .iter()
-            .rev()
-            .max_by_key(|(dot, version)| (version.written_at_us, version.effective_dot(**dot)));
-        let is_finite = |at_us: &u64| *at_us != NEVER_EXPIRES_US;
+        if siblings.len() == 1 {
+            let at_us = if_finite(value.expires_at_us());
+            return ItemExpiry {
+                latest_expiry_us: at_us,
+                last_write_expiry_us: at_us,
+                ..Self::default()
+            };
+        }
+        let latest_us = current_changes(siblings).filter_map(|change| change.expires_at_us).max();
+        let last_change = last_change(siblings);
+        let deletes =
+            siblings.values().filter(|it| it.is_tombstone() && !it.predates(incarnation()));
         ItemExpiry {
-            latest_expiry_us: latest_expiry_us.filter(is_finite),
-            last_write_expiry_us: last_write
-                .and_then(|(_, last)| expiry_us(last))
-                .filter(is_finite),
+            latest_expiry_us: latest_us.and_then(if_finite),
+            last_write_expiry_us: last_change.and_then(|change| if_finite(change.expires_at_us?)),
+            concurrent_delete_us: deletes.map(|tombstone| tombstone.written_at_us).max(),
+            is_delete_last: last_change.is_none(),
         }
     }
 
-    /// Returns when the item becomes invisible to readers, or `None` if it never expires.
-    pub fn expires_at_us(&self, last_write_wins: bool) -> Option<u64> {
-        let last_write_us = self.last_write_expiry_us.filter(|_| last_write_wins);
-        last_write_us.or(self.latest_expiry_us)
+    /// Returns each of the times once, in the same place for every item.
+    pub fn distinct_times_us(&self) -> [Option<u64>; 3] {
+        let (latest, last) = (self.latest_expiry_us, self.last_write_expiry_us);
+        let deleted =
+            self.concurrent_delete_us.filter(|at_us| ![latest, last].contains(&Some(*at_us)));
+        [latest, last.filter(|_| last != latest), deleted]
     }
-}
-
-/// Returns the expiry for the result of merging an item's siblings: the latest among them, or the
-/// winner's under last-write-wins. Returns `None` if the item is absent or no sibling has expiry
-/// metadata.
-pub fn merged_expiry(set: &SiblingSet, last_write_wins: bool) -> Option<Expiry> {
-    let mut versions = set.siblings().map(|(_, version)| version);
-    let has_expiry = versions.any(|version| version.expires.is_some());
-    let at_us = set.expiry().expires_at_us(last_write_wins).unwrap_or(NEVER_EXPIRES_US);
-    let created_at_us = set.created_at_us();
-    let change = ExpiryChange::join_all(set.siblings().map(|(_, version)| version));
-    (has_expiry && !set.is_absent()).then_some(Expiry { at_us, created_at_us, change })
-}
-
-/// The median of the members' wall clocks, so that a single wrong clock cannot expire items.
-/// Between updates it advances with the local monotonic clock.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ClusterClock {
-    /// Offset from the monotonic clock, in microseconds; `None` until another member has reported
-    /// its time.
-    offset_us: Option<i64>,
-}
-
-impl ClusterClock {
-    /// Updates the cluster clock's offset from the local monotonic clock. `None` keeps the previous
-    /// offset.
-    pub fn set_offset(&mut self, offset_us: Option<i64>) {
-        self.offset_us = offset_us.or(self.offset_us);
-    }
-
-    /// Returns the cluster time in microseconds since the Unix epoch. Returns 0 until the cluster
-    /// time is known, so that no item expires.
-    pub fn time_us(&self, now: Now) -> u64 {
-        self.offset_us
-            .map_or(0, |offset_us| monotonic_us(now).saturating_add(offset_us).max(0) as u64)
-    }
-}
-
-/// Returns the wall clock's offset from the monotonic clock, in microseconds.
-pub fn wall_clock_offset_us(now: Now) -> i64 {
-    (now.wall_us as i64).saturating_sub(monotonic_us(now))
-}
-
-fn monotonic_us(now: Now) -> i64 {
-    (now.monotonic_ms as i64).saturating_mul(1_000)
 }
 
 /// Formats a duration in the largest unit that divides it evenly. The inverse of
@@ -216,26 +232,10 @@ mod tests {
     use crate::context::Context;
     use crate::dot::{Actor, Epoch};
     use crate::id::NodeId;
+    use crate::lifecycle::{ConflictRule, Lifecycle, LifecycleRules};
 
     #[test]
-    fn cluster_clock_advances_without_peer_updates() {
-        let mut clock = ClusterClock::default();
-        let mut now = Now { wall_us: 5_000_000, monotonic_ms: 1_000 };
-        assert_eq!(clock.time_us(now), 0, "nothing expires while the cluster time is unknown");
-        clock.set_offset(Some(wall_clock_offset_us(now)));
-        assert_eq!(clock.time_us(now), 5_000_000);
-        now.monotonic_ms += 2_000;
-        now.wall_us = 99_000_000_000;
-        clock.set_offset(None);
-        assert_eq!(
-            clock.time_us(now),
-            7_000_000,
-            "a local clock jump must not affect the cluster clock"
-        );
-    }
-
-    #[test]
-    fn write_that_has_missed_a_ttl_outlives_it_only_if_it_is_later() {
+    fn stored_write_of_format_10_that_has_missed_a_ttl_outlives_it_only_if_it_is_later() {
         let expiry_with_write_at = |written_at_us| {
             let change = Some(ExpiryChange { set_at_us: 10, replaces_us: 0 });
             let ttl = Some(Expiry { at_us: 50, created_at_us: 10, change });
@@ -277,7 +277,10 @@ mod tests {
                 let actor = actor_for_node(number);
                 set.put(&Context::new(), Dot { actor, counter: 1 }, version);
             }
-            merged_expiry(&set, last_write_wins).map(|expiry| expiry.at_us)
+            let conflict_rule =
+                if last_write_wins { ConflictRule::LastWriteWins } else { ConflictRule::EditWins };
+            let rules = LifecycleRules { conflict_rule, ..LifecycleRules::default() };
+            Lifecycle::new(rules, &set, 0).metadata_of_merge().0.map(|expiry| expiry.at_us)
         };
         let (long_ttl_write, short_ttl_write) = ((1, true, Some(90)), (2, true, Some(10)));
         assert_eq!(expiry_of(&[long_ttl_write, short_ttl_write], false), Some(90));
@@ -293,7 +296,8 @@ mod tests {
         assert_eq!(expiry_of(&[short_ttl_write, (2, true, Some(90))], true), Some(90));
         // A tombstone has no expiry time, so the item expires with its concurrent value, if there
         // is one.
-        assert_eq!(expiry_of(&[long_ttl_write, tombstone], true), Some(90));
+        assert_eq!(expiry_of(&[long_ttl_write, tombstone], false), Some(90));
+        assert_eq!(expiry_of(&[long_ttl_write, tombstone], true), None, "the delete has won");
         assert_eq!(expiry_of(&[tombstone], true), None);
     }
 }

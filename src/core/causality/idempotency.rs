@@ -161,6 +161,8 @@ mod tests {
                 content_type: "text/plain".into(),
                 idempotency,
                 expires_at_us: None,
+                kept: None,
+                rules: Default::default(),
                 now_us: 0,
             },
             mint_params: MintParams {

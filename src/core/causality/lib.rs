@@ -11,6 +11,7 @@
 //! that have seen the same writes encode to identical bytes ([`mod@format`]).
 
 pub mod client_base;
+pub mod cluster_clock;
 pub mod context;
 pub mod dot;
 pub mod duration;
@@ -21,9 +22,12 @@ pub mod format;
 pub mod id;
 pub mod idempotency;
 pub mod incarnation;
+pub mod lifecycle;
 pub mod limits;
+pub mod lineage;
 pub mod merkle;
 pub mod outcomes;
+pub mod past;
 pub mod pending;
 pub mod planted_bugs;
 pub mod random;

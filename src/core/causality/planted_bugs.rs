@@ -55,6 +55,14 @@ pub enum PlantedBug {
     LateAttemptKeepsTimestamp,
     /// A replica accepts a proposal although it has stored another attempt.
     ProposalIgnoresStoredKeys,
+    /// A write that keeps the TTL undoes a concurrent one that shortens it.
+    KeptTtlCountsAsChange,
+    /// An expired item forgets that its TTL was shortened, so a late write brings it back.
+    ExpiryForgotten,
+    /// The values that have lost to a delete are never removed.
+    LostValueStays,
+    /// Each writer names a new incarnation after the last write that it has seen.
+    IncarnationNamedByTimestamp,
 }
 
 impl Bug for PlantedBug {

@@ -14,9 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::{Context, ContextLimits};
 use crate::dot::{Actor, Dot, Epoch};
-use crate::expiry::Expiry;
+use crate::expiry::{Expiry, NEVER_EXPIRES_US};
 use crate::id::NodeId;
 use crate::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use crate::lifecycle::{Lifecycle, LifecycleRules};
+use crate::lineage::Lineage;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::siblings::{SiblingSet, StateHash, Version};
 use crate::version::VersionOrigin;
@@ -54,7 +56,7 @@ impl LastMintedDot {
 pub struct MintParams {
     pub node: NodeId,
     pub incarnation: u64,
-    /// The wall clock, in microseconds since the Unix epoch.
+    /// The cluster's time, in microseconds since the Unix epoch.
     pub now_us: u64,
     /// A random actor epoch, used if the node cannot safely continue its write counter for this
     /// item.
@@ -96,7 +98,11 @@ pub struct ClientWrite {
     pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the value, in microseconds since the Unix epoch.
     pub expires_at_us: Option<u64>,
-    /// Current time on the [cluster clock](crate::expiry::ClusterClock). If the item has expired by
+    /// The lineage of a put that keeps the expiry.
+    pub kept: Option<Arc<Lineage>>,
+    /// The rules of the table.
+    pub rules: LifecycleRules,
+    /// Current time on the [cluster clock](crate::cluster_clock::ClusterClock). If the item has expired by
     /// then, the write supersedes all its versions.
     pub now_us: u64,
 }
@@ -110,6 +116,8 @@ impl ClientWrite {
             content_type,
             idempotency: None,
             expires_at_us: None,
+            kept: None,
+            rules: LifecycleRules::default(),
             now_us: 0,
         }
     }
@@ -242,16 +250,25 @@ pub fn plan_write(
     let (dot, written_at_us) = mint_dot(&mut row, &write.client_context, mint_params);
     let mut client_context = Cow::Borrowed(&write.client_context);
     let mut created_at_us = row.set.created_at_us();
-    if row.set.is_expired(write.now_us) {
+    let item = Lifecycle::new(write.rules, &row.set, write.now_us);
+    let past = item.has_expired().then(|| item.past_after_expiry()).flatten();
+    let lineage = write.value.as_ref().and_then(|_| {
+        let expires_at_us = write.expires_at_us.unwrap_or(NEVER_EXPIRES_US);
+        let changed = || item.lineage_of_put(expires_at_us, (written_at_us, &write.client_context));
+        write.kept.clone().or_else(changed)
+    });
+    if item.has_expired() {
         for (dot, version) in row.set.siblings() {
             client_context.to_mut().add(dot, version.written_at_us);
         }
         created_at_us = write.now_us;
-    } else if row.set.is_absent() && write.expires_at_us.is_some() {
+    } else if !item.exists() && write.expires_at_us.is_some() {
         // A tombstone that remains as a sibling may be from a clock that was ahead.
         let remaining = row.set.siblings().filter(|(dot, _)| !client_context.covers(*dot));
         let expiries = remaining.filter_map(|(_, version)| version.expires);
         created_at_us = expiries.map(|expiry| expiry.created_at_us).fold(write.now_us, u64::max);
+    } else if write.expires_at_us.is_some() {
+        created_at_us = item.created_at_us();
     }
     let idempotency = write.idempotency.filter(|_| !is_planted(PlantedBug::IdempotencyKeysIgnored));
     // The metadata of a tombstone shows a later write with `expires=keep` that the item had a TTL.
@@ -260,16 +277,19 @@ pub fn plan_write(
     let version = Version {
         expires: (write.expires_at_us.is_some() || created_at_us > 0 || deletes_expiring_item)
             .then(|| Expiry::new(write.expires_at_us, created_at_us)),
+        lineage,
         ..Version::new(write.value.clone(), write.content_type.clone(), written_at_us)
     }
     .with_origin(dot, origin);
-    let delta = if is_planted(PlantedBug::DeltaCarriesRow) {
+    let mut delta = if is_planted(PlantedBug::DeltaCarriesRow) {
         let mut row_context = row.set.context().clone();
         row_context.join(&write.client_context);
         SiblingSet::delta(&row_context, dot, version.clone())
     } else {
         SiblingSet::delta(&client_context, dot, version.clone())
     };
+    delta.join_past(past.as_ref());
+    row.set.join_past(past.as_ref());
     row.set.put(&client_context, dot, version);
     (row, AppliedWrite { dot, delta })
 }
@@ -284,7 +304,7 @@ pub fn plan_merge(
     mut row: Row,
     unmerged: &[Dot],
     (value, content_type): (Option<Bytes>, Arc<str>),
-    expires: Option<Expiry>,
+    (expires, lineage): (Option<Expiry>, Option<Arc<Lineage>>),
     mint_params: &MintParams,
     limits: ContextLimits,
 ) -> (Row, Dot) {
@@ -301,6 +321,7 @@ pub fn plan_merge(
     });
     let version = Version {
         expires: expires.filter(|_| value.is_some()),
+        lineage: lineage.filter(|_| value.is_some()),
         ..Version::new(value, content_type, written_at_us)
     };
     row.set.supersede_all_except(unmerged, dot, version.with_origin(dot, origin));

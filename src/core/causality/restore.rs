@@ -40,7 +40,7 @@ pub fn rewrite_for_restore(set: &SiblingSet, run_id: &str) -> SiblingSet {
     versions.sort_by_key(|(dot, _)| *dot);
     let mut restored = set.without_versions();
     for ((_, version), counter) in versions.into_iter().zip(1..) {
-        let version = Version { origin_dot: None, ..version.clone() };
+        let version = Version { origin_dot: None, lineage: None, ..version.clone() };
         restored.put(&Context::new(), Dot { actor, counter }, version);
     }
     restored

@@ -19,9 +19,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::{Context, ContextLimits};
 use crate::dot::{Actor, ActorKind, Dot};
-use crate::expiry::{Expiry, ItemExpiry, merged_expiry};
+use crate::expiry::{self, Expiry, ItemExpiry, NEVER_EXPIRES_US};
 use crate::idempotency::IdempotencyRecord;
 use crate::incarnation::ItemIncarnation;
+use crate::lineage::{LINEAGE_FORMAT_VERSION, TtlChange};
+use crate::past::ItemPast;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::sha256;
 use crate::sorted_map::SortedMap;
@@ -74,6 +76,11 @@ impl Serialize for SiblingDots<'_> {
 pub struct SiblingSet {
     context: Context,
     siblings: SortedMap<Dot, Version>,
+    #[serde(
+        skip_serializing_if = "crate::format::before::<LINEAGE_FORMAT_VERSION, _>",
+        deserialize_with = "crate::format::since::<LINEAGE_FORMAT_VERSION, _, _>"
+    )]
+    past: Option<Arc<ItemPast>>,
 }
 
 impl SiblingSet {
@@ -84,7 +91,7 @@ impl SiblingSet {
 
     /// Creates the delta that replicates one write: only the new version and the client's context.
     pub fn delta(client_context: &Context, dot: Dot, version: Version) -> Self {
-        let mut set = SiblingSet { context: client_context.clone(), siblings: SortedMap::new() };
+        let mut set = SiblingSet { context: client_context.clone(), ..Self::new() };
         set.insert_version(dot, version);
         set
     }
@@ -121,10 +128,38 @@ impl SiblingSet {
         self.siblings.iter().map(|(dot, version)| (*dot, version))
     }
 
+    /// Iterates over the versions that are not tombstones, in dot order.
+    pub fn values(&self) -> impl Iterator<Item = (Dot, &Version)> {
+        self.siblings().filter(|(_, version)| !version.is_tombstone())
+    }
+
+    /// Iterates over the tombstones that are not for an earlier incarnation.
+    pub fn current_tombstones(&self) -> impl Iterator<Item = &Version> {
+        let versions = self.siblings.values();
+        versions.filter(|version| {
+            version.is_tombstone() && !version.predates(self.context.incarnation())
+        })
+    }
+
+    /// Returns what the item remembers of its predecessors, if anything.
+    pub fn past(&self) -> Option<&ItemPast> {
+        self.past.as_deref()
+    }
+
+    /// Adds to the item's past. Returns whether that has changed.
+    pub fn join_past(&mut self, other: Option<&ItemPast>) -> bool {
+        let Some(other) = other.filter(|_| self.past() != other) else { return false };
+        let mut joined = self.past().cloned().unwrap_or_default();
+        joined.join(other);
+        let has_changed = self.past() != Some(&joined);
+        self.past = Some(Arc::new(joined));
+        has_changed
+    }
+
     /// Removes the expiry time from all siblings.
     pub fn without_expiry(mut self) -> Self {
         let versions = self.siblings.values_mut();
-        versions.for_each(|version| version.expires = None);
+        versions.for_each(|version| (version.expires, version.lineage) = (None, None));
         self
     }
 
@@ -169,36 +204,56 @@ impl SiblingSet {
     }
 
     /// Returns the latest expiry time among the values, in microseconds since the Unix epoch,
-    /// ignoring those that an operation has [replaced](crate::expiry::ExpiryChange). Returns `None`
+    /// ignoring those that a write has [replaced](crate::lineage). Returns `None`
     /// if there is no value or one never expires.
     pub fn expires_at_us(&self) -> Option<u64> {
         self.expiry().latest_expiry_us
     }
 
-    /// Returns both the latest expiry time among the siblings and the expiry time of the most
-    /// recent write, which last-write-wins tables use.
+    /// Returns the times at which the item may end.
     pub fn expiry(&self) -> ItemExpiry {
-        ItemExpiry::from_siblings(&self.siblings)
+        ItemExpiry::from_siblings(&self.siblings, || self.context.incarnation())
     }
 
-    /// Returns whether a version records which operation set its expiry.
-    pub fn has_expiry_changes(&self) -> bool {
-        self.siblings.values().any(|version| version.expiry_change().is_some())
+    /// Returns the changes of the TTL that no other change has replaced.
+    pub(crate) fn current_ttl_changes(&self) -> impl Iterator<Item = TtlChange> {
+        expiry::current_changes(&self.siblings)
     }
 
-    /// Returns a set that expires at the same time, without the fields that need format 9.
-    pub fn without_expiry_changes(mut self) -> Self {
-        if self.has_expiry_changes() {
-            let expires =
-                merged_expiry(&self, false).map(|expiry| Expiry { change: None, ..expiry });
-            let values = self.siblings.values_mut().filter(|version| !version.is_tombstone());
-            values.for_each(|version| version.expires = expires);
+    /// Returns the most recent change of the TTL, or `None` if a delete is more recent than every value.
+    pub(crate) fn last_ttl_change(&self) -> Option<TtlChange> {
+        expiry::last_change(&self.siblings)
+    }
+
+    /// Returns the oldest format version that has all optional metadata of this set, if it has any.
+    pub(crate) fn metadata_format_version(&self) -> Option<u32> {
+        let of_version = |version: &Version| match (&version.lineage, version.expiry_change()) {
+            (Some(_), _) => Some(LINEAGE_FORMAT_VERSION),
+            (None, change) => change.map(|_| expiry::EXPIRY_CHANGE_FORMAT_VERSION),
+        };
+        let of_past = self.past.as_ref().map(|_| LINEAGE_FORMAT_VERSION);
+        self.siblings.values().filter_map(of_version).max().max(of_past)
+    }
+
+    /// Returns a set that expires at the same time, without the metadata for concurrent writes.
+    pub fn without_lineage(mut self) -> Self {
+        let has_replaced = |version: &Version| {
+            version.expiry_change().is_some()
+                || version.lineage.as_ref().is_some_and(|lineage| !lineage.replaced.is_empty())
+        };
+        let common_expiry = self.siblings.values().any(has_replaced).then(|| Expiry {
+            at_us: self.expires_at_us().unwrap_or(NEVER_EXPIRES_US),
+            created_at_us: self.created_at_us(),
+            change: None,
+        });
+        for value in self.siblings.values_mut().filter(|version| !version.is_tombstone()) {
+            (value.expires, value.lineage) = (common_expiry.or(value.expires), None);
         }
-        self
+        SiblingSet { past: None, ..self }
     }
 
-    /// Returns whether the item has expired at `now_us`, or has already been removed after
-    /// expiring.
+    /// Returns whether all values have expired at `now_us`, or were removed after that. With the table
+    /// at hand, use the [life cycle](crate::lifecycle) instead.
     pub fn is_expired(&self, now_us: u64) -> bool {
         match self.siblings.len() {
             0 => !self.is_empty(),
@@ -209,8 +264,7 @@ impl SiblingSet {
     /// Returns when the item was created or re-created (see [`Expiry`]), or 0 if no version records
     /// it.
     pub fn created_at_us(&self) -> u64 {
-        let expiries = self.siblings.values().filter_map(|version| version.expires);
-        expiries.map(|expiry| expiry.created_at_us).max().unwrap_or(0)
+        self.siblings.values().map(Version::created_at_us).max().unwrap_or(0)
     }
 
     /// Returns a set with the same causal context and no siblings. A replica that merges the result
@@ -223,16 +277,18 @@ impl SiblingSet {
                 context.add(Dot { counter, ..*dot }, 0);
             }
         }
-        SiblingSet { context, siblings: SortedMap::new() }
+        SiblingSet { context, siblings: SortedMap::new(), past: self.past.clone() }
     }
 
     /// Returns an upper bound on the encoded size; see [`Context::max_encoded_bytes`].
     pub fn max_encoded_bytes(&self) -> usize {
         let siblings = self.siblings.values();
-        siblings.fold(self.context.max_encoded_bytes() + 10, |total, version| {
+        let past_bytes = self.past().map_or(0, ItemPast::max_encoded_bytes);
+        siblings.fold(self.context.max_encoded_bytes() + 11 + past_bytes, |total, version| {
             let value_bytes = version.value.as_ref().map_or(0, Bytes::len);
             let expiry_bytes = if version.expires.is_some() { 41 } else { 0 };
-            total + 84 + expiry_bytes + value_bytes + version.content_type.len()
+            let lineage_bytes = version.lineage.as_ref().map_or(0, |it| it.max_encoded_bytes());
+            total + 85 + lineage_bytes + expiry_bytes + value_bytes + version.content_type.len()
         })
     }
 
@@ -276,6 +332,7 @@ impl SiblingSet {
         });
         self.context.join(client_context);
         self.insert_version(dot, version);
+        self.drop_values_before_creation();
     }
 
     /// Replaces all versions with the result of a merge or an operation, stored under a new dot.
@@ -349,11 +406,34 @@ impl SiblingSet {
                 siblings_changed = true;
             }
         }
+        siblings_changed |= self.join_past(other.past());
+        if let Some(past) = &self.past {
+            self.siblings.retain(|_, version| !past.includes(version));
+        }
         let created_at_us = self.created_at_us();
         if created_at_us > 0 && !is_planted(PlantedBug::ExpiredValueResurrected) {
             self.siblings.retain(|_, version| version.expires_at_us() > created_at_us);
         }
+        self.drop_values_before_creation();
         self.context.join(&other.context) || siblings_changed
+    }
+
+    /// Drops the values that had expired when an item without a TTL was created. Its coordinator knew of
+    /// no TTL, and has recorded no creation time, so the item's first write stands for that.
+    fn drop_values_before_creation(&mut self) {
+        if self.siblings.len() < 2 || is_planted(PlantedBug::ExpiredValueResurrected) {
+            return;
+        }
+        let was_created_without_ttl = |it: &&Version| {
+            it.expires.is_none_or(|expiry| expiry.created_at_us == 0 && it.lineage.is_some())
+        };
+        let without_ttl = self.values().map(|(_, value)| value).filter(was_created_without_ttl);
+        let Some(created_at_us) = without_ttl.map(Version::first_written_us).min() else { return };
+        self.siblings.retain(|_, version| {
+            let had_expired = version.written_at_us.max(version.expires_at_us()) <= created_at_us;
+            // In formats 9 and 10, an operation without a TTL may have kept this very item.
+            !had_expired || version.expiry_change().is_some()
+        });
     }
 
     /// Returns the key and the earlier timestamp of each write that the two sets have with different
@@ -447,8 +527,22 @@ impl SiblingSet {
     /// Returns whether the context is valid and covers all siblings. Decoders use this to validate
     /// untrusted input.
     pub fn is_well_formed(&self) -> bool {
-        self.context.is_well_formed() && self.siblings.keys().all(|dot| self.context.covers(*dot))
+        is_well_formed(&self.context, &self.siblings, self.past())
     }
+}
+
+/// Returns whether the parts of a sibling set are valid, and the context covers all siblings.
+pub(crate) fn is_well_formed<V, T>(
+    context: &Context,
+    siblings: &SortedMap<Dot, Version<V, T>>,
+    past: Option<&ItemPast>,
+) -> bool {
+    let is_valid = |(dot, version): (&Dot, &Version<V, T>)| {
+        context.covers(*dot) && version.lineage.as_ref().is_none_or(|it| it.is_well_formed())
+    };
+    context.is_well_formed()
+        && siblings.iter().all(is_valid)
+        && past.is_none_or(ItemPast::is_well_formed)
 }
 
 impl fmt::Debug for SiblingSet {

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::dot::Dot;
 use crate::expiry::{Expiry, ExpiryChange, NEVER_EXPIRES_US};
 use crate::idempotency::IdempotencyRecord;
+use crate::incarnation::ItemIncarnation;
+use crate::lineage::{LINEAGE_FORMAT_VERSION, Lineage};
 use crate::tombstone::TombstoneRecord;
 
 /// Where a version comes from, which decides how replicas detect its duplicates.
@@ -33,7 +35,7 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
     pub value: Option<Value>,
     /// The media type that the client supplied. A tombstone has its encoded [`TombstoneRecord`].
     pub content_type: Text,
-    /// Write timestamp from the coordinator's clock, in microseconds since the Unix epoch. Never
+    /// Write timestamp from the cluster's clock, in microseconds since the Unix epoch. Never
     /// earlier than a causal predecessor.
     pub written_at_us: u64,
     /// The encoded [`VersionOrigin`]; see [`Self::origin`].
@@ -44,12 +46,25 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
         deserialize_with = "crate::format::since::<4, _, _>"
     )]
     pub expires: Option<Expiry>,
+    /// What the version inherits from those that it has replaced. The previous release ignores it.
+    #[serde(
+        skip_serializing_if = "crate::format::before::<LINEAGE_FORMAT_VERSION, _>",
+        deserialize_with = "crate::format::since::<LINEAGE_FORMAT_VERSION, _, _>"
+    )]
+    pub lineage: Option<Arc<Lineage>>,
 }
 
 impl Version {
-    /// Creates an item version with `origin_dot` and `expires` unset.
+    /// Creates an item version without an origin, an expiry or a lineage.
     pub fn new(value: Option<Bytes>, content_type: Arc<str>, written_at_us: u64) -> Self {
-        Version { value, content_type, written_at_us, origin_dot: None, expires: None }
+        Version {
+            value,
+            content_type,
+            written_at_us,
+            origin_dot: None,
+            expires: None,
+            lineage: None,
+        }
     }
 
     /// Returns the media type that clients see, which is empty for a tombstone.
@@ -89,6 +104,20 @@ impl<Value, Text> Version<Value, Text> {
         Text: AsRef<str>,
     {
         self.is_tombstone().then(|| TombstoneRecord::decode(self.content_type.as_ref()))
+    }
+
+    /// Returns whether this is the tombstone of an incarnation before `recorded`, on which it has no effect.
+    pub fn predates(&self, recorded: ItemIncarnation) -> bool
+    where
+        Text: AsRef<str>,
+    {
+        let deleted = TombstoneRecord::decode_incarnation(self.content_type.as_ref());
+        self.is_tombstone() && deleted.is_some_and(|deleted| deleted.has_ended_before(recorded))
+    }
+
+    /// Returns when the item was [created](Expiry::created_at_us), or 0 if the version does not record it.
+    pub(crate) fn created_at_us(&self) -> u64 {
+        self.expires.map_or(0, |expiry| expiry.created_at_us)
     }
 
     /// Returns whether this version is a delete.

@@ -27,6 +27,8 @@ use std::sync::Arc;
 
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::TableId;
+use kinfold_causality::lifecycle::{ConflictRule, IncarnationsOf, Lifecycle, LifecycleRules};
+use kinfold_causality::lineage::LINEAGE_FORMAT_VERSION;
 use kinfold_causality::replica::SiblingLimits;
 use kinfold_causality::siblings::SiblingSet;
 use serde::{Deserialize, Serialize};
@@ -194,6 +196,8 @@ pub struct Table {
     pub reconciler_deleted: bool,
     /// The oldest format of the table's linked sites, or `None` if no site is behind.
     pub linked_format: Option<u32>,
+    /// The format version that all members of the cluster have.
+    pub cluster_format: u32,
     /// The versions of the table definition at which each index was created and change history was
     /// enabled. `None` if the table never had indexes or history.
     pub creation_versions: Option<CreationVersions>,
@@ -213,6 +217,7 @@ impl Table {
             operation_fallbacks: Arc::default(),
             reconciler_deleted: false,
             linked_format: None,
+            cluster_format: format::FIRST_VERSION,
             creation_versions: None,
         }
     }
@@ -239,17 +244,41 @@ impl Table {
 
     /// Returns whether the table uses the built-in last-write-wins reconciler.
     pub fn last_write_wins(&self) -> bool {
-        let is_built_in = self.module.as_ref().is_some_and(|module| module.built_in);
-        is_built_in && self.definition.reconciler.as_deref() == Some(LAST_WRITE_WINS)
+        self.has_built_in(&[LAST_WRITE_WINS])
     }
 
-    /// Returns whether the item has expired at `now_us` and is therefore hidden from clients.
-    pub fn has_expired(&self, set: &SiblingSet, now_us: u64) -> bool {
-        // Use the last-write-wins winner's expiry only if there are several siblings to choose
-        // from.
-        let has_lww_winner = set.len() > 1 && self.last_write_wins();
-        let expires_at_us = has_lww_winner.then(|| set.expiry().expires_at_us(true)).flatten();
-        set.is_expired(now_us) || expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us)
+    /// Returns the newest format version that every node and linked site with the table's items has.
+    pub fn item_format_version(&self) -> u32 {
+        let linked_format = self.linked_format.unwrap_or(format::NEWEST);
+        self.cluster_format.min(linked_format).max(format::OLDEST_PEER)
+    }
+
+    /// Returns the settings that the life cycle of the table's items depends on.
+    pub fn lifecycle_rules(&self) -> LifecycleRules {
+        let options = self.definition.reconciler_options.as_ref();
+        let conflict_rule = if self.last_write_wins() {
+            ConflictRule::LastWriteWins
+        } else if self.has_documents() && options.is_some_and(ModuleOptions::deletes_win) {
+            ConflictRule::DeleteWins
+        } else {
+            ConflictRule::EditWins
+        };
+        // The catalog entry of `yjs` is from a release without the interface `document`.
+        let incarnations = (self.has_documents().then_some(IncarnationsOf::JsonDocuments))
+            .or_else(|| self.has_built_in(&["yjs"]).then_some(IncarnationsOf::YjsDocuments));
+        let is_upgraded = self.item_format_version() >= LINEAGE_FORMAT_VERSION;
+        LifecycleRules { conflict_rule, incarnations, is_upgraded }
+    }
+
+    /// Returns the life cycle of one of the table's items, at the cluster time `now_us`.
+    pub fn lifecycle<'a>(&self, set: &'a SiblingSet, now_us: u64) -> Lifecycle<'a> {
+        Lifecycle::new(self.lifecycle_rules(), set, now_us)
+    }
+
+    /// Returns whether the table's module is one of these built-in ones.
+    pub fn has_built_in(&self, names: &[&str]) -> bool {
+        self.module.as_ref().is_some_and(|module| module.built_in)
+            && self.definition.reconciler.as_deref().is_some_and(|name| names.contains(&name))
     }
 
     /// Returns whether the table's module implements a data type, for which clients send operations
@@ -604,6 +633,7 @@ impl Catalog {
                     .as_ref()
                     .is_some_and(|name| self.is_reconciler_deleted(name)),
                 linked_format: entry.linked_format(),
+                cluster_format: self.min_format_version,
                 creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
                 replicas,

@@ -5,7 +5,7 @@
 //! The module also receives the writes that the client had not seen, so that it can reconstruct the
 //! client's base version.
 //!
-//! In a table whose type is not editable, the only edit is a `clear` with a causal context.
+//! In a table whose type is not editable, the only edits are [removals](removal_scope) with a context.
 //!
 //! Guarantees for editable types: the module only gets a state that includes everything the client
 //! saw. The context in a minimal response covers only the client's own copy, so its next edit
@@ -14,7 +14,7 @@
 pub mod decimals;
 pub mod deletion;
 pub mod documents;
-pub(crate) mod removal_scope;
+pub mod removal_scope;
 
 use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context, MAX_CLOUD_DOTS};
@@ -163,10 +163,32 @@ fn lowest_retained(counters: &ActorCounters) -> Option<u64> {
 }
 
 /// Returns whether an item has writes that a client with `client_context` has not seen.
-pub(crate) fn has_unseen_writes(client_context: &Context, item_context: &Context) -> bool {
+pub fn has_unseen_writes(client_context: &Context, item_context: &Context) -> bool {
     let client_context = client_context.clone();
     let edit = DocumentEdit { client_context, ..DocumentEdit::default() };
     item_context.writers().any(|(actor, counters)| !edit.unseen_writes(actor, counters).is_empty())
+}
+
+/// Returns the timestamp before which actors may have been truncated from `context`, or `None` if
+/// it has fewer than `max_actors`.
+fn truncation_horizon_us(context: &Context, max_actors: usize) -> Option<u64> {
+    let mut timestamps = Vec::from_iter(context.writers().map(|(_, entry)| entry.newest_us));
+    timestamps.sort_unstable();
+    timestamps.get(timestamps.len().checked_sub(max_actors)?).copied()
+}
+
+/// Returns the timestamp of the newest write that a client has seen and the item lacks, or `None` if
+/// it lacks none. A write that its context may have truncated does not count.
+pub(crate) fn newest_missing_write_us(
+    client: &Context,
+    item: &Context,
+    max_actors: usize,
+) -> Option<u64> {
+    let missing = client
+        .writers()
+        .filter(|(actor, seen)| !item.covers(Dot { actor: *actor, counter: seen.max_counter() }));
+    let newest_us = missing.map(|(_, seen)| seen.newest_us).max()?;
+    Some(newest_us).filter(|at_us| *at_us >= truncation_horizon_us(item, max_actors).unwrap_or(0))
 }
 
 /// Returns the context of a client's `copy` after an edit with this dot and timestamp.

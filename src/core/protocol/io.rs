@@ -10,9 +10,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
 
+use kinfold_causality::cluster_clock::ClusterClock;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Epoch;
-use kinfold_causality::expiry::ClusterClock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::pending::PendingMap;
 use kinfold_causality::siblings::SiblingSet;
@@ -312,7 +312,11 @@ impl NodeState {
         MintParams {
             node: self.me,
             incarnation: self.incarnation,
-            now_us: self.now.wall_us,
+            now_us: if is_planted(PlantedBug::WriteStampedByLocalClock) {
+                self.now.wall_us
+            } else {
+                self.timestamp_us()
+            },
             fresh_epoch: Epoch((self.rng)()),
         }
     }
@@ -324,9 +328,8 @@ impl NodeState {
         self.effects.push(Effect::Store { job: id, request });
     }
 
-    /// Returns the time from which a TTL counts: the cluster time, or the local time while that is
-    /// unknown.
-    pub fn ttl_start_us(&self) -> u64 {
+    /// Returns the time of a write: the cluster time, or the local time while that is unknown.
+    pub fn timestamp_us(&self) -> u64 {
         match self.cluster_time_us() {
             0 => self.now.wall_us,
             cluster_time_us => cluster_time_us,

@@ -108,7 +108,7 @@ pub use cluster::ReadinessError;
 pub use item::kept_expiry::resolve_kept_expiry;
 pub use item::rendering::{
     ensure_reconciler_known, holds_states, may_hold_states, merged_content_type, read_request,
-    render_with_module,
+    render_with_module, trial_clear_request,
 };
 pub mod machine;
 pub mod message;

@@ -314,14 +314,19 @@ impl Machine {
         }
     }
 
+    /// Sets the cluster's time from the latest samples of the members' clocks.
+    fn update_cluster_clock(&mut self) {
+        let clock_offset_us = self.cluster.membership.median_clock_offset_us(self.node_state.now);
+        self.node_state.clock.set_offset(clock_offset_us);
+    }
+
     /// Runs the periodic work of all components.
     fn tick(&mut self) {
         let Now { monotonic_ms: now_ms, wall_us } = self.node_state.now;
         let rng = &mut self.node_state.rng;
         let gossip_effects = self.cluster.membership.tick(now_ms, wall_us, rng);
         self.execute_gossip_effects(gossip_effects);
-        let clock_offset_us = self.cluster.membership.median_clock_offset_us(self.node_state.now);
-        self.node_state.clock.set_offset(clock_offset_us);
+        self.update_cluster_clock();
         self.handle_liveness_changes();
         if let Some(lease) = self.heartbeat_lease.tick(io!(self)) {
             self.cluster.membership.on_lease_stored(lease);

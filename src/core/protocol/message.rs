@@ -338,7 +338,7 @@ pub enum Rejection {
     )]
     MergeTimedOut,
     /// This and the next two are sent only between nodes with format version 9 or later.
-    #[error("the patch does not apply, and nothing was written: {0}")]
+    #[error("the change does not apply, and nothing was written: {0}")]
     PatchConflict(String),
     #[error(
         "the item no longer has the version that the Kinfold-Context names, and nothing was \

@@ -82,6 +82,10 @@ pub enum PlantedBug {
     /// A node expires items by its local clock, and removes them without consulting the other
     /// primaries.
     ExpiryByLocalClock,
+    /// Although deletes win, a patch without a context creates an item that has left no trace.
+    PatchCreatesPurgedItem,
+    /// A write has the timestamp of its coordinator's own clock.
+    WriteStampedByLocalClock,
     /// A change feed consumer loses its position when it fails over to another primary.
     FeedRestartsOnFailover,
     /// Network transit time is not deducted from a request's timeout.

@@ -12,7 +12,9 @@ use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use serde::{Deserialize, Serialize};
 
 use crate::derived::ActiveDerivation;
+use crate::request::Response;
 use crate::request::{Item, StrictRequestId, Version, WriteOutcome};
+use crate::transactions::intent::{IntentEffect, WriteIntent};
 use crate::well_formed::are_within_peer_limit;
 
 /// A Raft log index. The first entry has index 1.
@@ -267,6 +269,18 @@ impl Write {
                 state: state.clone(),
             })),
         }
+    }
+
+    /// Returns the response to send once this write is committed.
+    pub fn response(&self, returned_item: Option<Item>) -> Response {
+        let stored_item = self.resulting_item(Version(0)).flatten();
+        let expires_at_us = match stored_item.as_ref().and_then(WriteIntent::from_row) {
+            Some(WriteIntent { after: IntentEffect::Put(item), .. }) => item.expires_at_us,
+            Some(_) => None,
+            None => stored_item.and_then(|item| item.expires_at_us),
+        };
+        let outcome = self.dedup_record.outcome.clone();
+        Response::Written { outcome, returned_item, expires_at_us }
     }
 }
 

@@ -167,7 +167,11 @@ pub fn evaluate(request: &Request, context: &EvaluationContext<'_>) -> Evaluatio
     let can_skip_log_entry = !is_successful_dynamodb_write
         && (attempt.is_first || is_planted(PlantedBug::RejectionNotRecorded));
     if change == Change::Keep && can_skip_log_entry {
-        return Evaluation::Respond(Response::Written { outcome, returned_item });
+        return Evaluation::Respond(Response::Written {
+            outcome,
+            returned_item,
+            expires_at_us: None,
+        });
     }
     Evaluation::Propose {
         write: Write {
@@ -337,7 +341,7 @@ pub(super) fn deduplicate(
     context: &EvaluationContext<'_>,
 ) -> Option<Response> {
     if let Some(dedup_record) = context.dedup_record {
-        return Some(replay_response(attempt, dedup_record));
+        return Some(replay_response(attempt, dedup_record, context.item));
     }
     // Assume that a request without a timestamp was first sent one retention period ago. It is then
     // rejected only if deduplication records were expired early.
@@ -371,11 +375,22 @@ pub(super) fn new_dedup_record(
 }
 
 /// Returns the recorded response to a retry, or a rejection if a different request reuses the id.
-fn replay_response(attempt: &RequestAttempt, dedup_record: &DedupRecord) -> Response {
+fn replay_response(
+    attempt: &RequestAttempt,
+    dedup_record: &DedupRecord,
+    item: Option<&Item>,
+) -> Response {
     if attempt.digest != dedup_record.digest {
         return Response::Rejected(Rejection::IdempotencyKeyReused);
     }
-    Response::Written { outcome: dedup_record.outcome.clone(), returned_item: None }
+    let outcome = dedup_record.outcome.clone();
+    let written_item = item.filter(|item| {
+        matches!(outcome, WriteOutcome::Done { version } | WriteOutcome::OperationApplied { version, .. }
+            if version == item.version)
+            && WriteIntent::from_row(item).is_none()
+    });
+    let expires_at_us = written_item.and_then(|item| item.expires_at_us);
+    Response::Written { outcome, returned_item: None, expires_at_us }
 }
 
 fn success_outcome(context: &EvaluationContext<'_>) -> WriteOutcome {
@@ -507,8 +522,7 @@ mod tests {
                 EvaluationContext { dedup_record: Some(dedup_record), ..context_for(None) };
             evaluate(&request(put(Condition::None), true), &context)
         };
-        let first_response =
-            Response::Written { outcome: WriteOutcome::NotFound, returned_item: None };
+        let first_response = Response::written(WriteOutcome::NotFound);
         assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(first_response));
         dedup_record.digest = 8;
         let reuse_rejection = Response::Rejected(Rejection::IdempotencyKeyReused);

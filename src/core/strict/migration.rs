@@ -15,7 +15,7 @@ pub(crate) fn evaluate_migration(request: &Request, context: &EvaluationContext<
     let Some(module_run) = context.module_run.filter(|run| run.base_version == base_version) else {
         return Evaluation::RunOperation;
     };
-    let respond = |outcome| Evaluation::Respond(Response::Written { outcome, returned_item: None });
+    let respond = |outcome| Evaluation::Respond(Response::written(outcome));
     match (&module_run.result, context.item) {
         (OperationResult::Failed(rejection), _) => {
             Evaluation::Respond(Response::Rejected(rejection.clone()))

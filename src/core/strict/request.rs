@@ -438,6 +438,13 @@ pub enum Response {
     Written {
         outcome: WriteOutcome,
         returned_item: Option<Item>,
+        /// When the written item expires, in microseconds since the Unix epoch. A deduplicated
+        /// retry gets it only while the item still has the written version.
+        #[serde(
+            skip_serializing_if = "format::before::<11, _>",
+            deserialize_with = "format::since::<11, _, _>"
+        )]
+        expires_at_us: Option<u64>,
     },
     Rejected(Rejection),
     /// The response to [`RequestKind::Scan`].
@@ -465,6 +472,13 @@ pub enum Response {
     BuiltIndexes(Vec<KeyPrefix>),
     /// The response to [`RequestKind::ReadHistoryEnds`]. It omits histories that never had a record.
     HistoryEnds(Vec<HistoryEnd>),
+}
+
+impl Response {
+    /// Returns the response to a write that has only an outcome to report.
+    pub fn written(outcome: WriteOutcome) -> Self {
+        Response::Written { outcome, returned_item: None, expires_at_us: None }
+    }
 }
 
 /// The reason why a request was rejected.

@@ -134,6 +134,12 @@ impl ClusterState {
         self.machine().cluster_time_us(now)
     }
 
+    /// Like [`Self::cluster_time_us`], but returns 0 in place of the local time, so that no item expires by that.
+    pub fn agreed_time_us(&self) -> u64 {
+        let now = self.clock.now();
+        self.machine().agreed_time_us(now)
+    }
+
     /// Returns the cluster's id, or `None` if this node has not joined one.
     pub fn id(&self) -> Option<ClusterId> {
         self.machine().membership().cluster()

@@ -55,7 +55,7 @@ pub const MAX_BUFFERED_ENTRIES: usize = 65_536;
 /// Size of the tail that triggers a flush, because a restart reads all of it.
 const MAX_TAIL_BYTES: u64 = 32 << 20;
 /// Version of the records' encoding. An index of any other version is rebuilt.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
 
 /// The root record of the index.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -227,7 +227,9 @@ impl LeafIndex {
             Ok(()) => Ok(index),
             Err(IndexError::Storage(error)) => Err(error),
             Err(IndexError::Unavailable) => {
-                tracing::warn!("the leaf index is unreadable; rebuilding it from the rows");
+                tracing::warn!(
+                    "the leaf index is unreadable or from another release; rebuilding it from the rows"
+                );
                 storage.clear().map(|()| empty_index())
             }
         }

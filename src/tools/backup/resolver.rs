@@ -138,7 +138,9 @@ impl ValueResolver {
         now_us: u64,
     ) -> (Response, Option<Bytes>) {
         // The Raft leader expires DynamoDB items: their stored expiry times may predate a TTL change.
-        if self.table.definition.schema.is_none() && self.table.has_expired(&sibling_set, now_us) {
+        if self.table.definition.schema.is_none()
+            && self.table.lifecycle(&sibling_set, now_us).has_expired()
+        {
             return (Response::Absent { context: None }, None);
         }
         let mut merged_state = None;

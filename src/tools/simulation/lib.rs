@@ -612,6 +612,7 @@ mod tests {
     mod hot_items;
     mod incomplete_node;
     mod item_cluster;
+    mod lifecycle;
     mod maintenance_costs;
     pub(crate) mod model;
     mod one_fault;

@@ -7,7 +7,9 @@
 //! | --- | --- |
 //! | `{"set":{"name":"Ada","age":36}}` | atomically sets the fields to any JSON values |
 //! | `{"unset":["name"]}` | removes the observed writes to the fields |
-//! | `{"clear":true}` | removes all observed writes, or those in a [`ClearScope`] |
+//! | `{"clear":true}` | removes all observed writes |
+//!
+//! With a [`ClearScope`], a removal observes only the writes in it.
 //!
 //! `null` is an ordinary value. A field is replaced entirely; nested objects are not merged.
 //! Unsetting a missing field is not an error, since another client may have unset it first.
@@ -129,6 +131,7 @@ impl DataType for LwwMap {
         if let Some(scope) = ClearScope::decode(operation) {
             return encoded::clear::<Fields>(state, &event.dot, &scope);
         }
+        let (scope, operation) = ClearScope::split(operation);
         let operation = Operation::parse(operation, EXPECTED)?;
         if operation.name == "clear" && operation.value == "true" {
             return encoded::clear::<Fields>(state, &event.dot, &ClearScope::default());
@@ -139,7 +142,7 @@ impl DataType for LwwMap {
             let value = value.as_ref().map(String::as_bytes);
             (&field[..], value.map(|value| TimestampedValue { written_at, value }))
         });
-        encoded::apply::<Fields>(state, &event.dot, updates.collect())
+        encoded::apply_in_scope::<Fields>(state, &event.dot, updates.collect(), scope.as_ref())
     }
 
     fn render(state: &[u8]) -> Result<View, String> {

@@ -7,7 +7,10 @@
 //! | `{"add":"apple","quantity":2}` | adds two; the quantity defaults to one |
 //! | `{"set":"apple","quantity":5}` | replaces the observed quantity with five; zero removes the item |
 //! | `{"remove":"apple"}` | removes the observed quantity |
-//! | `{"clear":true}` | removes all observed quantities, or those in a [`ClearScope`] |
+//! | `{"clear":true}` | removes all observed quantities |
+//!
+//! With a [`ClearScope`], an operation observes only the quantities in it. It is rejected if one of those
+//! may have been summed with later additions.
 //!
 //! The view maps items to quantities, with keys sorted by UTF-8 bytes: `{"apple":5,"pear":1}`.
 //!
@@ -119,7 +122,8 @@ fn apply_operation(
     event: &Event,
     operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
-    let operation = Operation::parse(operation)?;
+    let (scope, operation) = ClearScope::split(operation);
+    let (scope, operation) = (scope.unwrap_or_default(), Operation::parse(operation)?);
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
     let (actor, counter) = (&event.dot.actor, event.dot.counter);
     let amount = match operation {
@@ -131,9 +135,12 @@ fn apply_operation(
     }
     match &operation {
         Operation::Add(item, quantity) => state.add(item, *quantity, actor, counter)?,
-        Operation::Set(item, 0) | Operation::Remove(item) => state.remove(item),
-        Operation::Set(item, quantity) => state.set(item, *quantity, actor, counter),
-        Operation::Clear(scope) => state.clear(scope, actor),
+        Operation::Set(item, 0) | Operation::Remove(item) => state.remove(item, &scope)?,
+        Operation::Set(item, quantity) => {
+            state.remove(item, &scope)?;
+            state.set(item, *quantity, actor, counter)?;
+        }
+        Operation::Clear(scope) => state.clear(scope, actor)?,
     }
     Ok(state.encode())
 }

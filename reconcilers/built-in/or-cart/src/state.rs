@@ -31,7 +31,8 @@
 //!
 //! A removal may observe only some of an actor's additions, so the newest [`MAX_ADDITIONS`] per
 //! actor and item are stored separately. Beyond that, the oldest two are summed under the newer
-//! dot. A removal that observed only the older of them then fails to remove it. This requires the
+//! dot. A removal that observed only the older of them is then rejected, or if it is concurrent, fails to
+//! remove it. This requires the
 //! removal to be delayed by more than `MAX_ADDITIONS - 1` additions of one actor, and it never
 //! removes an unobserved addition. In exchange, the state is bounded by items × actors.
 //!
@@ -61,7 +62,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_reconciler::Event;
-use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::causal::clear::{ClearScope, inseparable};
 use kinfold_reconciler::names::{DedupRecords, Duplicates};
 use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
@@ -181,33 +182,44 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    /// Replaces all observed contributions to `item` with a nonzero `quantity`.
-    pub fn set(&mut self, item: &'a str, quantity: u64, actor: &'a [u8], counter: u64) {
-        let entry = Entry { set: Some(Contribution { counter, quantity }), added: Vec::new() };
-        let entries = self.items.get_or_default(item);
-        *entries = Entries::default();
-        *entries.get_or_default(actor) = entry;
+    /// Sets a nonzero `quantity` of `item`. Fails unless the actor's contributions to it were removed.
+    pub fn set(
+        &mut self,
+        item: &'a str,
+        quantity: u64,
+        actor: &'a [u8],
+        counter: u64,
+    ) -> Result<(), String> {
+        let entry = self.items.get_or_default(item).get_or_default(actor);
+        if !entry.is_empty() {
+            return Err(inseparable(
+                "the product was changed after your read; read the cart again",
+            ));
+        }
+        entry.set = Some(Contribution { counter, quantity });
+        Ok(())
     }
 
-    /// Removes all observed contributions to `item`.
-    pub fn remove(&mut self, item: &str) {
-        self.items.remove(item.as_bytes());
+    /// Removes the contributions to `item` that are in `scope`.
+    pub fn remove(&mut self, item: &str, scope: &ClearScope) -> Result<(), String> {
+        let Some(entries) = self.items.get_mut(item.as_bytes()) else { return Ok(()) };
+        remove_entries(item, entries, scope)?;
+        if entries.is_empty() {
+            self.items.remove(item.as_bytes());
+        }
+        Ok(())
     }
 
     /// Removes the contributions in `scope`, for an operation of `writer`.
-    pub fn clear(&mut self, scope: &ClearScope<'a>, writer: &[u8]) {
+    pub fn clear(&mut self, scope: &ClearScope<'a>, writer: &[u8]) -> Result<(), String> {
         scope.advance(&mut self.seen, writer);
-        self.items.retain(|_, entries| {
-            entries.retain(|actor, entry| {
-                let last_removed = scope.last_removed(actor);
-                let remains = |contribution: &Contribution| contribution.counter > last_removed;
-                entry.set = entry.set.filter(remains);
-                entry.added.retain(remains);
-                !entry.is_empty()
-            });
+        let mut result = Ok(());
+        self.items.retain(|item, entries| {
+            result = result.clone().and(remove_entries(item, entries, scope));
             !entries.is_empty()
         });
         self.drop_removed_duplicates();
+        result
     }
 
     /// Returns each item's quantity: the largest concurrent `set` plus all deduplicated additions.
@@ -351,6 +363,29 @@ impl<'a> State<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
         decode_state(bytes).map_err(|error| format!("invalid or-cart state: {error}"))
     }
+}
+
+/// Removes the contributions to one item that are in `scope`. Fails if one of them may be part of a sum
+/// that remains.
+fn remove_entries(item: &str, entries: &mut Entries, scope: &ClearScope) -> Result<(), String> {
+    let mut may_be_summed = false;
+    entries.retain(|actor, entry| {
+        let last_removed = scope.last_removed(actor);
+        let remains = |contribution: &Contribution| contribution.counter > last_removed;
+        entry.set = entry.set.filter(remains);
+        entry.added.retain(remains);
+        // Every addition follows the `set`, so none was read if that remains.
+        may_be_summed |=
+            last_removed > 0 && entry.set.is_none() && entry.added.len() == MAX_ADDITIONS;
+        !entry.is_empty()
+    });
+    if !may_be_summed {
+        return Ok(());
+    }
+    Err(inseparable(&format!(
+        "the cart cannot separate what you read from the many later additions of {item}; read it again, \
+         and set that quantity"
+    )))
 }
 
 impl Entry {

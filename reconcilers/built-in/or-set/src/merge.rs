@@ -8,7 +8,9 @@
 //! | `{"remove":"apple"}` | removes the observed additions of the value |
 //! | `{"add_all":["apple","pear"]}` | adds several values atomically |
 //! | `{"remove_all":["apple","pear"]}` | removes the observed additions of several values |
-//! | `{"clear":true}` | removes all observed additions, or those in a [`ClearScope`] |
+//! | `{"clear":true}` | removes all observed additions |
+//!
+//! With a [`ClearScope`], a removal observes only the additions in it.
 //!
 //! `{"add":["apple","pear"]}` adds a single value, the array. Removing a missing value is not an
 //! error, since another client may have removed it first.
@@ -69,6 +71,7 @@ impl DataType for OrSet {
         if let Some(scope) = ClearScope::decode(operation) {
             return encoded::clear::<Self>(state, &event.dot, &scope);
         }
+        let (scope, operation) = ClearScope::split(operation);
         let Operation { name, value } = Operation::parse(operation, EXPECTED)?;
         let updates = match &name[..] {
             "add" => vec![(&value[..], Some(()))],
@@ -84,7 +87,7 @@ impl DataType for OrSet {
                 return Err(format!("{EXPECTED}: unknown key {name:?}"));
             }
         };
-        encoded::apply::<Self>(state, &event.dot, updates)
+        encoded::apply_in_scope::<Self>(state, &event.dot, updates, scope.as_ref())
     }
 
     fn render(state: &[u8]) -> Result<View, String> {

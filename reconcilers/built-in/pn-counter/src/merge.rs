@@ -57,7 +57,7 @@
 use std::mem;
 
 use kinfold_reconciler::bytes::compare;
-use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::causal::clear::{ClearScope, inseparable};
 use kinfold_reconciler::names::{DedupRecords, Named};
 use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
@@ -261,11 +261,12 @@ impl<'a> State<'a> {
                         .zip((0..=newest).rev())
                         .all(|(record, counter)| record.counter == tag(counter))
                 })
-                .ok_or(
-                    "the counter cannot separate what you read from the later additions, because \
-                     they are too many or lack idempotency keys, so nothing was cleared: subtract \
-                     the value that you read instead",
-                )?;
+                .ok_or_else(|| {
+                    inseparable(
+                        "the counter cannot separate what you read from the later additions, because \
+                         they are too many or lack idempotency keys; read the counter again",
+                    )
+                })?;
             let is_uncounted = |record: &&Named| {
                 duplicates.get(&record.name).is_some_and(|group| group[0].0 != actor)
             };
@@ -484,7 +485,7 @@ mod tests {
             unkeyed = add(Some(&unkeyed), 1, 1, counter).unwrap();
             assert!(clear(&unkeyed, counter - 1, 2).is_err());
         }
-        assert!(clear(&keyed, 1, 2).unwrap_err().contains("subtract the value"));
+        assert!(clear(&keyed, 1, 2).unwrap_err().contains("read the counter again"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The writes that a `clear` operation removes from an observed-remove CRDT.
+//! The writes that a `clear` or another removal takes from an observed-remove CRDT.
 //!
 //! `{"clear":true}` removes all writes in the state. If the client sends a causal context, the node
 //! passes a scope to the built-in modules instead:
@@ -12,12 +12,22 @@
 //!
 //! The version vector advances to each actor's last seen counter. A later join therefore also
 //! removes the writes that the client had read but this replica had not received.
+//!
+//! Another removal with a context is `"\0scope"`, the length of such a scope (4 bytes, BE), the scope,
+//! and the client's operation. The replica has all writes in that scope.
 
 use crate::sorted_map::SortedMap;
 use crate::varint::Reader;
 
 const PREFIX: &[u8] = b"\0clear";
+const SCOPED_PREFIX: &[u8] = b"\0scope";
 const ACTOR_BYTES: usize = 16;
+
+/// Returns the error of a removal whose scope cannot be separated from later writes. The node responds
+/// with 409 and `explanation`.
+pub fn inseparable(explanation: &str) -> String {
+    ["inseparable: ", explanation].concat()
+}
 
 /// The writes to remove. The default is all writes in the state.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -52,6 +62,17 @@ impl<'a> ClearScope<'a> {
             }
         }
         Some(ClearScope { actors, keeps_unlisted: *keeps_unlisted == 1 })
+    }
+
+    /// Splits an operation into its scope, if it has one, and the client's operation.
+    #[inline]
+    pub fn split(operation: &'a [u8]) -> (Option<Self>, &'a [u8]) {
+        let split = || {
+            let (length, rest) = operation.strip_prefix(SCOPED_PREFIX)?.split_first_chunk()?;
+            let (scope, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+            Some((Some(Self::decode(scope)?), rest))
+        };
+        split().unwrap_or((None, operation))
     }
 
     /// Returns the counter up to which the writes of `actor` are removed.

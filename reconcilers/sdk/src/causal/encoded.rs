@@ -151,6 +151,34 @@ pub fn clear<'a, S: Schema>(
     dot: &'a Dot,
     scope: &ClearScope<'a>,
 ) -> Result<Vec<u8>, String> {
+    remove::<S>(state, dot, scope, None)
+}
+
+/// Like [`apply`], but updates that only remove keys keep the writes outside `scope`, if there is one.
+pub fn apply_in_scope<'a, S: Schema>(
+    state: Option<&'a [u8]>,
+    dot: &'a Dot,
+    updates: Vec<Update<'a, S>>,
+    scope: Option<&ClearScope<'a>>,
+) -> Result<Vec<u8>, String> {
+    match scope.filter(|_| updates.iter().all(|(_, content)| content.is_none())) {
+        Some(scope) => {
+            remove::<S>(state, dot, scope, Some(&SortedMap::from_entries(updates, |_, _| ())))
+        }
+        None => apply::<S>(state, dot, updates),
+    }
+}
+
+/// The keys of a removal, or `None` for all.
+type RemovedKeys<'k, 'a, S> = Option<&'k SortedMap<&'a str, Option<<S as Schema>::Content<'a>>>>;
+
+/// Removes the writes in `scope` from `keys`.
+fn remove<'a, S: Schema>(
+    state: Option<&'a [u8]>,
+    dot: &'a Dot,
+    scope: &ClearScope<'a>,
+    keys: RemovedKeys<'_, 'a, S>,
+) -> Result<Vec<u8>, String> {
     let state = state.unwrap_or(EMPTY_STATE);
     let (seen, cursor) = Cursor::<S>::open(state).map_err(invalid_state::<S>)?;
     let mut new_seen = SortedMap::default();
@@ -158,16 +186,19 @@ pub fn clear<'a, S: Schema>(
         *new_seen.get_or_default(actor) = newest;
     }
     advance(new_seen.get_or_default(&dot.actor), dot.counter)?;
-    scope.advance(&mut new_seen, &dot.actor);
-    copy_remaining(cursor, &seen, new_seen.iter().as_slice(), scope).map_err(invalid_state::<S>)
+    if keys.is_none() {
+        scope.advance(&mut new_seen, &dot.actor);
+    }
+    copy_remaining(cursor, &seen, new_seen.iter().as_slice(), (scope, keys))
+        .map_err(invalid_state::<S>)
 }
 
-/// Copies the writes outside `scope` into a state whose version vector is `new_seen`.
+/// Copies the writes outside `scope` or `keys` into a state whose version vector is `new_seen`.
 fn copy_remaining<S: Schema>(
     mut cursor: Cursor<'_, S>,
     seen: &[(&[u8], u64)],
     new_seen: &[(&[u8], u64)],
-    scope: &ClearScope,
+    (scope, keys): (&ClearScope, RemovedKeys<'_, '_, S>),
 ) -> Result<Vec<u8>, Fault> {
     let actors = Vec::from_iter(seen.iter().map(|(actor, _)| {
         (find_actor(new_seen, actor).expect("no actor is dropped"), scope.last_removed(actor))
@@ -176,9 +207,10 @@ fn copy_remaining<S: Schema>(
     let (mut key_count, mut previous, mut remaining) = (0, None, Vec::new());
     while let Some(key) = cursor.next_key()? {
         check_key::<S>(&mut previous, key)?;
+        let is_kept = keys.is_some_and(|keys| keys.get(key).is_none());
         cursor.read_writes(seen, |write| {
             let (actor, last_removed) = actors[write.actor];
-            if write.counter > last_removed {
+            if is_kept || write.counter > last_removed {
                 remaining.push(EncodedWrite { actor, ..write });
             }
         })?;

@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use super::MAX_BATCH_REQUESTS;
 use crate::access::{Caller, StateAccess};
 use crate::items::operation_body::OperationBody;
-use crate::items::{clear, edits};
+use crate::items::{edits, removals};
 use crate::lookup_errors::{blocked_table, no_such_table};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::QuorumOptions;
@@ -536,6 +536,7 @@ impl EntryFields<'_> {
         let (item_operation, idempotency) = match kind {
             EntryKind::Get | EntryKind::Check => (ItemOperation::Get { raw: false }, None),
             EntryKind::Delete => {
+                removals::check_context(table, context.as_ref())?;
                 (ItemOperation::Delete { client_context: context }, idempotency(&[b"DELETE"]))
             }
             EntryKind::Put => {
@@ -547,14 +548,14 @@ impl EntryFields<'_> {
             EntryKind::Operation => {
                 let OperationBody { operation, fingerprint } = self.operation(table)?;
                 let idempotency = idempotency(&[b"POST", &fingerprint]);
-                let is_clear = clear::recognize(table, &operation);
-                if context.is_some() && !is_clear && !table.has_documents() {
+                let is_removal = || removals::recognize(table, &operation).is_some();
+                if context.is_some() && !table.has_documents() && !is_removal() {
                     return Err(Problem::bad_request(
-                        "context cannot be combined with an operation other than clear or a patch",
+                        "context cannot be combined with an operation other than a removal or a patch",
                     ));
                 }
 
-                (edits::build_operation(table, operation, context, false), idempotency)
+                (edits::build_operation(table, operation, context, false)?, idempotency)
             }
         };
         Ok((item_operation, idempotency.transpose()?))

@@ -19,7 +19,9 @@ use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 use kinfold_protocol::planted_bugs::PlantedBug;
 
-use super::{AccessKind, ItemTarget, OperationBody, set_context_header, to_http_response};
+use super::{
+    AccessKind, ItemTarget, OperationBody, Removal, removals, set_context_header, to_http_response,
+};
 use crate::headers::HeaderFlags;
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::no_content;
@@ -56,16 +58,19 @@ pub fn build_put(
 }
 
 /// Builds the item operation for a POST. Without a causal context, the operation applies to the
-/// item's current state. Only edits and `clear` may have one.
+/// item's current state. Only edits and removals may have one.
 pub fn build_operation(
     table: &Table,
     operation: Bytes,
     client_context: Option<Context>,
     omit_view: bool,
-) -> ItemOperation {
-    match client_context {
-        // A clear of an absent item has nothing to remove, and must not create the item.
-        Some(read) if ClientBase::of(&read) == ClientBase::Absent && !table.is_editable() => {
+) -> Result<ItemOperation, Problem> {
+    let removal = client_context.as_ref().and_then(|_| removals::recognize(table, &operation));
+    removals::check_context(table, client_context.as_ref())?;
+    let only_removes = matches!(removal, Some(Removal::Everything | Removal::Elements));
+    Ok(match client_context {
+        // Its client has read nothing that it could remove, and it must not create the item.
+        Some(read) if only_removes && ClientBase::of(&read) == ClientBase::Absent => {
             ItemOperation::Get { raw: false }
         }
         Some(client_context) => ItemOperation::Edit(DocumentEdit {
@@ -79,7 +84,7 @@ pub fn build_operation(
             minimal_response: omit_view,
             incarnation: None,
         },
-    }
+    })
 }
 
 /// Encodes the complete causal context of the client's edited document. The shorter token used for

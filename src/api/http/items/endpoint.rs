@@ -91,7 +91,9 @@ impl Endpoint {
       },
       "204": {
         "description": "Stored.",
-        "headers": ["Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Warning"]
+        "headers": [
+          "Kinfold-Context", "ETag", "Kinfold-Version", "Kinfold-Expires", "Kinfold-Warning"
+        ]
       },
       "300": {
         "description": "Unmerged siblings.",
@@ -141,7 +143,7 @@ impl Endpoint {
       },
       "204": {
         "description": "Applied. The client lacks read permission, or prefers return=minimal.",
-        "headers": ["Kinfold-Context", "Kinfold-Warning"]
+        "headers": ["Kinfold-Context", "Kinfold-Expires", "Kinfold-Warning"]
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`method_not_allowed`: the table does not hold JSON documents",
@@ -168,7 +170,7 @@ impl Endpoint {
       },
       "400": "BadRequest",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
-      "409": "`read_only`, `too_many_siblings`; in strict tables `outcome_forgotten`",
+      "409": "`read_only`, `too_many_siblings`, `version_too_old`, `operation_refused`; in strict tables `outcome_forgotten`",
       "412": "Unmet",
       "422": "`idempotency_key_reused`", "429": "Throttled",
       "503": "Unavailable", "504": "MaybeStored", "507": "`storage_full`"
@@ -237,7 +239,7 @@ impl Endpoint {
       },
       "204": {
         "description": "Applied. The client lacks read permission, or prefers return=minimal.",
-        "headers": ["Kinfold-Context", "Kinfold-Warning"]
+        "headers": ["Kinfold-Context", "Kinfold-Expires", "Kinfold-Warning"]
       },
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",

@@ -23,7 +23,7 @@ pub async fn read_and_write(node: &Node, table: &Table, write: ItemRequest) -> R
         Response::Rejected(rejection) => return Response::Rejected(rejection),
         other => unreachable!("unexpected response to a read of the stored state: {other:?}"),
     };
-    let expires = match resolve_kept_expiry(table, &set, &write, node.cluster.cluster_time_us()) {
+    let expires = match resolve_kept_expiry(table, &set, &write, node.cluster.agreed_time_us()) {
         Ok(expires) => expires,
         Err(rejection) => return Response::Rejected(rejection),
     };

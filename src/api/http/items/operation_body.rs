@@ -6,7 +6,7 @@ use kinfold_protocol::editing::decimals;
 use kinfold_protocol::editing::documents::{BodyFormat, DocumentBody};
 use kinfold_protocol::format::operation_body::reject_reserved_prefix;
 
-use super::clear;
+use super::removals;
 use crate::json_body;
 use crate::problem::Problem;
 
@@ -27,7 +27,7 @@ impl OperationBody {
     ) -> Result<Self, Problem> {
         let body = json_body::strip_operation_bom(&body).map_or(body, Bytes::from);
         if !table.has_documents() {
-            if clear::is_supported(table) {
+            if removals::are_supported(table) {
                 reject_reserved_prefix(&body)?;
             }
             return Ok(OperationBody { operation: body.clone(), fingerprint: body });

@@ -72,6 +72,14 @@ fn set_version_headers(
     response_headers.insert(headers::CONTEXT, token);
 }
 
+/// Sets `Kinfold-Expires` if the item has a TTL.
+fn set_expires_header(response_headers: &mut HeaderMap, expires_at_us: Option<u64>) {
+    if let Some(expires_at_us) = expires_at_us {
+        response_headers
+            .insert(headers::EXPIRES, headers::sanitized_value(&rfc3339(expires_at_us)));
+    }
+}
+
 /// Builds the response to a GET, evaluating `If-Match` and `If-None-Match`.
 pub fn for_read(
     target: &ItemTarget<'_>,
@@ -110,10 +118,7 @@ pub fn for_read(
     let response_headers = response.headers_mut();
     set_version_headers(response_headers, target, item.version, true);
     response_headers.insert(headers::SIBLINGS, headers::sibling_count(1));
-    if let Some(expires_at_us) = item.expires_at_us {
-        response_headers
-            .insert(headers::EXPIRES, headers::sanitized_value(&rfc3339(expires_at_us)));
-    }
+    set_expires_header(response_headers, item.expires_at_us);
     let etag_matches =
         || EntityTag::for_version(&target.key, item.version).matches_if_none_match(request_headers);
     if request.header_flags.has(HeaderFlags::PRECONDITION) && etag_matches() {
@@ -134,8 +139,10 @@ pub fn for_write(
     returned_value: Option<(Bytes, Arc<str>)>,
     result: NodeResponse,
 ) -> ApiResult {
-    let (outcome, current_item) = match result {
-        NodeResponse::Written { outcome, returned_item: current_item } => (outcome, current_item),
+    let (outcome, current_item, expires_at_us) = match result {
+        NodeResponse::Written { outcome, returned_item, expires_at_us } => {
+            (outcome, returned_item, expires_at_us)
+        }
         NodeResponse::Rejected(rejection) => return Err(rejection.into()),
         other => unreachable!("unexpected response to a write: {other:?}"),
     };
@@ -147,7 +154,8 @@ pub fn for_write(
             let resulting_item = current_item.filter(|_| target.may_read(request));
             let returned_value =
                 returned_value.or(resulting_item.map(|item| (item.value, item.content_type)));
-            let mut response = write_success(target, version, exists, returned_value);
+            let mut response =
+                write_success(target, version, exists, expires_at_us, returned_value);
             if preference_applied {
                 let preference_value = HeaderValue::from_static("return=representation");
                 let response_headers = response.headers_mut();
@@ -157,7 +165,7 @@ pub fn for_write(
         }
         WriteOutcome::OperationApplied { version, value, content_type } => {
             let returned_value = target.may_read(request).then_some((value, content_type));
-            Ok(write_success(target, version, exists, returned_value))
+            Ok(write_success(target, version, exists, expires_at_us, returned_value))
         }
         WriteOutcome::OperationRejected { reason, is_invalid: is_malformed } => {
             Err(operation_error(&reason, is_malformed))
@@ -206,11 +214,13 @@ fn write_success(
     target: &ItemTarget<'_>,
     version: Version,
     exists: bool,
+    expires_at_us: Option<u64>,
     returned_value: Option<(Bytes, Arc<str>)>,
 ) -> Response<Body> {
     let mut response = Response::new(Body::default());
     let response_headers = response.headers_mut();
     set_version_headers(response_headers, target, version, exists);
+    set_expires_header(response_headers, expires_at_us);
     match returned_value {
         None => *response.status_mut() = StatusCode::NO_CONTENT,
         Some((value, content_type)) => {
@@ -242,11 +252,12 @@ fn validation_error(reason: &str) -> Problem {
 /// Strips the value from a write's result, for a client that may not or need not read it.
 pub fn without_view(result: NodeResponse) -> NodeResponse {
     match result {
-        NodeResponse::Written {
-            outcome: WriteOutcome::OperationApplied { version, .. }, ..
-        } => NodeResponse::Written { outcome: WriteOutcome::Done { version }, returned_item: None },
-        NodeResponse::Written { outcome, .. } => {
-            NodeResponse::Written { outcome, returned_item: None }
+        NodeResponse::Written { outcome, expires_at_us, .. } => {
+            let outcome = match outcome {
+                WriteOutcome::OperationApplied { version, .. } => WriteOutcome::Done { version },
+                outcome => outcome,
+            };
+            NodeResponse::Written { outcome, returned_item: None, expires_at_us }
         }
         result => result,
     }
@@ -264,7 +275,7 @@ pub fn to_batch_item<'a>(
         let token = context_token::encode_for_read(key, &version_to_context(None));
         not_found().with_field("context", token.into())
     };
-    let (outcome, current_item) = match result {
+    let (outcome, current_item, expires_at_us) = match result {
         NodeResponse::Item(Some(item)) => {
             let token =
                 context_token::encode_for_read(key, &version_to_context(Some(item.version)));
@@ -274,13 +285,15 @@ pub fn to_batch_item<'a>(
         }
         NodeResponse::Item(None) => return Err(missing_item()),
         NodeResponse::Rejected(rejection) => return Err(rejection.clone().into()),
-        NodeResponse::Written { outcome, returned_item: current_item } => (outcome, current_item),
+        NodeResponse::Written { outcome, returned_item, expires_at_us } => {
+            (outcome, returned_item, *expires_at_us)
+        }
         other => unreachable!("unexpected response to a batch request: {other:?}"),
     };
     let write_success = |version: Version, returned_value: Option<(&'a Bytes, &'a str)>| {
         let token =
             context_token::encode_for_read(key, &version_to_context(has_value.then_some(version)));
-        Ok(JsonItem::from_strict_write(key, version, token, returned_value))
+        Ok(JsonItem::from_strict_write(key, version, token, expires_at_us, returned_value))
     };
     match outcome {
         WriteOutcome::Done { version } => {

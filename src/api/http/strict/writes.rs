@@ -142,16 +142,18 @@ impl<'a> WriteOptions<'a> {
         Ok(match self.expires {
             (_, RequestedExpiry::Default) => default_expiry.unwrap_or(ExpiryPolicy::Never),
             // The condition determines whether the write creates the item.
-            (_, RequestedExpiry::Keep) => match (&self.precondition.condition, default_expiry) {
-                (Condition::Absent, Some(default_expiry)) => default_expiry,
-                (Condition::None, Some(_)) => {
-                    return Err(Problem::bad_request(
-                        "in a strict table with expire_after, expires=keep needs a condition: send \
+            (_, RequestedExpiry::Keep | RequestedExpiry::Kept(_)) => {
+                match (&self.precondition.condition, default_expiry) {
+                    (Condition::Absent, Some(default_expiry)) => default_expiry,
+                    (Condition::None, Some(_)) => {
+                        return Err(Problem::bad_request(
+                            "in a strict table with expire_after, expires=keep needs a condition: send \
                          the context of your read, If-Match or If-None-Match",
-                    ));
+                        ));
+                    }
+                    _ => ExpiryPolicy::Unchanged,
                 }
-                _ => ExpiryPolicy::Unchanged,
-            },
+            }
             (_, RequestedExpiry::At(NEVER_EXPIRES_US)) => ExpiryPolicy::Never,
             // Pass a duration such as `30d` on as a relative TTL, so that the Raft leader counts it
             // from the time of the write.

@@ -5,6 +5,8 @@
 //! stored first and relayed afterwards, so that no client builds on it. A stored update is sent back to
 //! its author, as an acknowledgement.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +36,8 @@ pub struct Check {
     pub updates: Vec<Bytes>,
     /// The stored deletions, if the updates include a sync response, which repeats them.
     pub stored_deletions: Option<Bytes>,
+    /// The authors whose edits belong to a deleted document.
+    pub former_editors: Arc<BTreeSet<u64>>,
 }
 
 /// One client's unchecked updates, and the totals of its unstored edits.
@@ -162,7 +166,11 @@ impl Room {
                 inbox.checking_count = inbox.unchecked.len();
                 let stored_deletions =
                     (inbox.response_count > 0).then(|| self.storage.stored_deletions.clone());
-                let check = Check { updates: inbox.unchecked.clone(), stored_deletions };
+                let check = Check {
+                    updates: inbox.unchecked.clone(),
+                    stored_deletions,
+                    former_editors: self.storage.former_editors.clone(),
+                };
                 self.effects.push(Effect::Check(*id, check));
             }
         }

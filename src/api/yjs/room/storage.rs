@@ -4,6 +4,7 @@
 //! with what the clients have, unless they are known to have all of it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 
 use super::edits::Edit;
 use super::{Client, ClientId, Effect, Room};
+use crate::copies;
 use crate::frames::{self, SyncKind};
 use crate::outbox::{Close, CloseCause};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -45,6 +47,8 @@ pub struct Snapshot {
     pub context: Context,
     pub incarnation: ItemIncarnation,
     pub expires_in: Option<Duration>,
+    /// The known authors of earlier incarnations, or `None` in the result of a write, which lacks them.
+    pub former_editors: Option<BTreeSet<u64>>,
 }
 
 /// An access to the document.
@@ -56,6 +60,8 @@ pub enum Task {
         updates: Vec<(ClientId, Bytes)>,
         incarnation: ItemIncarnation,
         is_rate_limited: bool,
+        /// Whether the write may be the first of its incarnation.
+        creates_document: bool,
     },
     /// Computes what each state vector lacks of the content.
     Compare {
@@ -98,6 +104,8 @@ struct Round {
     catch_up_from: Option<Bytes>,
     /// The context of the snapshot.
     context: Context,
+    /// The snapshot's known authors of earlier incarnations.
+    former_editors: Option<BTreeSet<u64>>,
     wants_resync: bool,
     /// The failure of the write before this read. It is handled afterwards, because a deletion may
     /// be its cause: authors that reconnect after an error would create the document again.
@@ -116,6 +124,8 @@ pub(super) struct Storage {
     /// The state vector of that snapshot or an earlier one.
     summary: Option<Bytes>,
     is_summary_current: bool,
+    /// The authors of earlier incarnations that this one lacks. Their edits belong to a deleted document.
+    pub former_editors: Arc<BTreeSet<u64>>,
     /// The deletions of the snapshot that `summary` describes.
     pub stored_deletions: Bytes,
     pub stored_bytes: usize,
@@ -141,6 +151,7 @@ impl Storage {
             round: None,
             incarnation: ItemIncarnation::default(),
             stored_incarnation: ItemIncarnation::default(),
+            former_editors: Arc::default(),
             context: Context::new(),
             summary: None,
             is_summary_current: false,
@@ -235,6 +246,7 @@ impl Room {
                     self.storage.incarnation
                 },
                 is_rate_limited: !self.is_stopping,
+                creates_document: !self.storage.has_document,
             }
         };
         self.effects.push(Effect::Run(task));
@@ -323,7 +335,7 @@ impl Room {
             let with_deletions = |summary| [summary, &storage.stored_deletions[..]].concat().into();
             round.catch_up_from = storage.summary.as_deref().map(with_deletions);
         }
-        round.context = snapshot.context;
+        (round.context, round.former_editors) = (snapshot.context, snapshot.former_editors);
         let needs_summary =
             !storage.is_summary_current && (round.wants_resync || !round.newcomers.is_empty());
 
@@ -392,6 +404,15 @@ impl Room {
         // Other replicas have writes that this snapshot lacks.
         storage.needs_read |= new_write_count(&round.context, &storage.context) > 0;
         storage.context = round.context;
+        if let Some(summary) = storage.summary.as_ref().filter(|_| storage.is_summary_current) {
+            // A restore or an HTTP client may have brought their edits back.
+            let mut former =
+                round.former_editors.unwrap_or_else(|| (*storage.former_editors).clone());
+            if !former.is_empty() {
+                copies::editors_in(summary).for_each(|editor| _ = former.remove(&editor));
+            }
+            storage.former_editors = Arc::new(former);
+        }
         let mut wants_resync = round.wants_resync && !is_planted(PlantedBug::RoomSkipsResync);
         if round.wants_resync {
             (storage.needs_resync, storage.next_resync_at) = (false, now + RESYNC_INTERVAL);
@@ -426,6 +447,10 @@ impl Room {
                 continue;
             };
             client.sync_request.take_if(|request| request.state_vector == *state_vector);
+            if copies::has_edits_of(state_vector, &self.storage.former_editors) {
+                self.close(*id, &Close::for_deleted_copy());
+                continue;
+            }
             match &missing[state_vector] {
                 Ok(update) => {
                     let encode = || frames::sync(SyncKind::Response, update);

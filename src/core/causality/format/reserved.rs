@@ -7,7 +7,7 @@
 //! | an idempotency key | [`IdempotencyRecord`] | a dot of node 0: the key's hash as its epoch, the request's as its counter |
 //! | a request's outcome | [`Outcome`] | such a dot, whose counter has [`OUTCOME_PREFIX`], the outcome and a shorter hash |
 //! | where a version comes from | [`VersionOrigin`] | its `origin_dot`; a key's dot with counter 1 marks a deduplicated operation |
-//! | an item's incarnation | [`ItemIncarnation`] | the timestamp of [`INCARNATION_DOT`] |
+//! | an item's incarnation | [`ItemIncarnation`] | the timestamp of [`INCARNATION_DOT`]: a count in its upper half, or in 0.8 a real timestamp |
 //! | what a client has read | [`ClientBase`] | that dot without a timestamp for a 404, or [`LOST_DOT`] |
 //! | what a delete has removed | [`TombstoneRecord`] | the tombstone's otherwise unused media type |
 //! | `expires=keep` | [`RequestedExpiry`] | the expiry time 0 |
@@ -26,6 +26,7 @@ use crate::expiry::RequestedExpiry;
 use crate::id::NodeId;
 use crate::idempotency::IdempotencyRecord;
 use crate::incarnation::ItemIncarnation;
+use crate::lineage::{LINEAGE_FORMAT_VERSION, Lineage};
 use crate::outcomes::Outcome;
 use crate::tombstone::TombstoneRecord;
 use crate::version::{Version, VersionOrigin};
@@ -48,6 +49,10 @@ const OUTCOME_HASH_BITS: u32 = 28;
 
 const INCARNATION_PREFIX: &str = "application/vnd.kinfold.deleted; incarnation=";
 const STATE_PREFIX: &str = "application/vnd.kinfold.deleted; state=";
+
+/// Set in an absence, and clear in the incarnation after it. A module can use the numbers between two
+/// incarnations, and those that are timestamps keep their order.
+const ABSENCE_BITS: u64 = u32::MAX as u64;
 
 const KEEP_EXPIRY_US: u64 = 0;
 
@@ -174,11 +179,16 @@ impl<'a> ClientBase<'a> {
 }
 
 impl TombstoneRecord {
+    /// Returns the incarnation in a tombstone's media type, or `None` if it has another record.
+    pub(crate) fn decode_incarnation(media_type: &str) -> Option<ItemIncarnation> {
+        media_type.strip_prefix(INCARNATION_PREFIX)?.parse().ok().map(ItemIncarnation)
+    }
+
     /// Decodes a tombstone's media type.
     pub fn decode(media_type: &str) -> Self {
-        let incarnation = || media_type.strip_prefix(INCARNATION_PREFIX)?.parse().ok();
         let state = || URL_SAFE_NO_PAD.decode(media_type.strip_prefix(STATE_PREFIX)?).ok();
-        (incarnation().map(|it| Self::Incarnation(ItemIncarnation(it))))
+        Self::decode_incarnation(media_type)
+            .map(Self::Incarnation)
             .or_else(|| state().map(|it| Self::EmptiedState(Bytes::from(it))))
             .unwrap_or(Self::None)
     }
@@ -197,23 +207,55 @@ impl TombstoneRecord {
     }
 }
 
+impl ItemIncarnation {
+    /// Returns the time between the end of this incarnation and the start of the next.
+    #[must_use]
+    pub fn absence(self) -> Self {
+        Self(self.0 | ABSENCE_BITS)
+    }
+
+    /// Returns whether this is an [absence](Self::absence).
+    pub fn is_absence(self) -> bool {
+        self == self.absence()
+    }
+
+    /// Returns whether this is an absence or its successor, and not a timestamp.
+    #[inline]
+    pub(crate) fn is_counted(self) -> bool {
+        self.is_absence() || self.0 & ABSENCE_BITS == 0
+    }
+}
+
+/// The encoding of a [`RequestedExpiry`].
+#[derive(Serialize, Deserialize)]
+struct WireExpiry {
+    at_us: Option<u64>,
+    #[serde(
+        skip_serializing_if = "super::before::<LINEAGE_FORMAT_VERSION, _>",
+        deserialize_with = "super::since::<LINEAGE_FORMAT_VERSION, _, _>"
+    )]
+    kept: Option<Arc<Lineage>>,
+}
+
 impl Serialize for RequestedExpiry {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let at_us = match self {
-            Self::Default => None,
-            Self::Keep => Some(KEEP_EXPIRY_US),
-            Self::At(at_us) => Some(*at_us),
+        let (at_us, kept) = match self {
+            Self::Default => (None, None),
+            Self::Keep => (Some(KEEP_EXPIRY_US), None),
+            Self::At(at_us) => (Some(*at_us), None),
+            Self::Kept(lineage) => (Some(lineage.expires_at_us()), Some(lineage.clone())),
         };
-        at_us.serialize(serializer)
+        WireExpiry { at_us, kept }.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for RequestedExpiry {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(match Option::deserialize(deserializer)? {
-            None => Self::Default,
-            Some(KEEP_EXPIRY_US) => Self::Keep,
-            Some(at_us) => Self::At(at_us),
+        Ok(match WireExpiry::deserialize(deserializer)? {
+            WireExpiry { kept: Some(lineage), .. } => Self::Kept(lineage),
+            WireExpiry { at_us: None, .. } => Self::Default,
+            WireExpiry { at_us: Some(KEEP_EXPIRY_US), .. } => Self::Keep,
+            WireExpiry { at_us: Some(at_us), .. } => Self::At(at_us),
         })
     }
 }

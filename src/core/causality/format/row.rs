@@ -33,11 +33,13 @@ use serde::de::Error as _;
 use super::RequiresNewerFormat;
 use crate::context::Context;
 use crate::dot::Dot;
-use crate::expiry::{EXPIRY_CHANGE_FORMAT_VERSION, ItemExpiry};
+use crate::expiry::ItemExpiry;
 use crate::id::ItemKey;
 use crate::idempotency;
+use crate::lineage::LINEAGE_FORMAT_VERSION;
+use crate::past::ItemPast;
 use crate::replica::{LastMintedDot, Row};
-use crate::siblings::{SiblingSet, StateHash, Version};
+use crate::siblings::{self, SiblingSet, StateHash, Version};
 use crate::sorted_map::SortedMap;
 
 /// The version byte of rows in the format of release 0.1.
@@ -113,10 +115,8 @@ fn checksum(key: &ItemKey, version: u8, hash_and_body: &[u8]) -> u32 {
 pub fn encode(key: &ItemKey, row: &Row, state_hash: StateHash, buffer: &mut Vec<u8>) {
     debug_assert!(row.set.is_well_formed(), "only well-formed rows are stored");
     debug_assert_eq!(row.set.hash(), state_hash, "Merkle trees rely on the header's hash");
-    // An older format would omit the changes.
-    let has_expiry_changes = row.set.has_expiry_changes();
-    let mut version =
-        if has_expiry_changes { EXPIRY_CHANGE_FORMAT_VERSION } else { super::FIRST_VERSION };
+    // An older format would omit optional metadata without an error.
+    let mut version = row.set.metadata_format_version().unwrap_or(super::FIRST_VERSION);
     while let Err(format_error) = encode_in_version(version, row, state_hash, buffer) {
         version = format_error.since;
     }
@@ -214,16 +214,19 @@ pub struct RowSummary {
 /// `None` if the item has a value or was never written.
 ///
 /// This is the timestamp of the newest tombstone. A day is added if the item has idempotency keys,
-/// so that a retry in that period cannot resurrect it.
+/// so that a retry in that period cannot resurrect it. Its past can add more.
 pub fn deleted_at_us(set: &SiblingSet) -> Option<u64> {
     let versions = set.siblings();
     deletion_time_us(
-        set.context(),
+        (set.context(), set.past()),
         versions.map(|(_, version)| (version.is_tombstone(), version.written_at_us)),
     )
 }
 
-fn deletion_time_us(context: &Context, versions: impl Iterator<Item = (bool, u64)>) -> Option<u64> {
+fn deletion_time_us(
+    (context, past): (&Context, Option<&ItemPast>),
+    versions: impl Iterator<Item = (bool, u64)>,
+) -> Option<u64> {
     let mut newest_us = None;
     for (is_tombstone, written_at_us) in versions {
         if !is_tombstone {
@@ -238,7 +241,10 @@ fn deletion_time_us(context: &Context, versions: impl Iterator<Item = (bool, u64
     }
     let retention_us =
         if context.has_idempotency_keys() { idempotency::RETENTION_AFTER_DELETE_US } else { 0 };
-    newest_us.map(|newest_us| newest_us.saturating_add(retention_us))
+    newest_us.map(|newest_us| {
+        let until_us = past.map_or(0, |past| past.retained_until_us(newest_us));
+        newest_us.saturating_add(retention_us).max(until_us)
+    })
 }
 
 /// A [`Row`] that borrows its values from the encoded bytes.
@@ -254,6 +260,8 @@ struct BorrowedSiblingSet<'a> {
     context: Context,
     #[serde(borrow)]
     siblings: SortedMap<Dot, Version<&'a [u8], &'a str>>,
+    #[serde(deserialize_with = "super::since::<LINEAGE_FORMAT_VERSION, _, _>")]
+    past: Option<Box<ItemPast>>,
 }
 
 /// Decodes a row's metadata without copying its values. Detects the same corruption as [`decode`].
@@ -268,19 +276,19 @@ pub fn decode_summary(key: &ItemKey, bytes: &[u8]) -> Result<RowSummary, RowDeco
             value_bytes: body_bytes.len(),
         });
     }
-    let BorrowedSiblingSet { context, siblings } =
+    let BorrowedSiblingSet { context, siblings, past } =
         decode_body::<BorrowedRow<'_>>(body_bytes, version)?.set;
-    if !context.is_well_formed() || !siblings.keys().all(|dot| context.covers(*dot)) {
+    if !siblings::is_well_formed(&context, &siblings, past.as_deref()) {
         return Err(RowDecodeError::Malformed);
     }
     let versions = siblings.values();
     let values = siblings.values().filter_map(|version| version.value);
     Ok(RowSummary {
         state_hash,
-        expiry: ItemExpiry::from_siblings(&siblings),
+        expiry: ItemExpiry::from_siblings(&siblings, || context.incarnation()),
         value_bytes: values.map(|value| value.len()).sum(),
         deleted_at_us: deletion_time_us(
-            &context,
+            (&context, past.as_deref()),
             versions.map(|version| (version.value.is_none(), version.written_at_us)),
         ),
     })
@@ -424,7 +432,9 @@ mod tests {
     fn invalid_body_with_valid_checksum_is_rejected() {
         let key = key(b"a");
         let mut hash_and_body = vec![0; 16];
-        hash_and_body.extend_from_slice(&postcard::to_vec(&Row::default()).expect("encodes"));
+        hash_and_body.extend_from_slice(
+            &crate::format::encode(&Row::default(), crate::format::FIRST_VERSION).expect("encodes"),
+        );
         assert!(decode(&key, &with_checksum(&key, &hash_and_body)).is_ok());
         hash_and_body.push(0);
         assert_eq!(

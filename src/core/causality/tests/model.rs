@@ -309,7 +309,7 @@ fn stored_merge_supersedes_only_its_inputs() {
         planned_row,
         &[],
         (Some(Bytes::from_static(b"all")), "text/plain".into()),
-        None,
+        (None, None),
         &mint_params,
         ContextLimits::new(20),
     );
@@ -347,7 +347,7 @@ fn merge_result_inherits_dot_of_newest_input() {
     row.set.sync(&older_set);
     let mint_params = CausalityModel::default().mint_params(3);
     let (merged_row, _) =
-        plan_merge(row, &[], (None, "".into()), None, &mint_params, ContextLimits::new(20));
+        plan_merge(row, &[], (None, "".into()), (None, None), &mint_params, ContextLimits::new(20));
     let (_, version) = merged_row.set.siblings().next().expect("one version");
     assert_eq!(version.origin_dot, Some(newest_dot));
     assert_eq!(version.written_at_us, 20);

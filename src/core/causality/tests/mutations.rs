@@ -101,7 +101,7 @@ fn replace_conflicts_with_concurrent_write() {
         base_row.clone(),
         &[],
         (Some(Bytes::from_static(b"f")), "t/p".into()),
-        None,
+        (None, None),
         &mint_params,
         ContextLimits::new(20),
     );

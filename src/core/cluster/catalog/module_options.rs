@@ -10,24 +10,26 @@ pub const MAX_OPTIONS_BYTES: usize = 16 << 10;
 
 /// A module's options, as compact JSON with sorted keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ModuleOptions(Arc<str>);
+pub struct ModuleOptions {
+    json: Arc<str>,
+    deletes_win: bool,
+}
 
 impl ModuleOptions {
     /// Returns the JSON that the module receives.
     pub fn as_bytes(&self) -> &[u8] {
-        self.0.as_bytes()
+        self.json.as_bytes()
     }
 
     /// Returns whether these options of a document type let a delete win over a concurrent write.
     pub fn deletes_win(&self) -> bool {
-        let options = serde_json::from_str::<Value>(&self.0).unwrap_or_default();
-        options["on_delete"] == "delete-wins"
+        self.deletes_win
     }
 }
 
 impl Serialize for ModuleOptions {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde_json::from_str::<Value>(&self.0).map_err(ser::Error::custom)?.serialize(serializer)
+        serde_json::from_str::<Value>(&self.json).map_err(ser::Error::custom)?.serialize(serializer)
     }
 }
 
@@ -42,7 +44,7 @@ impl<'de> Deserialize<'de> for ModuleOptions {
                 json.len()
             )));
         }
-        Ok(ModuleOptions(json.into()))
+        Ok(ModuleOptions { json: json.into(), deletes_win: options["on_delete"] == "delete-wins" })
     }
 }
 
@@ -55,7 +57,7 @@ pub mod options_as_text {
         options: &Option<ModuleOptions>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(options.as_ref().map_or("null", |options| &options.0))
+        serializer.serialize_str(options.as_ref().map_or("null", |options| &options.json))
     }
 
     /// Reads and validates the JSON.

@@ -209,11 +209,4 @@ impl Table {
     pub fn has_documents(&self) -> bool {
         self.module.as_ref().is_some_and(|module| module.interfaces.document)
     }
-
-    /// Returns whether writes record an item's [incarnation](kinfold_causality::incarnation).
-    pub fn has_incarnations(&self) -> bool {
-        // The catalog entry of `yjs` is from a release without the interface `document`.
-        let is_built_in = self.module.as_ref().is_some_and(|module| module.built_in);
-        self.has_documents() || is_built_in && self.definition.reconciler.as_deref() == Some("yjs")
-    }
 }

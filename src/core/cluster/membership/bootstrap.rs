@@ -323,6 +323,8 @@ impl Membership {
         self.cluster = Some(cluster);
         self.catalog.require_format_version(self.identity.wire_version);
         self.catalog_digest = self.catalog.root_digest();
+        // The tables that are already defined depend on the format.
+        self.effects.push(MembershipEffect::CatalogChanged);
         self.origin = Some(ClusterOrigin {
             cluster,
             bootstrap_node: self.identity.node,

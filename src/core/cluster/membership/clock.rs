@@ -1,12 +1,12 @@
 //! Estimates the clock offset of each peer, for status output and for the cluster time
-//! ([`ClusterClock`](kinfold_causality::expiry::ClusterClock)).
+//! ([`ClusterClock`](kinfold_causality::cluster_clock::ClusterClock)).
 //!
 //! Offsets are relative to this node's monotonic clock, so they stay valid when the local wall
 //! clock is stepped.
 
 use std::collections::VecDeque;
 
-use kinfold_causality::expiry::wall_clock_offset_us;
+use kinfold_causality::cluster_clock::{RESOLUTION_US, wall_clock_offset_us};
 use kinfold_causality::id::NodeId;
 use kinfold_causality::time::Now;
 
@@ -60,12 +60,24 @@ impl ClockFilter {
 
     /// Returns the offset, ignoring the samples from before a step of the peer's clock.
     pub(super) fn offset_us(&self) -> Option<i64> {
+        self.best_sample().map(|(_, offset_us)| offset_us)
+    }
+
+    /// Like [`Self::offset_us`], but returns `own_offset_us` if the samples cannot tell the two apart.
+    /// Synchronized clocks agree more closely than a round trip can measure.
+    fn offset_beside_us(&self, own_offset_us: i64) -> Option<i64> {
+        let (round_trip_us, offset_us) = self.best_sample()?;
+        let agrees = offset_us.abs_diff(own_offset_us) < round_trip_us / 2 + RESOLUTION_US;
+        Some(if agrees { own_offset_us } else { offset_us })
+    }
+
+    fn best_sample(&self) -> Option<(u64, i64)> {
         let &(latest_round_trip_us, latest_offset_us) = self.samples.back()?;
         let is_current = |(round_trip_us, offset_us): &&(u64, i64)| {
             offset_us.abs_diff(latest_offset_us)
                 < round_trip_us + latest_round_trip_us + MIN_STEP_US
         };
-        self.samples.iter().filter(is_current).min().map(|&(_, offset_us)| offset_us)
+        self.samples.iter().filter(is_current).min().copied()
     }
 }
 
@@ -81,10 +93,11 @@ impl Membership {
     /// microseconds. Returns `None` if there are peers but none has been sampled yet. Uses the
     /// lower median, so that items do not expire early.
     pub fn median_clock_offset_us(&self, now: Now) -> Option<i64> {
-        let (mut offsets_us, mut is_only_member) = (vec![wall_clock_offset_us(now)], true);
+        let own_offset_us = wall_clock_offset_us(now);
+        let (mut offsets_us, mut is_only_member) = (vec![own_offset_us], true);
         for member in self.peers() {
             let clock = self.peer_clocks.get(&member.node);
-            offsets_us.extend(clock.and_then(ClockFilter::offset_us));
+            offsets_us.extend(clock.and_then(|clock| clock.offset_beside_us(own_offset_us)));
             is_only_member = false;
         }
         let median_index = (offsets_us.len() - 1) / 2;

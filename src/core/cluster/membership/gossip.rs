@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_causality::expiry;
+use kinfold_causality::cluster_clock;
 use kinfold_causality::id::{ClusterId, NodeId};
 use kinfold_causality::time::Now;
 use serde::{Deserialize, Serialize};
@@ -490,7 +490,7 @@ impl Membership {
             }
             let clock = self.peer_clocks.entry(from).or_default();
             let local_offset_us =
-                expiry::wall_clock_offset_us(Now { wall_us: now_us, monotonic_ms: now_ms });
+                cluster_clock::wall_clock_offset_us(Now { wall_us: now_us, monotonic_ms: now_ms });
             clock.add_sample(in_reply_to.wall_us, delta.wall_us, now_us, local_offset_us);
         }
         if delta.requested.is_empty() && !catalogs_differ {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::data_sync::CatalogSource;
 use super::{GossipDelta, Member, MemberStatus, Membership, MembershipFault};
-use crate::catalog::{CatalogChange, CatalogChangeError, Table};
+use crate::catalog::{CatalogChange, CatalogChangeError};
 use crate::format::{NEWEST, OLDEST_PEER};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
@@ -74,12 +74,6 @@ impl Membership {
         let Some(feature) = change.new_feature() else { return Ok(()) };
         self.require_upgrade(&feature)?;
         self.catalog.check_linked_sites_support(change)
-    }
-
-    /// Returns the highest format in which a table's items may be written, here and at its linked sites.
-    pub fn item_format_version(&self, table: &Table) -> u32 {
-        let linked_format = table.linked_format.unwrap_or(NEWEST);
-        self.catalog.min_format_version().min(linked_format).max(OLDEST_PEER)
     }
 }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::lifecycle::{Lifecycle, LifecycleRules};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
 use kinfold_cluster::layout::Layout;
@@ -148,12 +149,14 @@ impl ClusterView {
         self.dropped_tables.contains(&id)
     }
 
-    /// Returns whether the item has expired at `now_us`.
-    pub fn is_expired(&self, key: &ItemKey, set: &SiblingSet, now_us: u64) -> bool {
-        match self.table(key.table()) {
-            Some(table) => table.has_expired(set, now_us),
-            None => set.is_expired(now_us),
-        }
+    /// Returns the rules of an item's table, or the default ones if that is unknown.
+    pub fn lifecycle_rules(&self, key: &ItemKey) -> LifecycleRules {
+        self.table(key.table()).map(|table| table.lifecycle_rules()).unwrap_or_default()
+    }
+
+    /// Returns what removes an item's values if it is deleted or has expired at `now_us`, and has any.
+    pub fn removal(&self, key: &ItemKey, set: &SiblingSet, now_us: u64) -> Option<SiblingSet> {
+        Lifecycle::new(self.lifecycle_rules(key), set, now_us).removal()
     }
 
     /// Registers modules that deduplicate retried operations themselves.

@@ -1,11 +1,9 @@
-//! Makes a delete of a cart, a set or a map remove what its client had read, even if an operation
-//! races with it.
+//! Makes a delete remove what its client had read, even if an operation races with it.
 //!
 //! The racing operation's version has the item's whole state, and an empty tombstone cannot remove
-//! anything from it. The tombstone therefore records the version vector of the client's read.
-//! The module receives it as a state that has seen those writes and
-//! contains none of them. The three built-in types share that encoding; see
-//! `kinfold_reconciler::causal`.
+//! anything from it. The tombstone of a cart, set, map or counter therefore records a state that has seen
+//! the client's writes and contains none of them, which the module receives in its place. For the first
+//! three, that is just a version vector in their common encoding; see `kinfold_reconciler::causal`.
 //!
 //! Guarantees: a restore from a backup is not affected by earlier deletes.
 
@@ -13,7 +11,7 @@ use kinfold_causality::context::Context;
 use kinfold_causality::restore::is_restored;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_causality::tombstone::TombstoneRecord;
-use kinfold_cluster::catalog::{ModuleOptions, Table};
+use kinfold_cluster::catalog::Table;
 
 use crate::effect::ModuleSibling;
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -22,26 +20,51 @@ const STATE_VERSION: u8 = 1;
 
 /// Returns whether the table has a built-in observed-remove type.
 pub fn removes_observed_contents(table: &Table) -> bool {
-    table.module.as_ref().is_some_and(|module| module.built_in)
-        && matches!(table.definition.reconciler.as_deref(), Some("or-cart" | "or-set" | "lww-map"))
+    table.has_built_in(&["or-cart", "or-set", "lww-map"])
 }
 
-/// Returns whether a document still stores values, but reads as deleted because they are concurrent with a
-/// delete and the table lets deletes win.
-pub(crate) fn has_lost_to_delete(table: &Table, set: &SiblingSet) -> bool {
-    let incarnation = set.context().incarnation();
-    let has_current_tombstone = set.siblings().any(|(_, version)| {
-        version.is_tombstone() && !incarnation.is_newer_than_tombstone(version)
-    });
-    has_current_tombstone
-        && !set.is_absent()
-        && table.has_documents()
-        && table.definition.reconciler_options.as_ref().is_some_and(ModuleOptions::deletes_win)
+/// Returns whether the table has a counter whose deletes record an emptied state.
+pub fn clears_counter(table: &Table) -> bool {
+    table.has_built_in(&["pn-counter"]) && table.lifecycle_rules().is_upgraded
+}
+
+/// Returns whether the table has a cart, which sums an actor's older additions so that its state stays
+/// bounded. A removal cannot split that sum.
+pub fn sums_additions(table: &Table) -> bool {
+    table.has_built_in(&["or-cart"])
+}
+
+/// Returns whether a version can combine what a client has read with later writes, so that a delete
+/// would either keep the one or remove the other.
+pub fn may_combine_writes(table: &Table) -> bool {
+    table.module.is_some()
+        && !table.last_write_wins()
+        && !table.has_built_in(&["or-set", "lww-map"])
+}
+
+/// Returns whether a delete that has superseded the writes in `deleted` has left some of their contents,
+/// because a version that it has not seen includes them.
+pub fn leaves_contents(table: &Table, set: &SiblingSet, deleted: &Context) -> bool {
+    set.values().any(|(dot, value)| {
+        let is_combined = table.is_data_type() || value.is_merge_result(dot);
+        // A version without a lineage may be of any age.
+        let first_written_us = value.lineage.as_ref().map_or(0, |lineage| lineage.first_written_us);
+        is_combined && !deleted.covers(dot) && first_written_us <= deleted.newest_us()
+    }) && deleted.writers().next().is_some()
+}
+
+/// Returns the context that a delete supersedes, and the record of its tombstone. `read` is its client's.
+pub(crate) fn tombstone_for(table: &Table, mut read: Context) -> (Context, TombstoneRecord) {
+    let (record, rules) = (tombstone_record(table, &read), table.lifecycle_rules());
+    if rules.incarnations.is_some() && rules.is_upgraded {
+        read.record_incarnation(read.incarnation().absence());
+    }
+    (read, record)
 }
 
 /// Returns the record of a tombstone that supersedes the writes in `context`.
 pub(crate) fn tombstone_record(table: &Table, context: &Context) -> TombstoneRecord {
-    if table.has_documents() {
+    if table.lifecycle_rules().incarnations.is_some() {
         return TombstoneRecord::Incarnation(context.incarnation());
     }
     if !removes_observed_contents(table) || is_planted(PlantedBug::TombstoneRemovesNothing) {
@@ -67,10 +90,8 @@ pub(crate) fn expand_tombstones(
     if !siblings.iter().any(|sibling| sibling.version.is_tombstone()) {
         return;
     }
-    if table.has_documents() {
-        siblings.retain(|sibling| !context.incarnation().is_newer_than_tombstone(&sibling.version));
-    }
-    if !removes_observed_contents(table) {
+    siblings.retain(|sibling| !sibling.version.predates(context.incarnation()));
+    if !removes_observed_contents(table) && !table.has_built_in(&["pn-counter"]) {
         return;
     }
     let values = siblings.iter().filter(|sibling| !sibling.version.is_tombstone());

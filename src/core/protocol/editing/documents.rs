@@ -2,7 +2,7 @@
 
 use kinfold_causality::context::{Context, MAX_CLOUD_DOTS};
 use kinfold_causality::dot::Actor;
-use kinfold_causality::incarnation::ItemIncarnation;
+use kinfold_causality::lifecycle::Lifecycle;
 use serde::{Deserialize, Serialize};
 
 use super::{DocumentEdit, DotRange, EditBase, has_unseen_writes};
@@ -46,7 +46,7 @@ pub enum BaseVersion {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct DocumentBase {
     pub version: BaseVersion,
-    /// The item's [`ItemIncarnation`].
+    /// The item's [incarnation](kinfold_causality::incarnation).
     pub incarnation: u64,
     /// Whether the client has read an earlier incarnation.
     pub predates_deletion: bool,
@@ -122,10 +122,9 @@ pub(crate) fn unseen_actors_of_full_context(
 
 /// Returns the base of an edit, or of an operation without a context. `resolve` is
 /// [`DocumentEdit::resolve_base`]. The module decides whether the write needs a version that is lost.
-/// `is_gone` is whether the item is deleted or has expired.
 pub(crate) fn resolve_base(
     edit: Option<&DocumentEdit>,
-    (item_context, incarnation, is_gone): (&Context, ItemIncarnation, bool),
+    item: &Lifecycle<'_>,
     (max_actors, format_version): (usize, u32),
     resolve: impl FnOnce(&DocumentEdit) -> Result<EditBase, Rejection>,
 ) -> Result<EditBase, Rejection> {
@@ -137,19 +136,14 @@ pub(crate) fn resolve_base(
         Some(Err(Rejection::BadOperation(_))) => (BaseVersion::Lost, Vec::new()),
         Some(Err(rejection)) => return Err(rejection),
     };
-    // A client that has read the absent item has no record of the incarnation yet. After an expiry, its
-    // context is one microsecond newer than the incarnation that release 0.7 records.
-    let has_read_absence =
-        |read| matches!(ItemIncarnation::after(read).0.checked_sub(incarnation.0), Some(0 | 1));
     let predates_deletion = edit.is_some_and(|DocumentEdit { client_context: read, .. }| {
-        read.incarnation() < incarnation
-            && !has_read_absence(read)
-            && (is_gone || has_unseen_writes(read, item_context))
+        item.is_from_earlier_item(read)
+            && (!item.exists() || has_unseen_writes(read, item.context()))
     });
     let read = edit.map(|edit| &edit.client_context);
     let document = DocumentBase {
         version,
-        incarnation: incarnation.0,
+        incarnation: item.incarnation().0,
         predates_deletion,
         seen_writes: read.map(listed_writes).unwrap_or_default(),
         is_truncated: read.is_some_and(|read| may_be_truncated(read, max_actors)),

@@ -1,19 +1,51 @@
-//! Translates the causal context of a `clear` into the writes that a built-in module removes.
+//! Translates the causal context of a removal into the writes that a built-in module removes.
 //!
 //! The modules tag each element with its operation's dot, so a context identifies the elements that
-//! a read returned. The coordinator need not have them: the module adds the context to its version
-//! vector, and they are removed when the states merge.
+//! a read returned. The coordinator of a `clear` need not have them: the module adds the context to its
+//! version vector, and they are removed when the states merge. Any other removal waits for them.
 //!
 //! A context keeps only the newest `max_actors` actors, but a state keeps all. Writes that were
 //! truncated from the item's context therefore count as seen by any client that read later.
 
 use std::collections::BTreeMap;
 
-use kinfold_causality::context::{ActorCounters, Context};
-use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Actor;
+use serde::de::IgnoredAny;
 
-use super::DocumentEdit;
+use super::{DocumentEdit, newest_missing_write_us, truncation_horizon_us};
 use crate::message::Rejection;
+
+/// An operation on a built-in cart, counter, set or map that removes only what its client has read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Removal {
+    /// `clear`.
+    Everything,
+    /// `remove`, `remove_all` or `unset`.
+    Elements,
+    /// A cart's `set`, which also adds a quantity.
+    Quantity,
+}
+
+impl Removal {
+    /// Classifies an operation by its keys. Returns `None` if it is no removal.
+    pub fn of(operation: &[u8]) -> Option<Self> {
+        let members: BTreeMap<String, Option<IgnoredAny>> =
+            serde_json::from_slice(operation).ok()?;
+        let has = |name: &str| members.get(name).is_some_and(Option::is_some);
+        // A set can remove `null`, whereas a cart takes a member with that value for a missing one.
+        let removes_null = members.keys().eq(["remove"]);
+        if serde_json::from_slice(operation).ok()
+            == Some(BTreeMap::from([("clear".to_owned(), true)]))
+        {
+            Some(Removal::Everything)
+        } else if removes_null || has("remove") || has("remove_all") || has("unset") {
+            Some(Removal::Elements)
+        } else {
+            (has("set") && has("quantity")).then_some(Removal::Quantity)
+        }
+    }
+}
 
 /// The writes to remove.
 #[derive(Debug)]
@@ -33,15 +65,15 @@ pub(crate) struct Counters {
 }
 
 impl DocumentEdit {
-    /// Returns the writes that this `clear` removes from an item.
+    /// Returns the writes that this removal takes from an item.
     ///
-    /// Fails only if the client's context may be truncated. The item must then have the client's
+    /// If it `needs_writes`, or the client's context may be truncated, the item must have the client's
     /// writes, except for those before `purge_horizon_us`, which tombstone GC may have purged.
-    pub(crate) fn resolve_clear(
+    pub(crate) fn resolve_removal(
         &self,
         item_context: &Context,
-        max_actors: usize,
-        purge_horizon_us: u64,
+        (max_actors, purge_horizon_us): (usize, u64),
+        needs_writes: bool,
     ) -> Result<RemovalScope, Rejection> {
         let client = &self.client_context;
         let item_horizon_us = truncation_horizon_us(item_context, max_actors);
@@ -49,24 +81,20 @@ impl DocumentEdit {
         let horizon_us = item_horizon_us.unwrap_or(0);
         let is_too_old = may_be_truncated && client.newest_us() < horizon_us;
         if is_too_old || !client.is_empty() && self.predates_dot_cloud(item_context) {
-            return Err(Rejection::BadOperation(
-                "the Kinfold-Context is older than the item's retained causal context \
-                 (max_actors), so nothing was cleared: remove the elements individually"
+            return Err(Rejection::PatchConflict(
+                "too many nodes have written the item since your read (max_actors); read it again, and \
+                 remove the elements individually"
                     .to_owned(),
             ));
         }
-        if may_be_truncated {
-            let is_missing = |(actor, counters): (Actor, &ActorCounters)| {
-                counters.newest_us >= horizon_us.max(purge_horizon_us)
-                    && !item_context.covers(Dot { actor, counter: counters.max_counter() })
-            };
-            if client.writers().any(is_missing) {
-                return Err(Rejection::NotReady(
-                    "the nodes that responded do not have the version that the Kinfold-Context \
-                     names: retry shortly"
-                        .to_owned(),
-                ));
-            }
+        let missing_us = newest_missing_write_us(client, item_context, max_actors);
+        if (needs_writes || may_be_truncated)
+            && missing_us.is_some_and(|at_us| at_us >= purge_horizon_us)
+        {
+            return Err(Rejection::NotReady(
+                "the nodes that responded do not have the version that the Kinfold-Context names: retry shortly"
+                    .to_owned(),
+            ));
         }
 
         let mut actors = BTreeMap::from_iter(client.writers().map(|(actor, seen)| {
@@ -85,14 +113,6 @@ impl DocumentEdit {
     }
 }
 
-/// Returns the timestamp before which actors may have been truncated from `context`, or `None` if
-/// it has fewer than `max_actors`.
-fn truncation_horizon_us(context: &Context, max_actors: usize) -> Option<u64> {
-    let mut timestamps = Vec::from_iter(context.writers().map(|(_, entry)| entry.newest_us));
-    timestamps.sort_unstable();
-    timestamps.get(timestamps.len().checked_sub(max_actors)?).copied()
-}
-
 #[cfg(test)]
 mod tests {
     use kinfold_causality::dot::Epoch;
@@ -107,7 +127,7 @@ mod tests {
         client: &[(u64, &[u64])],
         item: &[(u64, &[u64])],
     ) -> Result<RemovalScope, Rejection> {
-        edit(client).resolve_clear(&context(item), MAX_ACTORS, 0)
+        edit(client).resolve_removal(&context(item), (MAX_ACTORS, 0), false)
     }
 
     /// Returns each actor's node, last removed counter and last seen counter.
@@ -122,7 +142,31 @@ mod tests {
         let actor = Actor { node: NodeId(2), epoch: Epoch(3) };
         let actors = [(actor, Counters { last_removed: 5, last_seen: 4 })].into();
         let pinned = [&b"\0clear\x01"[..], &[2_u64, 3, 5, 4].map(u64::to_be_bytes).concat()];
-        assert_eq!(RemovalScope { actors, keeps_unlisted: true }.encode(), pinned.concat());
+        let scope = RemovalScope { actors, keeps_unlisted: true };
+        assert_eq!(scope.encode_clear(), pinned.concat());
+        assert_eq!(
+            scope.encode_with(b"{}"),
+            [b"\0scope\0\0\0\x27", &pinned.concat()[..], b"{}"].concat()
+        );
+    }
+
+    #[test]
+    fn recognizes_every_spelling_of_a_removal() {
+        let cases = [
+            (" {\n\"clear\" : true\t}\r\n", Some(Removal::Everything)),
+            (r#"{"\u0063lear":true}"#, Some(Removal::Everything)),
+            (r#"{"remove":null}"#, Some(Removal::Elements)),
+            (r#"{"remove":"a","add":null}"#, Some(Removal::Elements)),
+            (r#"{"remove_all":[1]}"#, Some(Removal::Elements)),
+            (r#"{"unset":["a"]}"#, Some(Removal::Elements)),
+            (r#"{"quantity":2,"set":"a"}"#, Some(Removal::Quantity)),
+            (r#"{"set":{"quantity":2}}"#, None),
+            (r#"{"add":"a","remove":null}"#, None),
+            ("[true]", None),
+        ];
+        for (operation, expected) in cases {
+            assert_eq!(Removal::of(operation.as_bytes()), expected, "{operation}");
+        }
     }
 
     #[test]
@@ -157,7 +201,10 @@ mod tests {
         let client: &[(u64, &[u64])] = &[(1, &[1]), (2, &[1]), (3, &[1])];
         assert!(matches!(resolve(client, &client[..2]), Err(Rejection::NotReady(_))));
         let much_newer = resolve(client, &[(5, &[1]), (6, &[1]), (7, &[1])]);
-        assert!(matches!(much_newer, Err(Rejection::BadOperation(_))));
-        assert!(edit(client).resolve_clear(&Context::new(), MAX_ACTORS, 302).is_ok(), "purged");
+        assert!(matches!(much_newer, Err(Rejection::PatchConflict(_))));
+        assert!(
+            edit(client).resolve_removal(&Context::new(), (MAX_ACTORS, 302), false).is_ok(),
+            "purged"
+        );
     }
 }

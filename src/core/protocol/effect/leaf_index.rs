@@ -74,7 +74,7 @@ pub struct ScrubReport {
 /// The reason why a row needs attention at some time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DueKind {
-    /// The row may expire at that time, depending on how its table resolves conflicts.
+    /// The row may expire or lose to a delete at that time, depending on how its table resolves conflicts.
     Expiry,
     /// The row became a tombstone at that time.
     Tombstone,
@@ -90,7 +90,7 @@ pub struct DueTimes {
 impl DueTimes {
     /// Returns the due times of a row with this state.
     pub fn of(set: &SiblingSet) -> Self {
-        let expires_at_us = set.expiry().expires_at_us(true);
+        let expires_at_us = set.expiry().distinct_times_us().into_iter().flatten().min();
         DueTimes { expires_at_us, deleted_at_us: row::deleted_at_us(set) }
     }
 }

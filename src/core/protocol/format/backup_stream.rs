@@ -146,7 +146,7 @@ pub fn strip_table_id(key: &ItemKey) -> ItemKey {
 /// Encodes a sibling set in the on-disk row format. `key` must have table id 0.
 pub fn encode_row(key: &ItemKey, set: SiblingSet, state_hash: StateHash) -> Vec<u8> {
     // A backup needs only the resulting expiry, which the tools of earlier releases can read.
-    let row = Row { last_minted: None, set: set.without_expiry_changes() };
+    let row = Row { last_minted: None, set: set.without_lineage() };
     let mut bytes = Vec::new();
     row::encode(key, &row, state_hash, &mut bytes);
     bytes

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! a write to a document   [f9, if it has decimals] [f6, f7 or f8, if it has a format] JSON
-//! a scoped `clear`        as `kinfold_reconciler::causal::clear` specifies
+//! a removal with a scope  as `kinfold_reconciler::causal::clear` specifies
 //! ```
 //!
 //! Guarantees: no JSON text starts with a prefix, and a client's body that does is rejected.
@@ -20,6 +20,9 @@ const DECIMALS_PREFIX: u8 = 0xf9;
 const FORMAT_PREFIXES: [(u8, BodyFormat); 3] =
     [(0xf6, BodyFormat::Whole), (0xf7, BodyFormat::MergePatch), (0xf8, BodyFormat::JsonPatch)];
 const CLEAR_PREFIX: &[u8] = b"\0clear";
+const SCOPE_PREFIX: &[u8] = b"\0scope";
+/// Starts the error of a module that cannot separate the writes in a scope from later ones.
+const INSEPARABLE_PREFIX: &str = "inseparable: ";
 
 /// Fails if the JSON body that a client has sent starts like one that a node has extended.
 pub fn reject_reserved_prefix(json: &[u8]) -> Result<(), Rejection> {
@@ -58,7 +61,7 @@ impl<'a> DocumentBody<'a> {
 
 impl RemovalScope {
     /// Returns the operation that clears these writes.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub(crate) fn encode_clear(&self) -> Bytes {
         let mut operation = CLEAR_PREFIX.to_vec();
         operation.push(self.keeps_unlisted.into());
         for (actor, counters) in &self.actors {
@@ -68,6 +71,17 @@ impl RemovalScope {
         }
         operation.into()
     }
+
+    /// Returns an operation that is like `operation`, but removes only these writes.
+    pub(crate) fn encode_with(&self, operation: &[u8]) -> Bytes {
+        let scope = self.encode_clear();
+        [SCOPE_PREFIX, &(scope.len() as u32).to_be_bytes(), &scope, operation].concat().into()
+    }
+}
+
+/// Returns the explanation, if a module's error says that it cannot remove just the writes in a scope.
+pub fn inseparable_writes(error: &str) -> Option<&str> {
+    error.strip_prefix(INSEPARABLE_PREFIX)
 }
 
 #[cfg(test)]

@@ -59,6 +59,7 @@ fn context() -> Context {
 pub(super) fn sibling_set(value: &[u8]) -> SiblingSet {
     let version = Version {
         origin_dot: Some(dot(7)),
+        lineage: None,
         ..Version::new(Some(Bytes::copy_from_slice(value)), Arc::from("text/plain"), 30)
     };
     SiblingSet::delta(&context(), dot(9), version)

@@ -1,6 +1,8 @@
 //! Validates decoded messages. Checksums catch corruption in transit, while these checks catch a
 //! faulty sender.
 
+use kinfold_causality::expiry::RequestedExpiry;
+
 use crate::message::{ItemOperation, MAX_GROUP_SIZE, Message, ReadResponse, Response};
 
 /// Maximum timeout of a forwarded request, in milliseconds. Far above the client limit, but small
@@ -13,6 +15,9 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::ReadResponse { response: Ok(ReadResponse::State(set)), .. }
         | Message::Write { set, .. } => set.is_well_formed(),
         Message::Forward { item, .. } if item.timeout_ms > MAX_TIMEOUT_MS => false,
+        Message::Forward { item, .. } if matches!(&item.expires, RequestedExpiry::Kept(it) if !it.is_well_formed()) => {
+            false
+        }
         Message::Forward { item, .. } => match &item.operation {
             ItemOperation::Put { client_context, .. } => client_context.is_well_formed(),
             ItemOperation::Delete { client_context } => {

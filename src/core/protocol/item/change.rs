@@ -2,13 +2,13 @@
 
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::RequestedExpiry;
+use kinfold_causality::expiry::{NEVER_EXPIRES_US, RequestedExpiry};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_cluster::catalog::Table;
 
-use crate::editing::deletion::tombstone_record;
+use crate::editing::deletion::{may_combine_writes, tombstone_for};
 use crate::io::Io;
-use crate::message::ItemOperation;
+use crate::message::{ItemOperation, ItemRequest};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{AppliedWrite, ClientWrite};
 
@@ -17,35 +17,42 @@ pub(super) struct Change {
     pub operation: ItemOperation,
     pub idempotency: Option<IdempotencyRecord>,
     pub expires: RequestedExpiry,
+    reads_item: bool,
 }
 
 impl Change {
-    /// Returns whether the change depends on the item's state: an operation, or a delete without a context.
+    /// Describes a request for an item in this table.
+    pub fn new(request: ItemRequest, table: &Table) -> Self {
+        let reads_item = match &request.operation {
+            ItemOperation::Delete { client_context } => {
+                client_context.is_none() || may_combine_writes(table)
+            }
+            operation => operation.is_operation(),
+        };
+        let ItemRequest { operation, idempotency, expires, .. } = request;
+        Change { operation, idempotency, expires, reads_item }
+    }
+
+    /// Returns whether the change depends on the item's state: an operation, a delete without a context,
+    /// or one that must be [checked](super::deletes).
     pub fn reads_item(&self) -> bool {
-        self.operation.is_operation()
-            || matches!(self.operation, ItemOperation::Delete { client_context: None })
-    }
-
-    /// Returns whether the request has `expires=keep`.
-    pub fn keeps_expiry(&self) -> bool {
-        self.expires == RequestedExpiry::Keep
-    }
-
-    /// Returns the expiry time that the request sets, if any.
-    pub fn requested_expiry_us(&self) -> Option<u64> {
-        match self.expires {
-            RequestedExpiry::At(at_us) => Some(at_us),
-            RequestedExpiry::Default | RequestedExpiry::Keep => None,
-        }
+        self.reads_item
     }
 
     /// Returns the expiry time from the request or else the table's TTL, in microseconds since the
     /// Unix epoch. Returns `None` if neither sets one.
     pub fn expiry_us(&self, io: &Io<'_>, table: &Table) -> Option<u64> {
-        self.requested_expiry_us().or_else(|| {
-            let ttl_ms = table.definition.expire_after?;
-            Some(io.ttl_start_us().saturating_add(ttl_ms.saturating_mul(1_000)))
-        })
+        match &self.expires {
+            RequestedExpiry::At(at_us) => Some(*at_us),
+            // Most items have no TTL, and need no expiry metadata.
+            RequestedExpiry::Kept(lineage) => {
+                Some(lineage.expires_at_us()).filter(|at_us| *at_us != NEVER_EXPIRES_US)
+            }
+            RequestedExpiry::Default | RequestedExpiry::Keep => {
+                let ttl_ms = table.definition.expire_after?;
+                Some(io.timestamp_us().saturating_add(ttl_ms.saturating_mul(1_000)))
+            }
+        }
     }
 
     /// Returns the context of a put or a delete, which is empty if it has none.
@@ -59,17 +66,27 @@ impl Change {
 
     /// Builds the write to store for a put or a delete that supersedes `client_context`.
     pub fn client_write(&self, io: &Io<'_>, table: &Table, client_context: Context) -> ClientWrite {
-        let (value, content_type) = match &self.operation {
+        let (value, content_type, client_context) = match &self.operation {
             ItemOperation::Put { value, content_type, .. } => {
-                (Some(value.clone()), content_type.clone())
+                (Some(value.clone()), content_type.clone(), client_context)
             }
-            _ => (None, tombstone_record(table, &client_context).encode()),
+            _ => {
+                let (superseded, record) = tombstone_for(table, client_context);
+                (None, record.encode(), superseded)
+            }
+        };
+        let kept = if let RequestedExpiry::Kept(lineage) = &self.expires {
+            Some(lineage.clone())
+        } else {
+            None
         };
         ClientWrite {
             client_context,
             content_type,
             idempotency: self.idempotency,
             expires_at_us: value.as_ref().and_then(|_| self.expiry_us(io, table)),
+            kept,
+            rules: table.lifecycle_rules(),
             now_us: io.cluster_time_us(),
             value,
         }
@@ -79,6 +96,9 @@ impl Change {
     /// result must never cover a concurrent sibling.
     pub fn response_context(&self, AppliedWrite { dot, delta }: &AppliedWrite) -> Context {
         let mut context = self.client_context();
+        if self.reads_item {
+            context.record_incarnation(delta.context().incarnation());
+        }
         for covered_dot in [*dot].into_iter().chain(self.idempotency.map(IdempotencyRecord::dot)) {
             context.add(covered_dot, delta.context().last_write_us(covered_dot.actor));
         }

@@ -1,7 +1,7 @@
 //! Group commit: the writes that wait for an item's lock share one quorum read, one local commit and
 //! one quorum write.
 //!
-//! A group consists of either operations and deletes without a context, which it [applies](apply), or writes that need a [`merge`];
+//! A group consists of either operations and the deletes that read the item, which it [applies](apply), or writes that need a [`merge`];
 //! an uncontended write is a group of one. The group holds the lock, and has the latest deadline of
 //! its *members*. Keyed writes are [proposed](propose) before the local commit. A group never
 //! retries: after a conflict, its members return to the front of the queue and form a new one.
@@ -75,7 +75,7 @@ impl GroupContext<'_, '_> {
 /// What a group's members have in common.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
-    /// Puts and deletes, with the wall clock before the read began.
+    /// Puts and deletes, with the time before the read began.
     Merge {
         started_at_us: u64,
     },
@@ -176,7 +176,7 @@ impl Group {
         let work = if first.change().reads_item() {
             Work::Operations
         } else {
-            Work::Merge { started_at_us: cx.io.now.wall_us }
+            Work::Merge { started_at_us: cx.io.timestamp_us() }
         };
         let mut group = Box::new(Group {
             envelope,

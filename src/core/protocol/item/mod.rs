@@ -19,6 +19,7 @@ pub(crate) mod claims;
 mod contention;
 mod deferred;
 mod delayed_reads;
+mod deletes;
 mod ended_actors;
 mod envelope;
 mod explain;
@@ -319,11 +320,7 @@ impl ItemCoordinator {
             let read = Read::start(io, envelope, origin, &item);
             return self.requests.add_read(io, read);
         }
-        let change = Change {
-            operation: item.operation,
-            idempotency: item.idempotency,
-            expires: item.expires,
-        };
+        let change = Change::new(item, &envelope.target.table);
         if self.requests.add_write(io, Write::new(envelope, origin, change)) == Next::JoinGroup {
             self.start_group(io, id);
         }

@@ -1,44 +1,44 @@
-//! Plans one CRDT operation, with its module call, or one delete without a context: the row and the
-//! response that result.
+//! Plans one CRDT operation, with its module call: the row and the response that result.
 //!
 //! See [`idempotency`](kinfold_causality::idempotency) for how retries are detected.
-
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::Dot;
-use kinfold_causality::expiry::{Expiry, ExpiryChange};
+use kinfold_causality::expiry::{Expiry, ExpiryChange, RequestedExpiry};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::incarnation::ItemIncarnation;
-use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_causality::lifecycle::{ConflictRule, KeptExpiry, Lifecycle};
+use kinfold_causality::siblings::Version;
+use kinfold_causality::tombstone::TombstoneRecord;
 
 use super::change::Change;
 use super::envelope::Target;
-use super::kept_expiry::KeptExpiry;
-use super::rendering::{STATE_CONTENT_TYPE, merged_expiry, module_request, read_request};
-use super::validation;
+use super::kept_expiry::kept_expiry;
+use super::rendering::{STATE_CONTENT_TYPE, module_request, read_request};
+use super::{deletes, validation};
 use crate::editing::documents::{self, WriteReport, WriteWarning};
-use crate::editing::{self, DocumentEdit, decimals, deletion};
+use crate::editing::removal_scope::Removal;
+use crate::editing::{self, DocumentEdit, EditBase, decimals};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
+use crate::format::operation_body::inseparable_writes;
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::replica::{
-    MintParams, OperationKey, Row, mint_operation_dot, plan_operation, plan_write,
-};
+use crate::replica::{MintParams, OperationKey, Row, mint_operation_dot, plan_operation};
 use crate::write_validation::{CheckStep, has_rules};
 
 /// An operation that the module is applying.
 pub(super) struct RunningOperation {
     row: Row,
-    dot_and_timestamp: (Dot, u64),
-    /// The item's expiry after the operation.
-    expires: Option<Expiry>,
+    dot: Dot,
+    /// The version that results, but for its value.
+    version: Version,
     /// Whether the operation must keep an expiry that the item no longer has.
     is_expiry_unknown: bool,
-    state_content_type: &'static str,
+    /// Whether the operation is a delete whose client has read the whole item.
+    leaves_tombstone: bool,
     is_deduplicated_by_module: bool,
 }
 
@@ -55,8 +55,10 @@ enum OperationKind<'a> {
     Apply { body: &'a Bytes, incarnation: Option<ItemIncarnation> },
     /// Changes a text, list or document, relative to the version that the client read.
     Edit(&'a DocumentEdit),
-    /// Removes the elements that the client read. It travels as an edit of a type that has none.
-    Clear(&'a DocumentEdit),
+    /// Removes elements that the client read. It travels as an edit of a type that has none.
+    Remove(&'a DocumentEdit),
+    /// Clears what the client of a delete has read, or without a context everything.
+    Delete(Option<&'a Context>),
 }
 
 /// A write that a data type's module applies to the item's state.
@@ -78,10 +80,22 @@ impl<'a> Operation<'a> {
             ItemOperation::Edit(edit) if target.table.is_editable() => {
                 (OperationKind::Edit(edit), edit.minimal_response)
             }
-            ItemOperation::Edit(clear) => (OperationKind::Clear(clear), clear.minimal_response),
+            ItemOperation::Edit(removal) => {
+                (OperationKind::Remove(removal), removal.minimal_response)
+            }
             _ => return None,
         };
         Some(Operation { kind, returns_view: !minimal_response, change, target })
+    }
+
+    /// Returns the operation that stands for a delete which [needs a clear](deletes::needs_clear).
+    pub fn clear_for_delete(change: &'a Change, target: &'a Target) -> Self {
+        Operation {
+            kind: OperationKind::Delete(deletes::read_of(change)),
+            returns_view: false,
+            change,
+            target,
+        }
     }
 
     /// Returns whether the table's module detects this operation's retries; see
@@ -103,52 +117,31 @@ impl<'a> Operation<'a> {
             let name = table.definition.reconciler.as_deref().unwrap_or("none");
             return Err(Rejection::NotReady(format!("reconciler {name} is not loaded yet")));
         };
-        let max_actors = table.definition.max_actors as usize;
-        let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
-        let purge_horizon_us = io.now.wall_us.saturating_sub(grace_us);
-        let kept_expiry = self.kept_expiry(io, &row.set);
-        let is_gone = row.set.is_absent() || row.set.is_expired(io.cluster_time_us());
-        let is_expiry_unknown = kept_expiry == Some(KeptExpiry::Unknown)
-            || is_gone && self.would_drop_expiry(io, &row.set);
-        let keeps_expiry = matches!(kept_expiry, Some(KeptExpiry::At(_)));
-        let expires = self.operation_expiry(io, &row.set, keeps_expiry);
-        let (context, created_at_us) =
-            (row.set.context(), expires.map_or(0, |expiry| expiry.created_at_us));
-        let resolve = |edit: &DocumentEdit| {
-            edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)
-        };
-        let document_base = |edit| {
-            let item = (context, self.incarnation(io, &row.set), is_gone);
-            let limits = (max_actors, io.cluster.membership.item_format_version(table));
-            let mut base = documents::resolve_base(edit, item, limits, resolve)?;
-            base.document.may_be_duplicate = is_partial && self.change.idempotency.is_some();
-            Ok::<_, Rejection>(Some(base))
-        };
-        let (body, edit_base) = match self.kind {
-            OperationKind::Apply { body, .. } if table.has_documents() => {
-                (body.clone(), document_base(None)?)
-            }
-            OperationKind::Edit(edit) if table.has_documents() => {
-                (edit.body.clone(), document_base(Some(edit))?)
-            }
-            OperationKind::Apply { body, .. } => (body.clone(), None),
-            OperationKind::Edit(edit) => (edit.body.clone(), Some(resolve(edit)?)),
-            OperationKind::Clear(clear) => {
-                (clear.resolve_clear(context, max_actors, purge_horizon_us)?.encode(), None)
-            }
-        };
+        let item = table.lifecycle(&row.set, io.cluster_time_us());
+        self.check_incarnation(&item)?;
+        let (new_expiry_us, is_expiry_unknown) = self.new_expiry_us(io, &item);
+        let expires = item.expiry_of_operation(new_expiry_us);
+        let created_at_us = expires.map_or(0, |expiry| expiry.created_at_us);
+        let (body, edit_base) = self.module_input(io, (&item, created_at_us), is_partial)?;
 
-        // The next incarnation hides the tombstone from the module, so the values must go with it.
-        let has_lost_to_delete = deletion::has_lost_to_delete(table, &row.set);
-        let mut row = row.clone();
-        self.enter_incarnation(io, &mut row.set)?;
-        let (mut row, dot, written_at_us) =
-            prepare_operation(row, expires, mint_params, io.cluster_time_us());
-        if has_lost_to_delete {
-            row.set = row.set.without_versions();
-        }
-        let change = self.expiry_change(&row.set, written_at_us, keeps_expiry);
-        let expires = expires.map(|expiry| Expiry { change, ..expiry });
+        // See `mint_dot` for why an expiry ends the actor.
+        let resumes_actor = !item.has_expired() && !self.follows_unseen_additions(io, row);
+        let base = Row {
+            last_minted: row.last_minted.filter(|_| resumes_actor),
+            set: item.base_of_write(),
+        };
+        let (base, dot, written_at_us) = mint_dot(base, created_at_us, mint_params);
+        let lineage = item.lineage_of_operation(new_expiry_us, (dot, written_at_us));
+        // The previous release needs its own record of the change.
+        let change = lineage.is_none().then(|| {
+            let has_default_ttl = table.definition.expire_after.is_some();
+            ExpiryChange::of_operation(
+                &base.set,
+                (written_at_us, new_expiry_us.is_some()),
+                has_default_ttl,
+            )
+        });
+        let expires = expires.map(|expiry| Expiry { change: change.flatten(), ..expiry });
         let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
         let needs_id = is_deduplicated_by_module || table.has_documents();
         let operation_id = (self.change.idempotency)
@@ -163,22 +156,81 @@ impl<'a> Operation<'a> {
                 operation_id,
             }),
             render: self.needs_view(),
-            ..module_request(table, key, module, &row.set)
+            ..module_request(table, key, module, &base.set)
         };
         let has_decimals = table.has_documents() && decimals::applies_to(&call);
+        let content_type =
+            if has_decimals { decimals::STATE_CONTENT_TYPE } else { STATE_CONTENT_TYPE };
+        let leaves_tombstone = matches!(self.kind, OperationKind::Delete(read)
+            if !item.exists() || read.is_none_or(|read| !editing::has_unseen_writes(read, item.context())));
         let running = RunningOperation {
-            row,
-            dot_and_timestamp: (dot, written_at_us),
-            expires,
-            is_expiry_unknown,
-            state_content_type: if has_decimals {
-                decimals::STATE_CONTENT_TYPE
-            } else {
-                STATE_CONTENT_TYPE
+            row: base,
+            dot,
+            version: Version {
+                expires,
+                lineage,
+                ..Version::new(None, content_type.into(), written_at_us)
             },
+            is_expiry_unknown,
+            leaves_tombstone,
             is_deduplicated_by_module,
         };
         Ok((call, running))
+    }
+
+    /// Returns the operation as the module receives it, and what an edit refers to. `created_at_us` is
+    /// the [creation time](Expiry::created_at_us) of the resulting version.
+    fn module_input(
+        &self,
+        io: &Io<'_>,
+        (item, created_at_us): (&Lifecycle<'_>, u64),
+        is_partial: bool,
+    ) -> Result<(Bytes, Option<EditBase>), Rejection> {
+        let (table, context) = (&self.target.table, item.context());
+        let max_actors = table.definition.max_actors as usize;
+        let grace_us = io.repair_settings.tombstone_grace_ms.saturating_mul(1_000);
+        let purge_horizon_us = io.timestamp_us().saturating_sub(grace_us);
+        let resolve = |edit: &DocumentEdit| {
+            edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)
+        };
+        let document_base = |edit| {
+            let limits = (max_actors, table.item_format_version());
+            let mut base = documents::resolve_base(edit, item, limits, resolve)?;
+            base.document.may_be_duplicate = is_partial && self.change.idempotency.is_some();
+            Ok::<_, Rejection>(Some(base))
+        };
+        let scope = |removal: &DocumentEdit, is_clear: bool| {
+            // A counter cannot subtract the additions that it has yet to receive.
+            let needs_writes = !is_clear || table.has_built_in(&["pn-counter"]);
+            removal.resolve_removal(context, (max_actors, purge_horizon_us), needs_writes)
+        };
+        Ok(match self.kind {
+            OperationKind::Apply { body, .. } if table.has_documents() => {
+                (body.clone(), document_base(None)?)
+            }
+            OperationKind::Edit(edit) if table.has_documents() => {
+                (edit.body.clone(), document_base(Some(edit))?)
+            }
+            OperationKind::Apply { body, .. } => (body.clone(), None),
+            OperationKind::Edit(edit) => (edit.body.clone(), Some(resolve(edit)?)),
+            OperationKind::Remove(removal)
+                if Removal::of(&removal.body) == Some(Removal::Everything) =>
+            {
+                (scope(removal, true)?.encode_clear(), None)
+            }
+            OperationKind::Remove(removal) => {
+                (scope(removal, false)?.encode_with(&removal.body), None)
+            }
+            OperationKind::Delete(read) => {
+                // A counter that is deleted has no later additions to keep.
+                let client_context = read.filter(|_| item.exists()).unwrap_or(context).clone();
+                (
+                    scope(&DocumentEdit { client_context, ..DocumentEdit::default() }, true)?
+                        .encode_clear(),
+                    None,
+                )
+            }
+        })
     }
 
     /// Builds the row and the response from the module's reply. Also returns the first step of their
@@ -194,7 +246,7 @@ impl<'a> Operation<'a> {
                 if view.is_some() || !self.needs_view() =>
             {
                 let report = report.map(|report| *report).unwrap_or_default();
-                ((state, Arc::from(running.state_content_type)), view, report)
+                (state, view, report)
             }
             reply => return Err(to_rejection(reply)),
         };
@@ -204,8 +256,12 @@ impl<'a> Operation<'a> {
             return Err(Rejection::VersionTooOld);
         }
         let Target { table, key, .. } = self.target;
-        let RunningOperation { row, dot_and_timestamp, expires, is_deduplicated_by_module, .. } =
-            running;
+        if let OperationKind::Delete(read) = self.kind {
+            return Ok(self.finish_delete(io, (running, state), read));
+        }
+        let (limits, operation_key) = (io.cluster.context_limits(key), self.key(&running));
+        let RunningOperation { row, dot, version, .. } = running;
+        let (dot_and_timestamp, expires) = ((dot, version.written_at_us), version.expires);
         let first_check = view.as_ref().filter(|_| has_rules(table)).map(|view| {
             let previous_view = (table.module.as_ref())
                 .filter(|_| table.definition.json_schema.is_some() && !row.set.is_absent())
@@ -228,17 +284,11 @@ impl<'a> Operation<'a> {
         let client_copy = self
             .client_copy()
             .map(|copy| if has_all(&copy) { row.set.context().clone() } else { copy });
-        let limits = io.cluster.context_limits(key);
+
         let unseen_actors = client_copy.as_ref().filter(|_| table.has_documents()).map(|copy| {
             documents::unseen_actors_of_full_context(copy, row.set.context(), limits.max_actors)
         });
-        let operation_key = match self.change.idempotency {
-            None => OperationKey::None,
-            Some(key) if is_deduplicated_by_module => OperationKey::CheckedByModule(key),
-            Some(key) => OperationKey::CheckedByReplicas(key),
-        };
-        let ((dot, written_at_us), (state, content_type)) = (dot_and_timestamp, state);
-        let version = Version { expires, ..Version::new(Some(state), content_type, written_at_us) };
+        let version = Version { value: Some(state), ..version };
         let row = plan_operation(row, (dot, version), operation_key, limits);
         let set = &row.set;
         let response = match (view.filter(|_| self.returns_view), client_copy) {
@@ -273,6 +323,50 @@ impl<'a> Operation<'a> {
         Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
 
+    /// Like [`Self::finish`] for a delete, whose module has returned the cleared `state`.
+    fn finish_delete(
+        &self,
+        io: &Io<'_>,
+        (running, state): (RunningOperation, Bytes),
+        read: Option<&Context>,
+    ) -> (PlannedOperation, Option<CheckStep>) {
+        let (operation_key, limits) =
+            (self.key(&running), io.cluster.context_limits(&self.target.key));
+        let RunningOperation { row, dot, version, leaves_tombstone, .. } = running;
+        let written_at_us = version.written_at_us;
+        let version = if leaves_tombstone {
+            // The metadata shows a later write with `expires=keep` that the item had a TTL.
+            let expires = version.expires.map(|expiry| Expiry::new(None, expiry.created_at_us));
+            Version {
+                expires,
+                ..Version::new(None, TombstoneRecord::EmptiedState(state).encode(), written_at_us)
+            }
+        } else {
+            Version { value: Some(state), ..version }
+        };
+        let row = plan_operation(row, (dot, version), operation_key, limits);
+        // The client has not seen what remains.
+        let context = read.filter(|_| !leaves_tombstone).unwrap_or(row.set.context()).clone();
+        let applied_key = self.change.idempotency.map(|key| (key, written_at_us));
+        let first_check = has_rules(&self.target.table)
+            .then(|| validation::first_step(io, self.target, None, None, None));
+        (
+            PlannedOperation { row, applied_key, response: Response::Written { context } },
+            first_check,
+        )
+    }
+
+    fn key(&self, running: &RunningOperation) -> OperationKey {
+        match self.change.idempotency {
+            None => OperationKey::None,
+            // Two tombstones would each take the other for the first attempt, and drop themselves.
+            Some(key) if running.is_deduplicated_by_module && !running.leaves_tombstone => {
+                OperationKey::CheckedByModule(key)
+            }
+            Some(key) => OperationKey::CheckedByReplicas(key),
+        }
+    }
+
     fn is_put(&self) -> bool {
         matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document)
     }
@@ -286,39 +380,43 @@ impl<'a> Operation<'a> {
         warnings
     }
 
-    /// Returns the incarnation to which the operation belongs.
-    fn incarnation(&self, io: &Io<'_>, set: &SiblingSet) -> ItemIncarnation {
-        // An expiry leaves no tombstone, whose timestamp would separate a read before it from one after it.
-        let follows_expiry =
-            self.target.table.has_documents() && set.is_expired(io.cluster_time_us());
-        if follows_expiry {
-            ItemIncarnation::after(&set.context().after_expiry())
-        } else {
-            ItemIncarnation::of(set, io.cluster_time_us())
-        }
-    }
-
-    /// Records the item's incarnation, if its table has them. Fails if the operation is for an earlier one.
-    fn enter_incarnation(&self, io: &Io<'_>, set: &mut SiblingSet) -> Result<(), Rejection> {
-        let expected = match self.kind {
-            OperationKind::Apply { incarnation, .. } => incarnation,
-            _ => None,
+    /// Fails if the operation is for an earlier incarnation, or must not create the item.
+    fn check_incarnation(&self, item: &Lifecycle<'_>) -> Result<(), Rejection> {
+        let (expected, is_patch_without_context) = match self.kind {
+            OperationKind::Apply { incarnation, .. } => (incarnation, true),
+            OperationKind::Edit(edit) => {
+                (None, !edit.is_full_document && edit.client_context.is_empty())
+            }
+            OperationKind::Remove(_) | OperationKind::Delete(_) => (None, false),
         };
-        if expected.is_none() && !self.target.table.has_incarnations() {
-            return Ok(());
-        }
-        let incarnation = self.incarnation(io, set);
-        if expected.is_some_and(|expected| expected < incarnation) {
+        if expected.is_some_and(|expected| expected < item.incarnation()) {
             let reason = "the item was deleted or has expired; read it again";
             return Err(Rejection::NotReady(reason.to_owned()));
         }
-        set.record_incarnation(incarnation);
-        Ok(())
+        // A purged item looks like one that never existed.
+        let deletes_win =
+            self.target.table.lifecycle_rules().conflict_rule == ConflictRule::DeleteWins;
+        let may_create = !deletes_win
+            || !is_patch_without_context
+            || is_planted(PlantedBug::PatchCreatesPurgedItem);
+        if item.exists() || may_create { Ok(()) } else { Err(Rejection::ItemDeleted) }
+    }
+
+    /// Returns whether this is a cart's `set` whose client has not seen all writes of this node. The
+    /// state has no place for a `set` after the additions that it keeps, unless it has another actor.
+    fn follows_unseen_additions(&self, io: &Io<'_>, row: &Row) -> bool {
+        let (OperationKind::Remove(removal), Some(last_minted)) = (self.kind, row.last_minted)
+        else {
+            return false;
+        };
+        !removal.client_context.covers(last_minted.dot(io.me))
+            && Removal::of(&removal.body) == Some(Removal::Quantity)
     }
 
     /// Returns whether the operation's result must be rendered.
     fn needs_view(&self) -> bool {
-        self.returns_view || has_rules(&self.target.table)
+        self.returns_view
+            || has_rules(&self.target.table) && !matches!(self.kind, OperationKind::Delete(_))
     }
 
     /// Returns the context of the copy that the client of an editable item keeps, or `None` if the
@@ -330,110 +428,38 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Returns what the operation keeps of the item's expiry, or `None` without `expires=keep`.
-    fn kept_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<KeptExpiry> {
-        self.change.keeps_expiry().then(|| {
-            let read = self.change.operation.client_context().cloned().unwrap_or_default();
-            KeptExpiry::of(&self.target.table, set, &read, io.cluster_time_us())
-        })
-    }
-
-    /// Returns whether an edit would restore a document without the TTL that it had. The edit of an existing
-    /// one keeps that, unless the request or the table sets another.
-    fn would_drop_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> bool {
+    /// Returns the expiry that the operation sets, or `None` if it keeps the item's or needs none. Also
+    /// returns whether it would bring back what its client has read without the TTL that this had.
+    fn new_expiry_us(&self, io: &Io<'_>, item: &Lifecycle<'_>) -> (Option<u64>, bool) {
         let table = &self.target.table;
-        let OperationKind::Edit(edit) = self.kind else { return false };
-        table.has_documents()
-            && self.change.expiry_us(io, table).is_none()
-            && KeptExpiry::of(table, set, &edit.client_context, io.cluster_time_us())
-                == KeptExpiry::Unknown
-    }
-
-    /// Returns the record of the change that determines the expiry after an operation at
-    /// `written_at_us`. It is needed only where some operations keep the expiry.
-    fn expiry_change(
-        &self,
-        set: &SiblingSet,
-        written_at_us: u64,
-        keeps_expiry: bool,
-    ) -> Option<ExpiryChange> {
-        let has_default_ttl = self.target.table.definition.expire_after.is_some();
-        if keeps_expiry || self.change.requested_expiry_us().is_none() && !has_default_ttl {
-            return merged_expiry(&self.target.table, set)?.change;
+        let kept = || {
+            let read = self.change.operation.client_context().cloned().unwrap_or_default();
+            kept_expiry(table, item, &read)
+        };
+        let expiry_us = self.change.expiry_us(io, table);
+        match (self.kind, &self.change.expires) {
+            (OperationKind::Delete(_), _) => (None, false),
+            (_, RequestedExpiry::Keep) => match kept() {
+                KeptExpiry::At(_) => (None, false),
+                kept => (expiry_us, kept == KeptExpiry::Unknown),
+            },
+            // An edit keeps the TTL of an existing document, unless the request or the table sets another.
+            (OperationKind::Edit(_), _) if table.has_documents() && expiry_us.is_none() => {
+                (None, !item.exists() && kept() == KeptExpiry::Unknown)
+            }
+            _ => (expiry_us, false),
         }
-        let needs_record = set.has_expiry_changes() || !has_default_ttl;
-        needs_record.then(|| ExpiryChange::replacing(set, written_at_us))
-    }
-
-    /// Returns the item's expiry after a CRDT operation. Unless it `keeps_expiry`, uses the request's
-    /// TTL if set, then the table's default TTL, and otherwise the current expiry. Returns `None` if no
-    /// expiry metadata is needed.
-    fn operation_expiry(
-        &self,
-        io: &Io<'_>,
-        set: &SiblingSet,
-        keeps_expiry: bool,
-    ) -> Option<Expiry> {
-        let now_us = io.cluster_time_us();
-        let creates_item = set.is_absent()
-            || set.is_expired(now_us)
-            || deletion::has_lost_to_delete(&self.target.table, set);
-        let current_expiry = merged_expiry(&self.target.table, set).filter(|_| !creates_item);
-        let at_us = self
-            .change
-            .expiry_us(io, &self.target.table)
-            .filter(|_| !keeps_expiry)
-            .or(current_expiry.map(|expiry| expiry.at_us));
-        let had_ttl =
-            set.is_expired(now_us) || set.expires_at_us().is_some() || set.created_at_us() > 0;
-        if at_us.is_none() && !had_ttl {
-            return None;
-        }
-        let created_at_us = if creates_item { now_us } else { set.created_at_us() };
-        Some(Expiry::new(at_us, created_at_us))
     }
 }
 
-/// Plans a delete of everything in `row`. Returns it with the first step of its validation, if the table
-/// has rules, or else the response for an absent item.
-#[expect(clippy::result_large_err, reason = "the planned row is larger")]
-pub(super) fn plan_delete(
-    io: &Io<'_>,
-    (change, target): (&Change, &Target),
-    row: &Row,
-    mint_params: MintParams,
-) -> Result<(PlannedOperation, Option<CheckStep>), Response> {
-    let (table, set) = (&target.table, &row.set);
-    if set.is_absent() || table.has_expired(set, io.cluster_time_us()) {
-        return Err(Response::Absent { context: (!set.is_empty()).then(|| set.context().clone()) });
-    }
-    let delete = change.client_write(io, table, set.context().clone());
-    let (mut row, _) = plan_write(row.clone(), &delete, &mint_params);
-    let applied_key = change.idempotency.map(|key| (key, row.set.newest_us()));
-    row.set.truncate(io.cluster.context_limits(&target.key));
-    let response = Response::Written { context: row.set.context().clone() };
-    let first_check =
-        has_rules(table).then(|| validation::first_step(io, target, None, None, None));
-    Ok((PlannedOperation { row, applied_key, response }, first_check))
-}
-
-/// Returns the row to apply an operation to, with the operation's dot and timestamp. The row of an
-/// expired item has no versions.
+/// Returns the row to apply an operation to, with the operation's dot and timestamp.
 ///
 /// Data types assume that an actor's state includes its earlier operations, unless a client removed
 /// them. An actor therefore ends when the item expires: a concurrent write may have extended the
 /// TTL, and a merge with it would drop those operations.
-fn prepare_operation(
-    mut row: Row,
-    expires: Option<Expiry>,
-    mut mint_params: MintParams,
-    now_us: u64,
-) -> (Row, Dot, u64) {
-    if row.set.is_expired(now_us) {
-        row = Row { last_minted: None, set: row.set.without_versions() };
-    }
-    // With a slow clock, every operation would otherwise seem to precede the item's creation.
-    mint_params.now_us = mint_params.now_us.max(expires.map_or(0, |expiry| expiry.created_at_us));
+fn mint_dot(row: Row, created_at_us: u64, mut mint_params: MintParams) -> (Row, Dot, u64) {
+    // After the clocks were ahead, every operation would otherwise seem to precede the item's creation.
+    mint_params.now_us = mint_params.now_us.max(created_at_us);
     let (row, dot, written_at_us) = mint_operation_dot(row, &mint_params);
     if row.set.context().last_write_us(dot.actor) < row.set.created_at_us() {
         // Another node has re-created the item since this actor's last write.
@@ -447,7 +473,12 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
     let reconcile_failure = |reason: &str| Rejection::ReconcileFailed(reason.to_owned());
     match reply {
         ModuleResponse::BadOperation { reason, fault } => match fault {
-            OperationFault::Malformed | OperationFault::Other => Rejection::BadOperation(reason),
+            OperationFault::Malformed | OperationFault::Other => {
+                match inseparable_writes(&reason) {
+                    Some(explanation) => Rejection::PatchConflict(explanation.to_owned()),
+                    None => Rejection::BadOperation(reason),
+                }
+            }
             OperationFault::Conflict => Rejection::PatchConflict(reason),
             OperationFault::Unprocessable => Rejection::ValueRejected(reason),
             OperationFault::VersionTooOld => Rejection::VersionTooOld,
@@ -487,9 +518,14 @@ mod tests {
             now_us: 1,
             fresh_epoch: Epoch(now_us),
         };
-        let (planned, dot, written_at_us) = prepare_operation(row.clone(), expires, params, now_us);
+        let item = Lifecycle::new(Default::default(), &row.set, now_us);
+        let base = Row {
+            last_minted: row.last_minted.filter(|_| !item.has_expired()),
+            set: item.base_of_write(),
+        };
+        let (planned, dot, written_at_us) = mint_dot(base, created_at_us, params);
         let version =
-            Version { expires, ..Version::new(Some(Bytes::new()), Arc::default(), written_at_us) };
+            Version { expires, ..Version::new(Some(Bytes::new()), "".into(), written_at_us) };
         *row = plan_operation(planned, (dot, version), OperationKey::None, ContextLimits::NONE);
         dot.actor
     }

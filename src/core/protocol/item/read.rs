@@ -7,7 +7,9 @@ use kinfold_causality::siblings::{SiblingSet, StateHash};
 use super::Event;
 use super::envelope::{Envelope, Origin, READ_HEDGE_MS, Target, Timeout, quorum_unmet};
 use super::partial_read::ReadPolicy;
-use super::rendering::{RenderStep, merged_response, render_item};
+use super::rendering::{
+    RenderStep, absent_response, merged_response, render_item, unknown_cluster_time,
+};
 use super::replica_read::{Lookup, ReadInput, ReadStep, ReplicaRead};
 use crate::editing::documents::WriteWarning;
 use crate::effect::ModuleResponse;
@@ -132,9 +134,13 @@ impl Read {
         io.counters.quorum_met += 1;
         self.is_partial = self.is_for_client && self.replicas.lacks_primaries();
         let table = &self.envelope.target.table;
+        let item = || table.lifecycle(&set, io.cluster_time_us());
         let response = match self.form {
-            Form::Siblings if set.is_empty() || table.has_expired(&set, io.cluster_time_us()) => {
-                Response::Absent { context: (!set.is_empty()).then(|| set.context().clone()) }
+            Form::Siblings if item().needs_cluster_time() => {
+                Response::Rejected(unknown_cluster_time())
+            }
+            Form::Siblings if set.is_empty() || item().has_expired() => {
+                absent_response(table, &set, item())
             }
             Form::Siblings | Form::StoredState => {
                 Response::Siblings { set, reason: None, raw: true }

@@ -8,15 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kinfold_causality::context::Context;
-use kinfold_causality::expiry::{self, Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::format::token;
-use kinfold_causality::id::ItemKey;
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::lifecycle::Lifecycle;
 use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
 use kinfold_cluster::catalog::{LawCheckResult, ModuleInfo, Table};
 
-use crate::editing::decimals;
 use crate::editing::deletion::expand_tombstones;
-use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask};
+use crate::editing::{DocumentEdit, decimals};
+use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, ModuleTask, Operation};
 use crate::message::{Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
@@ -68,13 +69,34 @@ pub(crate) fn render_item(
     hash: StateHash,
     now_us: u64,
 ) -> RenderStep {
+    let item = table.lifecycle(&set, now_us);
+    if item.needs_cluster_time() {
+        return RenderStep::Respond(Response::Rejected(unknown_cluster_time()));
+    }
+    if !item.exists() {
+        return RenderStep::Respond(absent_response(table, &set, item));
+    }
     if let Err(rejection) = ensure_reconciler_known(table)
         && may_need_module(&set)
-        && !table.has_expired(&set, now_us)
     {
         return RenderStep::Respond(Response::Rejected(rejection));
     }
-    plan_rendering(table, key, set, hash, now_us)
+    plan_rendering(table, key, set, hash)
+}
+
+/// Returns the rejection of a request for an item with a TTL, on a node that lacks the cluster's time.
+pub(crate) fn unknown_cluster_time() -> Rejection {
+    Rejection::NotReady(
+        "the item has a TTL, and the node cannot tell the cluster's time until a peer responds; retry, \
+         or use another node"
+            .to_owned(),
+    )
+}
+
+/// Returns the response for an item that does not exist.
+pub(super) fn absent_response(table: &Table, set: &SiblingSet, item: Lifecycle<'_>) -> Response {
+    let context = (!set.is_empty()).then(|| item.absence_context(read_context(table, set)));
+    Response::Absent { context }
 }
 
 /// Fails if the table names a reconciler that is not in this node's catalog.
@@ -114,23 +136,10 @@ pub fn holds_states(table: &Table, set: &SiblingSet) -> bool {
     has_values && (table.is_data_type() || (may_hold_states(table) && has_state_content_type(set)))
 }
 
-/// Like [`render_item`], but returns the stored values if the table's reconciler is unknown.
-fn plan_rendering(
-    table: &Table,
-    key: &ItemKey,
-    set: SiblingSet,
-    hash: StateHash,
-    now_us: u64,
-) -> RenderStep {
+/// Like [`render_item`] for an item that exists, but returns the stored values if the table's
+/// reconciler is unknown.
+fn plan_rendering(table: &Table, key: &ItemKey, set: SiblingSet, hash: StateHash) -> RenderStep {
     let is_data_type = table.is_data_type();
-    if table.has_expired(&set, now_us) {
-        let context = Some(read_context(table, &set).after_expiry());
-        return RenderStep::Respond(Response::Absent { context });
-    }
-    if set.is_absent() {
-        let context = (!set.is_empty()).then(|| read_context(table, &set));
-        return RenderStep::Respond(Response::Absent { context });
-    }
     // Without a reconciler, return identical siblings as one value: they most likely come from a
     // retry.
     let has_reconciler = table.definition.reconciler.is_some();
@@ -168,8 +177,11 @@ pub fn render_with_module(
     set: SiblingSet,
     run_module: impl FnOnce(&ModuleRequest) -> ModuleResponse,
 ) -> Response {
-    let hash = set.hash();
-    match plan_rendering(table, key, set, hash, 0) {
+    let (item, hash) = (table.lifecycle(&set, 0), set.hash());
+    if !item.exists() {
+        return absent_response(table, &set, item);
+    }
+    match plan_rendering(table, key, set, hash) {
         RenderStep::Respond(response) => response,
         RenderStep::Merge(set, request) => {
             match merged_response(table, set.clone(), run_module(&request), 0) {
@@ -180,6 +192,30 @@ pub fn render_with_module(
             }
         }
     }
+}
+
+/// Builds a module request that clears the writes in `read`, to find out whether that is still possible.
+/// Its result must not be stored.
+pub fn trial_clear_request(
+    table: &Table,
+    (key, set): (&ItemKey, &SiblingSet),
+    read: &Context,
+) -> Option<ModuleRequest> {
+    let clear = DocumentEdit { client_context: read.clone(), ..DocumentEdit::default() };
+    let scope = clear.resolve_removal(
+        set.context(),
+        (table.definition.max_actors as usize, u64::MAX),
+        false,
+    );
+    let operation = Operation {
+        body: scope.ok()?.encode_clear(),
+        edit_base: None,
+        dot: Dot { actor: Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(1) }, counter: 1 },
+        written_at_us: set.newest_us(),
+        operation_id: None,
+    };
+    let request = module_request(table, key, table.module.as_ref()?, set);
+    Some(ModuleRequest { operation: Some(operation), ..request })
 }
 
 /// Builds the module request to merge these siblings.
@@ -249,11 +285,6 @@ fn value_response(set: SiblingSet, hash: StateHash) -> Response {
     })
 }
 
-/// Returns the expiry of the value that results from merging these siblings, if any.
-pub(super) fn merged_expiry(table: &Table, set: &SiblingSet) -> Option<Expiry> {
-    expiry::merged_expiry(set, table.last_write_wins())
-}
-
 /// Builds the response from a merge result. If the merge failed, returns the siblings and the
 /// reason. If the module did not run, returns a retryable rejection.
 pub(crate) fn merged_response(
@@ -262,7 +293,7 @@ pub(crate) fn merged_response(
     reply: ModuleResponse,
     now_us: u64,
 ) -> Response {
-    let expires_at_us = merged_expiry(table, &set).map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us);
+    let item = table.lifecycle(&set, now_us);
     let sibling_count = set.len() as u32;
     let merged_by = match (&table.definition.reconciler, &table.module) {
         (Some(name), Some(module)) if sibling_count > 1 => Some((name.clone(), module.digest)),
@@ -272,11 +303,8 @@ pub(crate) fn merged_response(
         ModuleResponse::Done { value: None, .. } => {
             return Response::Absent { context: Some(read_context(table, &set)) };
         }
-        // Report the item as absent: the last-write-wins winner has expired, although a losing
-        // sibling has not.
-        ModuleResponse::Done { .. } if expires_at_us <= now_us => {
-            return Response::Absent { context: Some(read_context(table, &set).after_expiry()) };
-        }
+        // The item has expired during the merge.
+        ModuleResponse::Done { .. } if !item.exists() => return absent_response(table, &set, item),
         ModuleResponse::Done { value: Some(value), view, .. } => {
             let conflicts = view.as_ref().map_or(0, |view| view.conflicts);
             let (value, content_type) = match view {
@@ -293,8 +321,7 @@ pub(crate) fn merged_response(
                 siblings: sibling_count,
                 hash: set.hash(),
                 merged_by,
-                expires_at_us: Some(expires_at_us)
-                    .filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US),
+                expires_at_us: item.expires_at_us(),
                 written_at_us: Some(set.newest_us()),
                 conflicts,
             });

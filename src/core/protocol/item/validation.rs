@@ -31,9 +31,9 @@ pub(super) fn first_step(
 ) -> CheckStep {
     let expiry = expires_at_us
         .filter(|at_us| *at_us != NEVER_EXPIRES_US)
-        .map(|at_us| ValueExpiry::new(at_us, io.ttl_start_us()));
+        .map(|at_us| ValueExpiry::new(at_us, io.timestamp_us()));
     let change = ValueChange { old: None, new, expiry };
-    WriteChecks::start(&target.table, target.key.clone(), change, previous_view, io.now.wall_us)
+    WriteChecks::start(&target.table, target.key.clone(), change, previous_view, io.timestamp_us())
 }
 
 /// Starts the next check, or returns the verdict.

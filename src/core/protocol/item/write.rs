@@ -23,7 +23,6 @@ mod reads;
 
 use std::mem;
 
-use kinfold_causality::context::Context;
 use kinfold_causality::siblings::SiblingSet;
 
 use self::forward::{FORWARD_HEDGE_MS, ForwardBackoff, Routing};
@@ -83,7 +82,7 @@ pub(super) enum Ack {
 }
 
 enum Stage {
-    /// Nothing is stored or running, except for the read before a delete of an editable item.
+    /// Nothing is stored or running.
     Idle,
     /// Another node coordinates the write.
     Forwarded,
@@ -122,15 +121,13 @@ pub(super) struct Write {
     origin: Option<Origin>,
     change: Change,
     stage: Stage,
-    /// The read before a delete, or for the response. Its read repair may outlast any stage.
+    /// The read for the response. Its read repair may outlast any stage.
     read: Option<Box<ReplicaRead>>,
     routing: Routing,
     /// Number of this write's groups that conflicted with another coordinator.
     conflict_count: u32,
     /// Whether the write has proceeded without its read quorum.
     pub has_partial_read: bool,
-    /// The client's context, if a delete has dropped it because the item has edits that it lacks.
-    unused_context: Option<Context>,
     /// What this write adds to the in-flight bytes. Its group takes them over with the commit.
     payload_bytes: usize,
 }
@@ -147,7 +144,6 @@ impl Write {
             routing: Routing::default(),
             conflict_count: 0,
             has_partial_read: false,
-            unused_context: None,
         })
     }
 
@@ -212,12 +208,12 @@ impl Write {
         if has_ended { Next::End } else { next }
     }
 
-    /// Starts the write. Called again after a delete's read, and to try another coordinator.
+    /// Starts the write. Called again to try another coordinator.
     pub fn start(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
         if self.check_deadline(io) == Next::End {
             return Next::End;
         }
-        if let Some(next) = self.read_before_delete(io, shared).or_else(|| self.route(io, shared)) {
+        if let Some(next) = self.route(io, shared) {
             return next;
         }
         let target = &self.envelope.target;
@@ -247,9 +243,9 @@ impl Write {
 
     pub fn on_event(&mut self, io: &mut Io<'_>, shared: &SharedState, event: Event) -> Next {
         match event {
-            Event::LocalRead(reply) => self.step_read(io, shared, ReadInput::Local(reply)),
+            Event::LocalRead(reply) => self.step_read(io, ReadInput::Local(reply)),
             Event::ReplicaRead { from, response, .. } => {
-                self.step_read(io, shared, ReadInput::Peer(from, response))
+                self.step_read(io, ReadInput::Peer(from, response))
             }
             Event::LocalWrite(Ok(outcome)) => self.on_local_write(io, outcome),
             Event::LocalWrite(Err(error)) => self.fail(io, shared, error),
@@ -272,7 +268,7 @@ impl Write {
                 assert!(self.is_queued(), "only a queued write is given the lock");
                 Next::JoinGroup
             }
-            Event::Timer => self.on_timer(io, shared),
+            Event::Timer => self.on_timer(io),
             Event::ProcessPause if self.has_responded() || self.may_be_stored() => Next::Wait,
             Event::ProcessPause => {
                 self.reject(io, process_paused());
@@ -447,7 +443,7 @@ impl Write {
         self.start(io, shared)
     }
 
-    fn on_timer(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
+    fn on_timer(&mut self, io: &mut Io<'_>) -> Next {
         let timeout = match self.stage {
             Stage::BackingOff if !self.envelope.is_past_deadline(io) => {
                 self.stage = Stage::Idle;
@@ -466,16 +462,16 @@ impl Write {
                 if self.is_forwarded() {
                     self.hedge_forward(io);
                 }
-                let next = self.step_read(io, shared, ReadInput::Hedge);
+                let next = self.step_read(io, ReadInput::Hedge);
                 self.step_replication(io, QuorumWrite::on_hedge);
                 next
             }
-            Timeout::Deadline => self.on_deadline(io, shared),
+            Timeout::Deadline => self.on_deadline(io),
         }
     }
 
-    fn on_deadline(&mut self, io: &mut Io<'_>, shared: &SharedState) -> Next {
-        self.step_read(io, shared, ReadInput::Deadline);
+    fn on_deadline(&mut self, io: &mut Io<'_>) -> Next {
+        self.step_read(io, ReadInput::Deadline);
         self.step_replication(io, QuorumWrite::on_timeout);
         if matches!(self.stage, Stage::Stored { ack: Ack::Merging(_), .. })
             && self.has_waiting_client()
@@ -503,7 +499,7 @@ impl Write {
                 }
                 response => self.mark_if_indeterminate(response),
             };
-            let response = self.add_unused_context(response);
+
             origin.respond(io, self.warn_if_partial(response));
         }
     }

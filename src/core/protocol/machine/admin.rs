@@ -37,10 +37,15 @@ impl Machine {
         self.node_state.now
     }
 
+    /// Returns the cluster time that decides expiry, or 0 until a peer has reported its time.
+    pub fn agreed_time_us(&self, now: Now) -> u64 {
+        self.node_state.clock.time_us(now)
+    }
+
     /// Returns the cluster time in microseconds since the Unix epoch, or the local wall clock until
     /// a peer has reported its time.
     pub fn cluster_time_us(&self, now: Now) -> u64 {
-        match self.node_state.clock.time_us(now) {
+        match self.agreed_time_us(now) {
             0 => now.wall_us,
             cluster_time_us => cluster_time_us,
         }

@@ -133,7 +133,9 @@ impl Machine {
                 self.on_gossip_message(from, GossipMessage::Digest(summary));
             }
             Message::GossipUpdate(delta) => {
-                self.on_gossip_message(from, GossipMessage::Delta(delta))
+                self.on_gossip_message(from, GossipMessage::Delta(delta));
+                // The first response makes the node ready, and must give it the time too.
+                self.update_cluster_clock();
             }
             Message::FetchModule { digest } => {
                 if let Some(address) = self.cluster.membership.address(from).cloned() {

@@ -22,6 +22,7 @@ use crate::effect::{
     Effect, ModuleResponse, PageItem, RequestId, ScanPage, ScanPageRequest, ScanPosition,
 };
 use crate::io::{InternalEvent, Io, Job};
+use crate::item::rendering::unknown_cluster_time;
 use crate::message::{MessageId, Rejection, Response};
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::scan::{KeyRange, ScanRequest, ScanResponse};
@@ -219,6 +220,15 @@ impl ScanCoordinator {
         let (previous_item_count, has_scanned_rows) =
             (pending_page.items.len(), !range_result.rows.is_empty());
         let now_us = io.cluster_time_us();
+        let has_ttl = |row: &super::range_read::JoinedRow| {
+            row.visible_until_us.is_some_and(|until_us| until_us > 0)
+        };
+        if now_us == 0
+            && !pending_page.params.include_deleted
+            && range_result.rows.iter().any(has_ttl)
+        {
+            return self.finish_page(io, page_id, Err(unknown_cluster_time()));
+        }
         for row in range_result.rows {
             let key = row.key.clone();
             let is_visible = row.visible_until_us.is_none_or(|until_us| until_us > now_us);

@@ -37,7 +37,7 @@ impl PageRenderer {
         raw: bool,
     ) {
         let written_at_us = set.newest_us();
-        let is_expired = table.has_expired(&set, io.cluster_time_us());
+        let is_expired = table.lifecycle(&set, io.cluster_time_us()).has_expired();
         let render_step = if raw {
             RenderStep::Respond(Response::Siblings { set, reason: None, raw })
         } else {

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use kinfold_causality::expiry::wall_clock_offset_us;
+use kinfold_causality::cluster_clock::wall_clock_offset_us;
 use kinfold_causality::id::{NodeId, Partition, TableId};
 use kinfold_causality::time::Now;
 

@@ -67,8 +67,8 @@ impl Sweep {
         let mut rows = Vec::new();
         for leaf in batch.leaves.into_iter().filter(|leaf| leaf.key.table() == self.rows.1) {
             let times = match kind {
-                DueKind::Expiry => [true, false].map(|is_lww| leaf.expiry.expires_at_us(is_lww)),
-                DueKind::Tombstone => [leaf.deleted_at_us, None],
+                DueKind::Expiry => leaf.expiry.distinct_times_us(),
+                DueKind::Tombstone => [leaf.deleted_at_us, None, None],
             };
             for at_us in times.into_iter().flatten().collect::<BTreeSet<u64>>() {
                 if at_us <= self.until_us {

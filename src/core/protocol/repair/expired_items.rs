@@ -1,11 +1,11 @@
-//! Removes items whose TTL has passed.
+//! Removes the values of items whose TTL has passed, and those that have lost to a delete.
 //!
-//! Reads already hide expired items; see [`expiry`](kinfold_causality::expiry). An item is
+//! Reads already hide both; see the [life cycle](kinfold_causality::lifecycle). An item is
 //! physically removed once a majority of its replicas agree, each by its own clock, that the item
 //! has expired. The replicas then drop the item's siblings and keep its causal context, which
 //! covers exactly those siblings. The resulting row is an expiry tombstone. Such a tombstone needs
 //! no new dot, so two nodes may create it concurrently. [Tombstone GC](super::tombstone_gc) purges
-//! it later.
+//! it later. Values that have lost to a delete are removed in the same way, and its tombstone stays.
 //!
 //! The first live primary of a partition finds expired rows with [sweeps](super::due_sweeps), which
 //! also retry the items whose removal failed.
@@ -65,7 +65,7 @@ struct ExpiryBatch {
     /// The items being read from the local store, with their expiry times.
     candidates: BTreeMap<ItemKey, u64>,
     /// Each expired item's key and state hash, and the replacement state, which keeps the causal
-    /// context but has no siblings.
+    /// context but has no values.
     items: Vec<(ItemKey, StateHash, SiblingSet)>,
     /// For each item, the number of replicas that agree that it has expired.
     vote_counts: Vec<usize>,
@@ -101,9 +101,9 @@ impl ExpiredItems {
 
     /// Queues the expired items among a page of due rows.
     pub fn on_due_rows(&mut self, io: &mut Io<'_>, gc: &TombstoneGc, reply: StoreResult) {
-        // The store lists both of an item's expiry times, but only one applies to its table.
+        // The store lists all times at which an item may end, but only one applies to its table.
         let is_due = |io: &Io<'_>, at_us, leaf: &MerkleLeaf| {
-            expires_at_us(io, &leaf.key, leaf.expiry) == Some(at_us)
+            ends_at_us(io, &leaf.key, leaf.expiry) == Some(at_us)
         };
         let Some(((partition, _), rows)) =
             self.sweeps.on_page(io, (DueKind::Expiry, reply), is_due)
@@ -228,13 +228,12 @@ impl ExpiredItems {
             timing,
         );
         for (key, set) in rows {
-            if io.cluster.is_expired(&key, &set, now_us) && set.has_versions() {
+            if let Some(removal) = io.cluster.removal(&key, &set, now_us) {
                 // Cast this node's expiry vote by its own wall clock, not by the shared cluster
                 // time, so that the votes are independent.
-                let expired_locally = io.cluster.is_expired(&key, &set, io.now.wall_us);
+                let expired_locally = io.cluster.removal(&key, &set, io.now.wall_us).is_some();
                 batch.vote_counts.push(usize::from(expired_locally));
-                let item = (key, set.hash(), set.without_versions());
-                batch.items.push(item);
+                batch.items.push((key, set.hash(), removal));
             }
         }
         if batch.items.is_empty() {
@@ -333,11 +332,12 @@ impl ExpiredItems {
     }
 }
 
-/// Returns the item's expiry time as clients see it, or `None` if it does not expire.
-fn expires_at_us(io: &Io<'_>, key: &ItemKey, expiry: ItemExpiry) -> Option<u64> {
-    let table = io.cluster.table(key.table());
-    let last_write_wins = table.is_some_and(|table| table.last_write_wins());
-    expiry.expires_at_us(last_write_wins && !is_planted(PlantedBug::LwwLosersDelayExpiry))
+/// Returns when clients stop seeing the item's values, or `None` if they never do.
+fn ends_at_us(io: &Io<'_>, key: &ItemKey, expiry: ItemExpiry) -> Option<u64> {
+    if is_planted(PlantedBug::LwwLosersDelayExpiry) {
+        return expiry.latest_expiry_us;
+    }
+    io.cluster.lifecycle_rules(key).ends_at_us(&expiry)
 }
 
 /// Returns the latest expiry time at which these rows may be removed now. Returns `None` unless this

@@ -360,7 +360,7 @@ fn purgeable_until_us(io: &Io<'_>, (partition, table): TablePartition) -> Option
     let change_feed_delay_ms =
         retention_ms.map_or(0, |ms| ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS));
     let min_age_ms = io.repair_settings.tombstone_grace_ms.saturating_add(change_feed_delay_ms);
-    io.now.wall_us.checked_sub(min_age_ms.saturating_mul(1_000)).filter(|_| may_vote)
+    io.timestamp_us().checked_sub(min_age_ms.saturating_mul(1_000)).filter(|_| may_vote)
 }
 
 fn send_to_voters(

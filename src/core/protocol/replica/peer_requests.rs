@@ -527,8 +527,9 @@ impl PeerRequestHandler {
             }
             (PendingOperation::ExpiryVote { items }, Ok(reply)) => {
                 let RowBatch { rows, .. } = reply.into_payload();
-                let has_expired = |key: &_, set: &_| cluster.is_expired(key, set, io.now.wall_us);
-                vote_response(true, matching_row_indexes(&items, &rows, has_expired))
+                let has_ended =
+                    |key: &_, set: &_| cluster.removal(key, set, io.now.wall_us).is_some();
+                vote_response(true, matching_row_indexes(&items, &rows, has_ended))
             }
             (PendingOperation::PurgeTombstones, Ok(reply)) => {
                 let changes: Vec<LeafChange> = reply.into_payload();

@@ -5,6 +5,7 @@
 //! transaction. The first decision in a transaction record is final.
 
 use bytes::Bytes;
+use kinfold_causality::format;
 
 use super::intent::{IntentEffect, WriteIntent};
 use super::{
@@ -86,7 +87,7 @@ fn write_intent(
                 };
                 (write.dedup_record, intent_effect, returned_item)
             }
-            Evaluation::Respond(Response::Written { outcome, returned_item })
+            Evaluation::Respond(Response::Written { outcome, returned_item, .. })
                 if !outcome.is_rejection()
                     && !is_planted(PlantedBug::ConditionCheckWithoutIntent) =>
             {
@@ -127,10 +128,7 @@ fn resolve_intent(
 
 /// Returns a success response for a transaction protocol request that has nothing to change.
 fn no_op_response() -> Evaluation {
-    Evaluation::Respond(Response::Written {
-        outcome: WriteOutcome::Done { version: Version(0) },
-        returned_item: None,
-    })
+    Evaluation::Respond(Response::written(WriteOutcome::Done { version: Version(0) }))
 }
 
 fn propose_change(
@@ -155,14 +153,17 @@ fn propose_change(
     }
 }
 
+/// The format of stored transaction records, which do not state theirs.
+const RECORD_FORMAT: u32 = 10;
+
 /// Decodes a transaction record. Returns `None` if the row is absent or malformed.
 pub fn decode_record(row: Option<&Item>) -> Option<TransactionRecord> {
-    row.and_then(|row| postcard::from_bytes(&row.value).ok())
+    format::decode(&row?.value, RECORD_FORMAT).ok()
 }
 
 /// Returns the row change that stores a transaction record.
 pub(crate) fn put_transaction_record(decision: &TransactionRecord, now_us: u64) -> Change {
-    let bytes = postcard::to_vec(decision).expect("a decision encodes into memory");
+    let bytes = format::encode(decision, RECORD_FORMAT).expect("a decision needs no newer format");
     let ttl_us =
         if decision.unresolved_items.is_empty() { RECORD_RETENTION_US } else { RECOVERY_DELAY_US };
     Change::Put {

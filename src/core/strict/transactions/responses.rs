@@ -14,7 +14,8 @@ pub(crate) fn only_rejections(mut responses: Vec<Option<Response>>) -> Vec<Optio
     responses
 }
 
-/// Trims responses for storage in the transaction record: removes returned items, and also
+/// Trims responses for storage in the transaction record: removes returned items and
+/// expiry times, and also
 /// operation results if their total size is too large.
 pub(crate) fn trim_for_record(mut responses: Vec<Option<Response>>) -> Vec<Option<Response>> {
     let value_bytes = |response: &Option<Response>| match response {
@@ -25,8 +26,8 @@ pub(crate) fn trim_for_record(mut responses: Vec<Option<Response>>) -> Vec<Optio
     };
     let is_too_large = responses.iter().map(value_bytes).sum::<usize>() > MAX_DEDUP_VALUE_BYTES;
     for response in responses.iter_mut().flatten() {
-        if let Response::Written { outcome, returned_item } = response {
-            *returned_item = None;
+        if let Response::Written { outcome, returned_item, expires_at_us } = response {
+            (*returned_item, *expires_at_us) = (None, None);
             if let (true, WriteOutcome::OperationApplied { version, .. }) =
                 (is_too_large, &*outcome)
             {

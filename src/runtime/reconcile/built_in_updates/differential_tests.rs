@@ -195,7 +195,10 @@ impl Pair {
             let result = if rng.once_in(5) {
                 let (read, read_seen) = rng.pick(&reads[reads.len().saturating_sub(8)..]);
                 next.body = clear_scope(read_seen);
-                let actual = self.latest.apply(state.as_deref(), &next).expect("a valid scope");
+                let actual = match self.latest.apply(state.as_deref(), &next) {
+                    Err(reason) if reason.starts_with("inseparable") => continue,
+                    result => result.expect("a valid scope"),
+                };
                 let clear_all = operation(r#"{"clear":true}"#, REPLICAS as u64, 1, None);
                 let emptied = self.latest.apply(read.as_deref(), &clear_all).ok();
                 assert_eq!(view(&[emptied.clone(), read.clone()]).len(), "{}".len());

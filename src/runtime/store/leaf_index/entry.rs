@@ -47,7 +47,7 @@ pub enum Kind {
     /// One per row, at its [`bucket_position`]. The sum is its Merkle leaf hash, or 0 if it is
     /// corrupt.
     Leaf,
-    /// At each time at which the row may expire. Which one applies depends on the table.
+    /// At each time at which the row may expire or lose to a delete. Which one applies depends on the table.
     Expiry,
     /// At the deletion time of a tombstone.
     Tombstone,
@@ -201,20 +201,20 @@ impl RowKeys {
     }
 
     /// Returns the row's entries, each in the same place for every row.
-    fn entries(&self, facts: Option<RowFacts>) -> [Option<Entry>; 5] {
+    fn entries(&self, facts: Option<RowFacts>) -> [Option<Entry>; 6] {
         let Some(RowFacts { state_hash, deleted_at_us, expiry, size_bytes }) = facts else {
-            return [None; 5];
+            return [None; 6];
         };
         let time_entry = |kind, at_us: Option<u64>| {
             Some(Entry { key: Key { kind, position: at_us?, ..self.leaf_key }, count: 1, sum: 0 })
         };
-        let ItemExpiry { latest_expiry_us, last_write_expiry_us } = expiry;
-        let other_expiry_us = last_write_expiry_us.filter(|at_us| Some(*at_us) != latest_expiry_us);
+        let [latest_us, last_write_us, delete_us] = expiry.distinct_times_us();
         let size_entry = Entry { key: self.large_row_key(), count: 1, sum: size_bytes as u128 };
         [
             Some(self.leaf(Some(state_hash))),
-            time_entry(Kind::Expiry, latest_expiry_us),
-            time_entry(Kind::Expiry, other_expiry_us),
+            time_entry(Kind::Expiry, latest_us),
+            time_entry(Kind::Expiry, last_write_us),
+            time_entry(Kind::Expiry, delete_us),
             time_entry(Kind::Tombstone, deleted_at_us),
             (size_bytes >= LARGE_ROW_BYTES).then_some(size_entry),
         ]

@@ -1,4 +1,4 @@
-//! Pins the records of the leaf index that release 0.5 writes. To change one, increase
+//! Pins the records of the leaf index. To change one, increase
 //! [`FORMAT_VERSION`], which makes upgraded nodes rebuild their index.
 
 use std::collections::BTreeMap;
@@ -55,8 +55,8 @@ fn sample_entry(kind: Kind, position: u64, sum: u128) -> Entry {
 
 #[test]
 fn manifest_keeps_its_encoding() {
-    let body: [u8; 19] = [1, 2, 1, 3, 4, 1, 1, 5, 6, 7, 2, 8, 9, 10, 22, 12, 13, 14, 15];
-    let checksum: [u8; 4] = [212, 174, 196, 83];
+    let body: [u8; 19] = [2, 2, 1, 3, 4, 1, 1, 5, 6, 7, 2, 8, 9, 10, 22, 12, 13, 14, 15];
+    let checksum: [u8; 4] = [12, 13, 101, 157];
     let pinned = [&body[..], &checksum[..]].concat();
     let manifest = storage::decode::<Manifest, ()>(MANIFEST_KEY, &pinned).expect("a manifest");
     assert_eq!(manifest.format_version, FORMAT_VERSION);
@@ -71,7 +71,7 @@ fn manifest_keeps_its_encoding() {
         row_id: 9,
     };
     let expected = format!(
-        "Manifest {{ format_version: 1, flushed_below: 2, runs: [Run {{ id: 3, entry_count: 4, \
+        "Manifest {{ format_version: 2, flushed_below: 2, runs: [Run {{ id: 3, entry_count: 4, \
          is_recent: true, output: Some(5), start: {start:?} }}], next_run_id: 10, live_entries: 11, \
          block_rows: 12, scrub_position: ScrubPosition {{ pass: 13, next_id: 14, end_id: 15 }} }}"
     );
@@ -83,7 +83,11 @@ fn entries_of_a_row_keep_their_positions_and_sums() {
     let facts = RowFacts {
         state_hash: StateHash([9; 16]),
         deleted_at_us: Some(6),
-        expiry: ItemExpiry { latest_expiry_us: Some(8), last_write_expiry_us: Some(7) },
+        expiry: ItemExpiry {
+            latest_expiry_us: Some(8),
+            last_write_expiry_us: Some(7),
+            ..Default::default()
+        },
         size_bytes: 1 << 20,
     };
     let keys = RowKeys::new(Partition(5), &ItemKey::new(TableId(2), b"k", None), 30);

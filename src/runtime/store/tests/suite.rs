@@ -28,6 +28,7 @@ mod strict_snapshots;
 
 use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::format;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::samples::mint_params;
 pub use kinfold_causality::samples::peer_delta;
@@ -377,7 +378,7 @@ fn malformed_sibling_set_is_rejected(store: &impl TestStore) {
     let mut bytes = vec![1];
     bytes.extend_from_slice(&[0; 16]);
     bytes.extend_from_slice(&[0, 0, 0, 0]);
-    let set: SiblingSet = postcard::from_bytes(&bytes).expect("decodes");
+    let set: SiblingSet = format::decode(&bytes, format::OLDEST_PEER).expect("decodes");
     assert!(!set.is_well_formed());
     let sync = Mutation::Sync { set, limits: ContextLimits::new(20) };
     let sync_result = execute(store, update(0, "a", sync, vec![NodeId(2)]));

@@ -119,6 +119,7 @@ pub fn merged_sibling(inputs: &[ModuleSibling], value: Option<Bytes>) -> ModuleS
         dot,
         version: Version {
             origin_dot: Some(dot),
+            lineage: None,
             ..Version::new(value.clone(), merged_content_type(inputs, &value), written_at_us)
         },
     }

@@ -284,7 +284,7 @@ fn finds_operations_that_are_applied_twice() {
 fn assert_dots_differ(bug: PlantedBug, race: fn(&mut Simulation, ItemOperation, u64)) {
     let violation = |delay_ms| {
         let mut sim =
-            item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[0].0.clone())]);
+            item_cluster::start(0, item_cluster::settings(0, 3), &[(TABLE, tables()[1].0.clone())]);
         let Response::Value(read) =
             item_cluster::execute(&mut sim, (0, TABLE), (0, add_one()), |request| request)
         else {

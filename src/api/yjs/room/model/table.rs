@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::id::NodeId;
 use kinfold_causality::incarnation::ItemIncarnation;
+use kinfold_causality::lifecycle::{IncarnationsOf, Lifecycle, LifecycleRules};
 use kinfold_causality::restore::rewrite_for_restore;
 use kinfold_causality::siblings::{SiblingSet, Version};
 
@@ -57,7 +58,12 @@ impl Table {
     fn store(&mut self, value: Option<Bytes>) {
         self.previous = self.set.clone();
         self.write_count += 1;
-        self.set.record_incarnation(ItemIncarnation::of(&self.set, 0));
+        let incarnation = incarnation_of(&self.set);
+        self.set.record_incarnation(if value.is_some() {
+            incarnation
+        } else {
+            incarnation.absence()
+        });
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
         let version = Version::new(value, "".into(), self.write_count);
         self.set.supersede_all(Dot { actor, counter: self.write_count }, version);
@@ -88,7 +94,7 @@ impl Table {
             Task::Read => &self.set,
             Task::Write { updates, incarnation, .. } => {
                 let update = decode(updates.iter().map(|(_, update)| update));
-                if incarnation < ItemIncarnation::of(&self.set, 0) {
+                if incarnation < incarnation_of(&self.set) {
                     return TaskResult::Failed(unavailable());
                 } else if update.contains(&OVERSIZED_EDIT) {
                     self.rejected_count += 1;
@@ -102,10 +108,17 @@ impl Table {
         TaskResult::Snapshot(Snapshot {
             content: (!set.is_absent()).then(|| Content::Merged(encode(&merge(set)))),
             context: set.context().clone(),
-            incarnation: ItemIncarnation::of(set, 0),
+            incarnation: incarnation_of(set),
             expires_in: None,
+            former_editors: None,
         })
     }
+}
+
+fn incarnation_of(set: &SiblingSet) -> ItemIncarnation {
+    let incarnations = Some(IncarnationsOf::YjsDocuments);
+    let rules = LifecycleRules { incarnations, is_upgraded: true, ..LifecycleRules::default() };
+    Lifecycle::new(rules, set, 0).incarnation()
 }
 
 fn compare(content: Option<Content>, state_vectors: BTreeSet<Bytes>) -> TaskResult {

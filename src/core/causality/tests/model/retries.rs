@@ -104,6 +104,8 @@ impl RetryModel {
             content_type: "text/plain".into(),
             idempotency: Some(idempotency_record(write_number)),
             expires_at_us: None,
+            kept: None,
+            rules: Default::default(),
             now_us: 0,
         };
         let mint_params = MintParams {

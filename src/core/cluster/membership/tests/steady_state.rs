@@ -1,6 +1,6 @@
 //! Tests a running cluster: failure detection, process pauses, clock skew and idle gossip traffic.
 
-use kinfold_causality::expiry::ClusterClock;
+use kinfold_causality::cluster_clock::ClusterClock;
 
 use super::network::{NetworkFaults, TestCluster};
 use super::*;

@@ -9,6 +9,7 @@ mod release_0_5;
 mod release_0_6;
 mod release_0_7;
 mod release_0_8;
+mod release_0_9;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,6 +67,8 @@ fn golden_rows() -> Vec<(&'static str, Row)> {
             content_type: content_type.into(),
             idempotency: None,
             expires_at_us: None,
+            kept: None,
+            rules: Default::default(),
             now_us: 0,
         };
     let plain_write = client_write(Context::new(), Some(b"value"), "text/plain");
@@ -85,7 +88,7 @@ fn golden_rows() -> Vec<(&'static str, Row)> {
         row_with_siblings.clone(),
         &[],
         (merged_value, "a/b".into()),
-        None,
+        (None, None),
         &mint_params("a", 4_000),
         ContextLimits::new(20),
     );
@@ -226,7 +229,7 @@ const READ_ONLY_SAMPLES: [&str; 6] =
 /// Returns the name and encoding of every sample that only peers exchange.
 fn encode_wire_samples(version: u32) -> Vec<(String, String)> {
     // Each group of messages has its own first number, so that adding one changes no other's id.
-    let groups: [(u32, Vec<Message>); 13] = [
+    let groups: [(u32, Vec<Message>); 14] = [
         (0, samples::all_message_kinds()),
         (500, samples::release_0_3::messages()),
         (600, release_0_4::messages()),
@@ -240,6 +243,7 @@ fn encode_wire_samples(version: u32) -> Vec<(String, String)> {
         (900, proposal_messages().into()),
         (910, release_0_7::messages()),
         (1_000, release_0_8::messages().into()),
+        (1_100, release_0_9::messages(version)),
     ];
     let mut lines = Vec::new();
     for (index, message) in groups.into_iter().flat_map(|(first, group)| (first..).zip(group)) {
@@ -279,6 +283,9 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
         let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
         record.extend(crate::format::encode(&persisted_membership, version).expect("it encodes"));
         lines.push(("record".into(), hex(&record)));
+    }
+    if version >= 11 {
+        lines.push(encode_row("lineage", &release_0_9::row()));
     }
     if version >= 10 {
         lines.extend(release_0_8::records(version).map(|(name, text)| (name.into(), text)));
@@ -433,6 +440,7 @@ fn golden_files_of_all_versions_decode() {
                         ("expiring", expiring_row()),
                         ("changed-expiry", row_with_changed_expiry()),
                         ("recreated", release_0_6::recreated_row()),
+                        ("lineage", release_0_9::row()),
                     ]);
                     let expected = sample_rows.into_iter().find(|(name, _)| *name == sample_name);
                     assert_eq!(Some(decoded), expected.map(|(_, row)| row), "{name}");

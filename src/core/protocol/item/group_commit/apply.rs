@@ -1,5 +1,5 @@
 //! Applies the [operations](crate::item::operations) of a group, with one module call each, and its
-//! deletes without a context. They change the local row, joined with a quorum read.
+//! [deletes](crate::item::deletes). They change the local row, joined with a quorum read.
 
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::outcomes::Outcome;
@@ -8,10 +8,12 @@ use kinfold_causality::siblings::SiblingSet;
 use super::{Draft, Group, GroupContext, Stage};
 use crate::effect::ModuleResponse;
 use crate::io::Job;
+use crate::item::deletes;
 use crate::item::envelope::{PendingRequestId, quorum_unmet};
-use crate::item::operations::{PlannedOperation, RunningOperation, plan_delete};
+use crate::item::operations::{PlannedOperation, RunningOperation};
 use crate::item::outcomes::final_outcome;
 use crate::item::partial_read::ReadPolicy;
+use crate::item::rendering::unknown_cluster_time;
 use crate::item::validation::{self, Validation};
 use crate::item::write::Ack;
 use crate::message::Response;
@@ -70,9 +72,19 @@ impl Group {
             }
             let mint_params = self.mint_params(cx);
             let member = cx.requests.expect_write(id);
-            let Some(operation) = member.operation() else {
-                let target = &self.envelope.target;
-                match plan_delete(cx.io, (member.change(), target), &draft.row, mint_params) {
+            let item =
+                self.envelope.target.table.lifecycle(&draft.row.set, cx.io.cluster_time_us());
+            if item.needs_cluster_time() {
+                self.record_outcome(
+                    cx,
+                    &mut draft,
+                    Err(Response::Rejected(unknown_cluster_time())),
+                );
+                continue;
+            }
+            let request = (member.change(), &self.envelope.target);
+            if member.operation().is_none() && !deletes::needs_clear(request, &item) {
+                match deletes::plan(cx.io, request, &draft.row, mint_params) {
                     Ok((delete, Some(step))) => {
                         return self.validate(cx, draft, Box::new(delete), step);
                     }
@@ -81,7 +93,8 @@ impl Group {
                     }
                 }
                 continue;
-            };
+            }
+            let operation = member.module_operation();
             match operation.start(cx.io, (&draft.row, self.partial.is_some()), mint_params) {
                 Ok((call, running)) => {
                     cx.io.run_module(Job::CoordinatorModuleCall(self.envelope.id), call);
@@ -104,10 +117,7 @@ impl Group {
         reply: ModuleResponse,
     ) -> Stage {
         let member = self.waiting.front().and_then(|id| cx.requests.writes.get(id));
-        match member
-            .and_then(|member| member.operation())
-            .map(|operation| operation.finish(cx.io, running, reply))
-        {
+        match member.map(|member| member.module_operation().finish(cx.io, running, reply)) {
             Some(Ok((operation, Some(step)))) => {
                 return self.validate(cx, draft, Box::new(operation), step);
             }

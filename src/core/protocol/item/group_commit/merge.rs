@@ -27,7 +27,7 @@ use crate::effect::ModuleResponse;
 use crate::io::Job;
 use crate::item::envelope::Target;
 use crate::item::partial_read::ReadPolicy;
-use crate::item::rendering::{merged_content_type, merged_expiry, module_request, module_siblings};
+use crate::item::rendering::{merged_content_type, module_request, module_siblings};
 use crate::item::write::Write;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{MintParams, Row, SiblingLimits, plan_merge, plan_write};
@@ -174,13 +174,15 @@ impl Group {
             None if unmerged.is_empty() => tombstone_record(table, inputs.context()).encode(),
             None => Arc::from(""),
         };
-        let (expires, limits) = (merged_expiry(table, &inputs), cx.io.cluster.context_limits(key));
+        // The result expires like its inputs, even if that time has passed by now.
+        let metadata = table.lifecycle(&inputs, 0).metadata_of_merge();
+        let limits = cx.io.cluster.context_limits(key);
         let row = mem::take(&mut draft.row);
         (draft.row, _) = plan_merge(
             row,
             unmerged,
             (value, content_type),
-            expires,
+            metadata,
             &self.mint_params(cx),
             limits,
         );

@@ -222,7 +222,7 @@ impl Write {
             strict_quorum,
             timeout_ms: (remaining_ms * 9 / 10).max(1),
             idempotency: self.change.idempotency,
-            expires: self.change.expires,
+            expires: self.change.expires.clone(),
         });
         self.envelope.send_rpc(io, node, PendingRpc::Forward, |id| Message::Forward { id, item });
     }

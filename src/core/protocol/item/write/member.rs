@@ -41,6 +41,12 @@ impl Write {
         Operation::new(&self.change, &self.envelope.target)
     }
 
+    /// Returns what the module applies for this write: its operation, or the `clear` that stands for a delete.
+    pub fn module_operation(&self) -> Operation<'_> {
+        self.operation()
+            .unwrap_or_else(|| Operation::clear_for_delete(&self.change, &self.envelope.target))
+    }
+
     /// Returns whether this is an operation whose retries the table's module detects.
     pub fn is_deduplicated_by_module(&self, io: &Io<'_>) -> bool {
         self.operation().is_some_and(|operation| operation.is_deduplicated_by_module(io))

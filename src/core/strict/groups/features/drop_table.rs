@@ -162,10 +162,7 @@ impl GroupPurge {
         let version = core.overlay.version(index);
         let pending_response = PendingResponse {
             sender: pending_request.sender,
-            response: Response::Written {
-                outcome: WriteOutcome::Done { version },
-                returned_item: None,
-            },
+            response: Response::written(WriteOutcome::Done { version }),
             is_logged: true,
         };
         core.respond_after(ctx, index, 0, pending_response);

@@ -320,8 +320,8 @@ fn evaluate_transaction_writes(
         }
         let (write, response) = match evaluate::evaluate(&part_request, &current) {
             Evaluation::Propose { write, returned_item: current } => {
-                let outcome = write.dedup_record.outcome.clone();
-                (Some(write), Response::Written { outcome, returned_item: current })
+                let response = write.response(current);
+                (Some(write), response)
             }
             Evaluation::Respond(response) => (None, response),
             _ => return Err(Rejection::TransactionConflict),

@@ -51,7 +51,7 @@ pub(super) fn apply_batch(
         Err(rejection) => return reject(ctx, &pending, rejection),
     };
     let outcome = WriteOutcome::Done { version: batch.min_version };
-    let response = Response::Written { outcome, returned_item: None };
+    let response = Response::written(outcome);
     if writes.is_empty() {
         let index = proposer.core.last_proposed_index;
         return proposer.core.respond_when_confirmed(ctx, pending.sender, index, response);

@@ -45,7 +45,7 @@ impl Proposer<'_> {
         (write, before): (Write, Option<&Item>),
         returned_item: Option<Item>,
     ) -> bool {
-        let (sender, outcome) = (pending.sender, write.dedup_record.outcome.clone());
+        let sender = pending.sender;
         let rows = match self.derivations.derived_rows_for_write(
             self.core,
             self.purge,
@@ -73,14 +73,11 @@ impl Proposer<'_> {
             reject(ctx, pending, StallCause::DiskFull.into());
             return true;
         }
+        let response = write.response(returned_item);
         let Some(index) = self.propose_write(ctx, write, rows) else {
             return false;
         };
-        let pending_response = PendingResponse {
-            sender,
-            response: Response::Written { outcome, returned_item },
-            is_logged: true,
-        };
+        let pending_response = PendingResponse { sender, response, is_logged: true };
         let required_index = if is_planted(PlantedBug::AnsweredUncommitted) { 0 } else { index };
         self.core.respond_after(ctx, required_index, 0, pending_response);
         self.expire_old_dedup_records(ctx);

@@ -253,7 +253,7 @@ impl TestCluster {
                     Some(RegisterResponse::Item(item)),
                 );
             }
-            Response::Written { outcome, returned_item } => {
+            Response::Written { outcome, returned_item, .. } => {
                 if let Some(item) = returned_item.filter(|_| client_operation.attempt_count == 1) {
                     let get =
                         ClientOperation { kind: RequestKind::Get, ..client_operation.clone() };

@@ -122,7 +122,7 @@ impl Scenario {
 /// Removes the returned items, which a replayed response omits.
 fn without_items(response: Response) -> Response {
     match response {
-        Response::Written { outcome, .. } => Response::Written { outcome, returned_item: None },
+        Response::Written { outcome, .. } => Response::written(outcome),
         Response::Transaction { is_committed, responses } => {
             let responses = responses.into_iter().map(|part| part.map(without_items)).collect();
             Response::Transaction { is_committed, responses }

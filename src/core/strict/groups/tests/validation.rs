@@ -38,10 +38,7 @@ fn put(number: u64) -> RequestKind {
 }
 
 fn rejection(reason: &str) -> Response {
-    Response::Written {
-        outcome: WriteOutcome::ValueRejected { reason: reason.into() },
-        returned_item: None,
-    }
+    Response::written(WriteOutcome::ValueRejected { reason: reason.into() })
 }
 
 fn validating_cluster() -> TestCluster {

@@ -164,7 +164,11 @@ pub(crate) fn responses() -> Vec<Response> {
     };
     vec![
         Response::Item(Some(item())),
-        Response::Written { outcome: WriteOutcome::NotFound, returned_item: Some(item()) },
+        Response::Written {
+            outcome: WriteOutcome::NotFound,
+            returned_item: Some(item()),
+            expires_at_us: None,
+        },
         Response::Rejected(Rejection::TransactionConflict),
         Response::ScanPage(RangeScanPage {
             items: vec![(key(), item())],

@@ -102,11 +102,11 @@ impl Coordinator {
         self.intents[position] = match response {
             // Treat a response without the item as a conflict, so that the read-only transaction
             // retries. A response replayed from the deduplication table omits the item.
-            Response::Written { outcome: WriteOutcome::Done { version }, returned_item: None }
-                if self.is_read_only && version > Version(0) =>
-            {
-                IntentStatus::Conflict
-            }
+            Response::Written {
+                outcome: WriteOutcome::Done { version },
+                returned_item: None,
+                ..
+            } if self.is_read_only && version > Version(0) => IntentStatus::Conflict,
             Response::Written { ref outcome, .. } if !outcome.is_rejection() => {
                 IntentStatus::Acquired(response)
             }

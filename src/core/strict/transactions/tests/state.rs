@@ -282,7 +282,7 @@ impl State {
             Evaluation::Respond(response) => return Some(response),
             Evaluation::Propose { write, returned_item: current } => {
                 let outcome = write.dedup_record.outcome.clone();
-                (write, Response::Written { outcome, returned_item: current })
+                (write, Response::Written { outcome, returned_item: current, expires_at_us: None })
             }
             Evaluation::Expired => {
                 row.item = None;

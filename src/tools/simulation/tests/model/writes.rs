@@ -167,7 +167,7 @@ impl ReplicationModel {
             planned_row,
             &[],
             (merged_value, "".into()),
-            None,
+            (None, None),
             &dot_params,
             ContextLimits::NONE,
         );

@@ -1,0 +1,67 @@
+//! Samples of the messages and records that release 0.9 added or extended.
+
+use std::sync::Arc;
+
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::expiry::{Expiry, RequestedExpiry};
+use kinfold_causality::id::{NodeId, Partition, TableId};
+use kinfold_causality::incarnation::ItemIncarnation;
+use kinfold_causality::lineage::{Lineage, TtlChange};
+use kinfold_causality::past::ItemPast;
+use kinfold_causality::siblings::{SiblingSet, Version};
+
+use super::sample_key;
+use crate::format::samples;
+use crate::message::{ItemOperation, ItemRequest, Message, MessageId};
+use crate::replica::Row;
+
+fn dot(counter: u64) -> Dot {
+    Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter }
+}
+
+fn lineage() -> Arc<Lineage> {
+    Arc::new(Lineage {
+        first_written_us: 3,
+        kept_changes: vec![TtlChange { written_at_us: 4, dot: dot(5), expires_at_us: Some(60) }],
+        replaced: samples::sibling_set(b"").context().clone(),
+    })
+}
+
+/// Returns a row with a lineage and a past.
+pub(super) fn row() -> Row {
+    let context = samples::sibling_set(b"").context().clone();
+    let version = Version {
+        expires: Some(Expiry::new(Some(60), 7)),
+        lineage: Some(lineage()),
+        ..Version::new(Some("value".into()), "text/plain".into(), 40)
+    };
+    let mut set = SiblingSet::delta(&context, dot(8), version);
+    let editors = [(9, ItemIncarnation(10))].into();
+    set.join_past(Some(&ItemPast { expired_changes: context, expired_at_us: 11, editors }));
+    Row { set, last_minted: None }
+}
+
+/// Returns the messages whose encoding is new in format 11, if `version` has that.
+pub(super) fn messages(version: u32) -> Vec<Message> {
+    let put_that_keeps_the_expiry = ItemRequest {
+        table: TableId(3),
+        partition: Partition(2),
+        key: sample_key(),
+        operation: ItemOperation::Put {
+            value: "value".into(),
+            content_type: "text/plain".into(),
+            client_context: Default::default(),
+            return_item: false,
+        },
+        r: 2,
+        w: 1,
+        strict_quorum: false,
+        timeout_ms: 500,
+        idempotency: None,
+        expires: RequestedExpiry::Kept(lineage()),
+    };
+    Vec::from_iter((version >= 11).then_some(Message::Forward {
+        id: MessageId(1),
+        item: Box::new(put_that_keeps_the_expiry),
+    }))
+}
