@@ -76,7 +76,8 @@ def test_clear_removes_only_what_was_read(cluster: Cluster) -> None:
         assert carts.clear("eve", context=absent) == {"television": 1}
         paid = carts.table.get("eve")
         carts.add("eve", "pen")
-        assert carts.table.delete("eve", context=paid).warning.startswith("not_deleted")
+        assert not carts.table.delete("eve", context=paid).warning
+        assert carts.get("eve") == {"pen": 1}
         assert carts.clear("eve", context=paid) == {"pen": 1}
         assert carts.clear("eve") == {}
 

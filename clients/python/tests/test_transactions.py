@@ -61,9 +61,9 @@ def test_reads_become_preconditions() -> None:
         )
         for entry in transaction._entries(transaction._writes)
     ]
-    json_type = "application/json"
+    value = {"value": 4, "content_type": "application/json"}
     assert requests == [
-        ("put", {"table": "t", "if_match": ETAG, "value": 4, "content_type": json_type}),
+        ("put", {"table": "t", "if_match": ETAG, "expires": "keep", **value}),
         ("check", {"table": "t", "if_none_match": "*"}),
         ("operation", {"table": "t", "body": {"add": 1}}),
     ]

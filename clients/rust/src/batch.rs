@@ -64,7 +64,7 @@ pub(crate) struct RequestFields {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) idempotency_key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<String>,
+    pub(crate) expires: Option<String>,
     /// Precondition: the ETag that the item must have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) if_match: Option<String>,

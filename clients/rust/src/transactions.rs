@@ -58,7 +58,8 @@ impl Transaction {
         Ok(item)
     }
 
-    /// Buffers a write of a value with the given media type until the commit.
+    /// Buffers a write of a value with the given media type until the commit. An item that the
+    /// transaction has read keeps its TTL.
     pub fn put(
         &mut self,
         table: impl Into<String>,
@@ -126,6 +127,9 @@ impl Transaction {
         let with_precondition =
             |entry: BatchRequest| match self.cached_read(&entry.fields.table, &entry.key) {
                 Some(item) if item.found == Found::Absent => entry.if_absent(),
+                Some(item) if entry.verb == "put" && entry.fields.expires.is_none() => {
+                    entry.if_match(item.etag()).expires("keep")
+                }
                 Some(item) => entry.if_match(item.etag()),
                 None => entry,
             };

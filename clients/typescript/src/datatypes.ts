@@ -27,8 +27,8 @@ class DataType<T> {
     return (await this.table.get(key, options)).value ?? this.#empty();
   }
 
-  /** Deletes the item. A concurrent operation keeps it, and all of a counter's value. The result's
-   * `warning` then starts with `not_deleted`. */
+  /** Deletes the item. With a `context`, deletes only what its read returned.
+   * @throws Rejected with the status 409 if that cannot be separated from later writes. */
   delete(key: Key, options?: DeleteOptions): Promise<Written> {
     return this.table.delete(key, { ...options, version: true });
   }

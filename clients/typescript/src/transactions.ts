@@ -107,7 +107,8 @@ export class Transaction {
     return access.read as Item<T>;
   }
 
-  /** Writes a value on commit. */
+  /** Writes a value on commit. An item that the transaction has read keeps its TTL, unless
+   * `expires` is given. */
   put(table: string, key: Key, value: unknown, options: PutInTransaction = {}): void {
     const { expires, contentType } = options;
     const ifAbsent = options.ifAbsent || undefined;
@@ -181,6 +182,7 @@ export class Transaction {
       restoreSnapshot(entry);
       if (read)
         Object.assign(entry.fields, read.exists ? { if_match: read.etag } : { if_none_match: "*" });
+      if (read?.exists && entry.verb === "put") entry.fields["expires"] ??= "keep";
       return entry;
     });
     const { reply, errors } = await send(this.#delivery, entries, { signal: this.#signal });

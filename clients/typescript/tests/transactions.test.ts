@@ -46,7 +46,15 @@ test("reads become preconditions", async () => {
   assert.deepEqual(sent, [
     {
       requests: [
-        { put: { ...address("a"), value: 4, content_type: "application/json", if_match: '"7"' } },
+        {
+          put: {
+            ...address("a"),
+            value: 4,
+            content_type: "application/json",
+            if_match: '"7"',
+            expires: "keep",
+          },
+        },
         { check: { ...address("b"), if_none_match: "*" } },
         { operation: { ...address("c"), body: { add: 1 } } },
       ],

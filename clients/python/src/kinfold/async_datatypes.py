@@ -35,8 +35,8 @@ class AsyncDataType(Generic[View]):
         return self._view((await self.table.get(key, **options)).value)
 
     async def delete(self, key: Key, **options: Unpack[DeleteOptions]) -> Written:
-        """Deletes the item. A concurrent operation keeps it, and all of a counter's value.
-        The result's `warning` then starts with `not_deleted`."""
+        """Deletes the item, or with a `context` only what its read returned. Raises `Rejected` with
+        the status 409 if that cannot be separated from later writes."""
         return await self.table.delete(key, **options)
 
     async def _operate(

@@ -98,8 +98,9 @@ class TransactionBuffer:
         content_type: str | None = None,
         if_absent: bool = False,
     ) -> None:
-        """Writes a value on commit. With `if_absent=True`, `transact` raises `PreconditionFailed`
-        if the item exists."""
+        """Writes a value on commit. An item that the transaction has read keeps its TTL, unless
+        `expires` is given. With `if_absent=True`, `transact` raises `PreconditionFailed` if the
+        item exists."""
         self.write(Put(table, key, value, None, expires, content_type, if_absent=if_absent))
 
     def delete(self, table: str, key: Key) -> None:
@@ -168,6 +169,8 @@ class TransactionBuffer:
             key = partition if sort is None else (partition, sort)
             entry = entries[item_id] = writes.get(item_id) or _Entry(Check(table, key))
             entry.fields |= {"if_match": item.etag} if item.exists else {"if_none_match": "*"}
+            if item.exists and isinstance(entry.request, Put):
+                entry.fields.setdefault("expires", "keep")
         return list((entries | writes).values())
 
 

@@ -69,7 +69,7 @@ async fn commit_validates_read_set_and_retries_on_conflict() {
     // Spawn a task, as services do, to check that the future is `Send`.
     let task = tokio::spawn(async move { client.transact(transfer_one).await });
     task.await.expect("no panic").expect("transaction commits");
-    let put = r#"{"put":{"table":"t","partition_key_base64":"YQ==","value":4,"content_type":"application/json","if_match":"\"7\""}}"#;
+    let put = r#"{"put":{"table":"t","partition_key_base64":"YQ==","value":4,"content_type":"application/json","expires":"keep","if_match":"\"7\""}}"#;
     let operate = r#"{"operation":{"table":"t","partition_key_base64":"Yw==","body":{"add":1}}}"#;
     let check = r#"{"check":{"table":"t","partition_key_base64":"Yg==","if_none_match":"*"}}"#;
     let expected = format!(r#"{{"requests":[{put},{operate},{check}]}}"#);
