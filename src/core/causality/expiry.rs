@@ -154,8 +154,11 @@ pub(crate) fn current_changes<V, T>(
     siblings: &SortedMap<Dot, Version<V, T>>,
 ) -> impl Iterator<Item = TtlChange> {
     let is_current = ExpiryChange::is_current(siblings);
+    let incarnation = |version: &Version<V, T>| Some(version.lineage.as_ref()?.incarnation);
+    let newest = siblings.values().filter_map(incarnation).max();
     let values = siblings.iter().filter(move |(_, version)| {
-        !version.is_tombstone() && (version.lineage.is_some() || is_current(version))
+        !version.is_tombstone()
+            && incarnation(version).map_or_else(|| is_current(version), |it| Some(it) == newest)
     });
     values.flat_map(|(dot, value)| value.ttl_changes(*dot)).filter(|change| {
         let mut lineages = siblings.values().filter_map(|version| version.lineage.as_ref());

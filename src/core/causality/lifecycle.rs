@@ -172,7 +172,7 @@ impl<'a> Lifecycle<'a> {
     pub(crate) fn created_at_us(&self) -> u64 {
         let first_us = self.live_values().map(|(_, value)| value.first_written_us()).min();
         match self.set.created_at_us() {
-            0 if self.rules.is_upgraded => first_us.unwrap_or(0),
+            0 if self.rules.is_upgraded => first_us.unwrap_or(0).min(self.now_us),
             recorded_us => recorded_us,
         }
     }
@@ -331,17 +331,22 @@ impl<'a> Lifecycle<'a> {
         new_expiry_us: Option<u64>,
         (dot, written_at_us): (Dot, u64),
     ) -> Option<Arc<Lineage>> {
+        if !self.rules.is_upgraded {
+            return None;
+        }
         let seen = self.set.context();
-        self.rules.is_upgraded.then(|| {
-            Arc::new(match new_expiry_us {
-                Some(at_us) => self.kept_lineage().changing_to(at_us, (written_at_us, seen)),
-                None if self.exists() => self.kept_lineage(),
-                None if self.has_expired() || self.has_had_ttl() => {
-                    Lineage::of_creation((dot, written_at_us), seen)
-                }
-                None => Lineage::of_creation((dot, written_at_us), &Context::new()),
-            })
-        })
+        let mut lineage = match new_expiry_us {
+            Some(at_us) => self.kept_lineage().changing_to(at_us, (written_at_us, seen)),
+            None if self.exists() => self.kept_lineage(),
+            None if self.has_expired() || self.has_had_ttl() => {
+                Lineage::of_creation((dot, written_at_us), seen)
+            }
+            None => Lineage::of_creation((dot, written_at_us), &Context::new()),
+        };
+        if !self.exists() && self.rules.incarnations.is_some() {
+            lineage.incarnation = self.incarnation();
+        }
+        Some(Arc::new(lineage))
     }
 
     /// Returns the lineage of a put that sets the expiry, and supersedes the writes in `read`.

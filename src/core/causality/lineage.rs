@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::dot::{ActorKind, Dot};
 use crate::expiry::NEVER_EXPIRES_US;
+use crate::incarnation::ItemIncarnation;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::version::Version;
 
@@ -48,6 +49,9 @@ pub struct Lineage {
     pub kept_changes: Vec<TtlChange>,
     /// The writes whose expiry the version or an ancestor has replaced with an earlier one.
     pub replaced: Context,
+    /// The incarnation in which the item was created, if its table records that. The changes of an earlier
+    /// one do not count.
+    pub incarnation: ItemIncarnation,
 }
 
 /// Joins two sets of replaced changes, within their bounds.
@@ -85,7 +89,9 @@ impl Lineage {
         let mut lineage = Lineage { first_written_us: u64::MAX, ..Lineage::default() };
         for value in values {
             lineage.first_written_us = lineage.first_written_us.min(value.first_written_us());
-            if let Some(inherited) = value.lineage.as_ref().filter(|it| !it.replaced.is_empty()) {
+            let Some(inherited) = &value.lineage else { continue };
+            lineage.incarnation = lineage.incarnation.max(inherited.incarnation);
+            if !inherited.replaced.is_empty() {
                 join_replaced(&mut lineage.replaced, &inherited.replaced);
             }
         }
@@ -102,7 +108,7 @@ impl Lineage {
         let mut replaced = Context::new();
         join_replaced(&mut replaced, ended);
         let kept_changes = vec![TtlChange { written_at_us, dot, expires_at_us: None }];
-        Lineage { first_written_us: written_at_us, kept_changes, replaced }
+        Lineage { first_written_us: written_at_us, kept_changes, replaced, ..Lineage::default() }
     }
 
     /// Turns this lineage into that of a write at `written_at_us` which sets the expiry, after it has
@@ -144,6 +150,6 @@ impl Lineage {
 
     /// Returns an upper bound on the encoded size.
     pub fn max_encoded_bytes(&self) -> usize {
-        20 + 47 * self.kept_changes.len() + self.replaced.max_encoded_bytes()
+        30 + 47 * self.kept_changes.len() + self.replaced.max_encoded_bytes()
     }
 }

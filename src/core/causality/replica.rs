@@ -257,12 +257,14 @@ pub fn plan_write(
         let changed = || item.lineage_of_put(expires_at_us, (written_at_us, &write.client_context));
         write.kept.clone().or_else(changed)
     });
+    let needs_creation_time =
+        write.value.is_some() && (write.expires_at_us.is_some() || created_at_us > 0);
     if item.has_expired() {
         for (dot, version) in row.set.siblings() {
             client_context.to_mut().add(dot, version.written_at_us);
         }
         created_at_us = write.now_us;
-    } else if !item.exists() && write.expires_at_us.is_some() {
+    } else if !item.exists() && needs_creation_time {
         // A tombstone that remains as a sibling may be from a clock that was ahead.
         let remaining = row.set.siblings().filter(|(dot, _)| !client_context.covers(*dot));
         let expiries = remaining.filter_map(|(_, version)| version.expires);

@@ -428,9 +428,10 @@ impl SiblingSet {
             it.expires.is_none_or(|expiry| expiry.created_at_us == 0 && it.lineage.is_some())
         };
         let without_ttl = self.values().map(|(_, value)| value).filter(was_created_without_ttl);
-        let Some(created_at_us) = without_ttl.map(Version::first_written_us).min() else { return };
+        let Some(created_at_us) = without_ttl.map(Version::first_written_us).max() else { return };
         self.siblings.retain(|_, version| {
-            let had_expired = version.written_at_us.max(version.expires_at_us()) <= created_at_us;
+            let had_expired =
+                version.written_at_us < created_at_us && version.expires_at_us() <= created_at_us;
             // In formats 9 and 10, an operation without a TTL may have kept this very item.
             !had_expired || version.expiry_change().is_some()
         });

@@ -287,9 +287,7 @@ impl VersionLedger {
         }
         // Compare the sibling's contents as well as its dot (write id), because a dot that was
         // allocated but never stored is reused for the next write.
-        let existing_id = self.derivation_by_dot.get(&sibling.dot).copied();
-        let existing_id = existing_id
-            .filter(|existing_id| self.derivations[*existing_id].sibling.version == *version);
+        let existing_id = self.find_version(sibling.dot, version);
         Some(existing_id.unwrap_or_else(|| self.record_write(item, sibling.clone(), at_ms)))
     }
 

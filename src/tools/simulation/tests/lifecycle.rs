@@ -161,13 +161,9 @@ impl Report {
     }
 }
 
-/// Checks all histories of up to `depth` requests whose steps satisfy `is_wanted`. The nodes' time
-/// only advances, so the search is breadth-first.
-fn search(
-    (kind, clocks): (TableKind, Clocks),
-    depth: usize,
-    is_wanted: impl Fn(usize, Step) -> bool,
-) -> Report {
+/// Checks all histories of up to `depth` requests. The nodes' time only advances, so the search is
+/// breadth-first.
+fn search((kind, clocks): (TableKind, Clocks), depth: usize) -> Report {
     use Prelude::{Nothing, Purge, Removal, Sync};
     let (mut sites, mut report) = (Sites::start(kind, clocks), Report::default());
     let mut worlds = vec![World::default()];
@@ -188,7 +184,7 @@ fn search(
             };
             let requests =
                 kind.requests().filter(|it| read.item.is_some() || *it != Request::Delete);
-            for request in requests.filter(|it| is_wanted(level, (prelude, site, *it))) {
+            for request in requests {
                 let mut next = world.clone();
                 next.steps.push((prelude, site, request));
                 report.history_count += 1;
@@ -220,7 +216,7 @@ fn assert_no_violations(reports: impl IntoIterator<Item = ((TableKind, Clocks), 
 
 fn check_all_histories(clocks: Clocks, depth: usize) {
     let setups = TableKind::ALL.map(|kind| (kind, clocks));
-    assert_no_violations(setups.map(|setup| (setup, search(setup, depth, |_, _| true))));
+    assert_no_violations(setups.map(|setup| (setup, search(setup, depth))));
 }
 
 #[test]
@@ -237,14 +233,16 @@ fn histories_of_four_requests_follow_the_rules() {
 /// Asserts that the histories of one kind of table show a planted bug as `violation`.
 fn assert_finds(bug: impl Bug, violation: &str, setup: (TableKind, Clocks), depth: usize) {
     assert_detects(bug, violation, || {
-        assert_no_violations([(setup, search(setup, depth, |_, _| true))]);
+        assert_no_violations([(setup, search(setup, depth))]);
     });
 }
 
 #[test]
+#[ignore = "full tier"]
 fn finds_planted_bugs() {
     use kinfold_causality::planted_bugs::PlantedBug::{
-        ExpiredValueResurrected, ExpiryForgotten, KeptTtlCountsAsChange, LostValueStays,
+        ExpiredValueResurrected, ExpiryForgotten, IncarnationNamedByTimestamp,
+        KeptTtlCountsAsChange, LostValueStays,
     };
     use kinfold_protocol::planted_bugs::PlantedBug::{
         PatchCreatesPurgedItem, WriteStampedByLocalClock,
@@ -253,13 +251,8 @@ fn finds_planted_bugs() {
     assert_finds(LostValueStays, "stays on disk", right(TableKind::Lww), 3);
     assert_finds(PatchCreatesPurgedItem, "a patch creates", right(TableKind::DeleteWins), 1);
     assert_finds(ExpiredValueResurrected, "rule 1", right(TableKind::OrSet), 3);
-    assert_finds(KeptTtlCountsAsChange, "rule 3", right(TableKind::OrSet), 4);
+    assert_finds(KeptTtlCountsAsChange, "rule 3", right(TableKind::OrSet), 3);
     assert_finds(ExpiryForgotten, "rule 1", right(TableKind::OrSet), 4);
     assert_finds(WriteStampedByLocalClock, "rule", (TableKind::Lww, Clocks::OneFast), 2);
-    assert_finds(
-        kinfold_causality::planted_bugs::PlantedBug::IncarnationNamedByTimestamp,
-        "rule 2",
-        right(TableKind::EditWins),
-        4,
-    );
+    assert_finds(IncarnationNamedByTimestamp, "rule 2", right(TableKind::EditWins), 3);
 }

@@ -110,15 +110,36 @@ impl Oracle {
     fn live_writes(&self, kind: TableKind, known: EventSet) -> EventSet {
         let is_live = |(index, write): &(usize, &Event)| {
             let mut others = self.select(known & !write.past & !(1 << index));
-            write.item().is_some()
-                && !others.any(|(_, it)| contains(it.past, *index) || it.ends(write, kind))
+            // A creation follows a delete if it follows the expiry of a later item.
+            let follows = |other: usize| {
+                self.select(known).any(|(_, it)| contains(it.past, other) && write.ends(it, kind))
+            };
+            let is_ended_by = |(other, event): (usize, &Event)| {
+                contains(event.past, *index)
+                    || event.ends(write, kind)
+                        && !(matches!(event.action, Action::Delete(_))
+                            && kind == TableKind::DeleteWins
+                            && follows(other))
+            };
+            write.item().is_some() && !others.any(is_ended_by)
         };
         self.select(known).filter(is_live).map(|(index, _)| 1 << index).sum()
     }
 
+    /// Omits the edits of a document's predecessors, with which it does not merge.
+    fn current_generation(
+        &self,
+        kind: TableKind,
+        writes: EventSet,
+    ) -> impl Iterator<Item = (usize, &Event)> {
+        let generation = if kind.has_documents() { self.generation(writes) } else { 0 };
+        self.select(writes).filter(move |(_, write)| write.generation >= generation)
+    }
+
     /// Returns the changes of the TTL that these writes have, and no other one has replaced.
     fn current_changes(&self, kind: TableKind, writes: EventSet) -> EventSet {
-        let changes = self.select(writes).fold(0, |all, (_, write)| all | write.changes());
+        let changes =
+            self.current_generation(kind, writes).fold(0, |all, (_, write)| all | write.changes());
         if kind == TableKind::Lww {
             return changes.checked_ilog2().map_or(0, |newest| 1 << newest);
         }
@@ -205,23 +226,23 @@ impl Oracle {
     /// Returns the elements that an item with these live writes must have, and those that it may have.
     fn contents(&self, kind: TableKind, known: EventSet, live: EventSet) -> (Elements, Elements) {
         let elements = |(_, write): (usize, &Event)| write.item().map_or(0, |item| item.elements);
-        let writes = self.select(live);
         if kind == TableKind::Lww {
-            let newest = writes.map(elements).last().unwrap_or(0);
+            let newest = self.select(live).map(elements).last().unwrap_or(0);
             return (newest, newest);
         }
-        // A document that was created again does not merge with an edit of its predecessor.
-        let generation = if kind.has_documents() { self.generation(live) } else { 0 };
-        let current = writes.filter(|(_, write)| write.generation >= generation);
-        let all = current.map(elements).fold(0, |all, it| all | it);
-        let deleted = self.select(known).fold(0, |all, (_, event)| match event.action {
-            Action::Delete(elements) => all | elements,
-            _ => all,
-        });
+        let all = self.current_generation(kind, live).map(elements).fold(0, |all, it| all | it);
+        // A delete may also remove what its site had seen expire.
+        let (mut deleted, mut seen) = (0, 0);
+        for (_, event) in self.select(known) {
+            if let Action::Delete(read) = event.action {
+                deleted |= read;
+                seen |= self.select(event.past).map(elements).fold(0, |all, it| all | it);
+            }
+        }
         // In the other tables, a write that wins over a delete keeps the whole item.
         let is_delete_exact =
             matches!(kind, TableKind::OrSet | TableKind::OrCart | TableKind::Counter);
-        (all & !deleted, if is_delete_exact { all & !deleted } else { all })
+        (all & !seen, if is_delete_exact { all & !deleted } else { all })
     }
 
     /// Judges a read at `now_us` of a site that has seen the events `known`.

@@ -24,6 +24,7 @@ fn lineage() -> Arc<Lineage> {
         first_written_us: 3,
         kept_changes: vec![TtlChange { written_at_us: 4, dot: dot(5), expires_at_us: Some(60) }],
         replaced: samples::sibling_set(b"").context().clone(),
+        incarnation: ItemIncarnation(12),
     })
 }
 
