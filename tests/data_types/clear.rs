@@ -250,7 +250,7 @@ fn clear_of_a_counter_subtracts_what_was_read_once() {
     assert_eq!(client.get(&path).json_body(), 17);
     assert_eq!(client.apply_operation(&path, json!({"clear": true})), 0);
 
-    // A delete that is sent again finds nothing to subtract.
+    // The retry of a delete finds nothing to subtract.
     for node in 0..3 {
         client.apply_operation(&path, json!({"add": 5}));
         let delete =

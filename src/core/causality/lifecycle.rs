@@ -157,7 +157,7 @@ impl<'a> Lifecycle<'a> {
         if let ItemState::Live { expires_at_us } = self.state { expires_at_us } else { None }
     }
 
-    /// Returns whether the item may have expired, which a node that lacks the cluster's time cannot tell.
+    /// Returns whether the item may have expired, which a node that lacks the cluster's time cannot determine.
     pub fn needs_cluster_time(&self) -> bool {
         self.now_us == 0 && self.expires_at_us().is_some()
     }

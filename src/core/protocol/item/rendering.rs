@@ -87,7 +87,7 @@ pub(crate) fn render_item(
 /// Returns the rejection of a request for an item with a TTL, on a node that lacks the cluster's time.
 pub(crate) fn unknown_cluster_time() -> Rejection {
     Rejection::NotReady(
-        "the item has a TTL, and the node cannot tell the cluster's time until a peer responds; retry, \
+        "the item has a TTL, and the node lacks the cluster's time until a peer responds; retry, \
          or use another node"
             .to_owned(),
     )

@@ -3,7 +3,7 @@
 //! Two [`sites`] each have a replica of the item, and a real coordinator. A history is a sequence of
 //! requests, ten seconds apart. Each follows a read at its site, and has that read's context. Between
 //! two requests, the item can expire, the sites can exchange their states, and they can purge it. The
-//! [`oracle`] judges the reads at both sites, and a read of their joined states.
+//! [`oracle`] evaluates the reads at both sites, and a read of their joined states.
 
 mod oracle;
 mod sites;
@@ -76,7 +76,7 @@ impl World {
         self.known = [self.known[0] | self.known[1]; 2];
     }
 
-    /// Reads the item at a site, and judges the result.
+    /// Reads the item at a site, and evaluates the result.
     fn read(&self, sites: &mut Sites, site: usize) -> Result<sites::Read, Violation> {
         let read = sites.read(site, &self.rows[site]);
         self.oracle.check(sites.kind, self.known[site], sites.now_us(), read.item)?;
@@ -134,7 +134,7 @@ impl World {
         self.check_joined(sites)
     }
 
-    /// Judges the item as it would be if the sites exchanged their states now.
+    /// Evaluates the item as it would be if the sites exchanged their states now.
     fn check_joined(&self, sites: &mut Sites) -> Result<(), Violation> {
         let mut joined = self.clone();
         joined.sync();

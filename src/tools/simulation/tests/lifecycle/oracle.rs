@@ -1,4 +1,4 @@
-//! Judges reads by the rules in `docs/ttl.md`. It knows which events each one has seen, and nothing
+//! Evaluates reads by the rules in `docs/ttl.md`. It knows which events each one has seen, and nothing
 //! of rows, contexts or incarnations.
 //!
 //! 1. What a read has reported as deleted or expired never returns, unless a concurrent write wins.
@@ -172,7 +172,7 @@ impl Oracle {
         })
     }
 
-    /// Judges and records a request. Returns what its site has seen afterwards.
+    /// Evaluates and records a request. Returns what its site has seen afterwards.
     pub fn on_request(
         &mut self,
         kind: TableKind,
@@ -245,7 +245,7 @@ impl Oracle {
         (all & !seen, if is_delete_exact { all & !deleted } else { all })
     }
 
-    /// Judges a read at `now_us` of a site that has seen the events `known`.
+    /// Evaluates a read at `now_us` of a site that has seen the events `known`.
     pub fn check(
         &self,
         kind: TableKind,
