@@ -120,7 +120,7 @@ impl Run {
                 r,
                 w,
                 strict_quorum: true,
-                expires_at_us: item.expires_at_us,
+                expires: item.expires_at_us.into(),
                 ..request
             },
         ))
