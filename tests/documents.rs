@@ -255,12 +255,7 @@ fn write_based_on_a_deleted_document_spares_its_successor() {
             let created = send(2, put(&path, json!({"life": life}))).assert_status(204);
             send(0, patch(&path, MERGE_PATCH, json!({"b": 1}))).assert_status(200);
 
-            let deleted = send(0, after(&old, Request::delete(&path))).assert_status(204);
-            assert!(
-                deleted
-                    .header("kinfold-warning")
-                    .is_some_and(|it| it.contains("created after your read"))
-            );
+            send(0, after(&old, Request::delete(&path))).assert_error(409, "version_too_old");
             for request in [put(&path, json!({"a": 1})), patch(&path, MERGE_PATCH, json!({"a": 1}))]
             {
                 send(1, after(&old, request)).assert_error(status, code);

@@ -308,8 +308,7 @@ impl State {
 
     /// Returns the transaction's commit or abort record, or `None` if the transaction is undecided.
     fn decision(&self, txn: &TransactionAttempt) -> Option<TransactionRecord> {
-        let record = self.rows.get(&txn.record_key())?.item.as_ref()?;
-        postcard::from_bytes(&record.value).ok()
+        participant::decode_record(self.rows.get(&txn.record_key())?.item.as_ref())
     }
 
     /// Returns the value that a reader sees for this row. If the row is a write intent, the
