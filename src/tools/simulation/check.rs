@@ -164,13 +164,15 @@ fn check_replicas(
         let is_primary = preference_list[..replica_count].contains(&run.sim.node_id(node));
         let expected = if is_primary { set.clone() } else { SiblingSet::new() };
         let has_every_write = stored_siblings.context() == expected.context();
+        // The invariant covers values and contexts. An item's past is no part of the state hash.
+        let has_converged = has_every_write && stored_siblings.siblings().eq(expected.siblings());
         if differs_only_in_retry_timestamps(&stored_siblings, &expected)
             && context_may_be_truncated(history.table.workload_kind, set)
         {
             run.sim.coverage.record_exemption(Exemption::RetryTimestampTruncated);
-        } else if stored_siblings != expected && may_lack_expiry && has_every_write {
+        } else if !has_converged && may_lack_expiry && has_every_write {
             run.sim.coverage.record_exemption(Exemption::ExpiryWithoutHints);
-        } else if stored_siblings != expected {
+        } else if !has_converged {
             let name = history.name();
             let mut message = format!("{name} on n{node} is {stored_siblings:?}, not {expected:?}");
             if stored_siblings.hash() == expected.hash() {
