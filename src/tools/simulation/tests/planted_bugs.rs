@@ -103,7 +103,7 @@ planted_bug_tests! {
     detects_fallback_in_strict_quorum:
         ProtocolBug::StrictQuorumCountsFallbacks, FALSE_ABSENCE, "partition", 6, 3_000, 0..24;
     detects_swap_without_compare:
-        CausalityBug::SwapWithoutCompare, DIVERGENCE, "none", 3, 3_000, 21..48;
+        CausalityBug::SwapWithoutCompare, DIVERGENCE, "none", 3, 3_000, 5..48;
     detects_mismatched_hash_in_read_quorum:
         ProtocolBug::MismatchedDigestCounts, FALSE_ABSENCE, "delay,loss", 3, 3_000, 0..8;
     detects_timestamp_ignoring_causality:
