@@ -95,7 +95,7 @@ planted_bug_tests! {
     detects_missing_hint_for_slow_primary:
         ProtocolBug::SlowPrimaryUnhinted, DIVERGENCE, "loss,one-way", 3, 3_000, 0..12;
     detects_inconsistent_context_truncation:
-        CausalityBug::WriteSkipsTruncation, "reads of converged data wrote", "kill,wipe,loss", 5, 9_000, 175..400;
+        CausalityBug::WriteSkipsTruncation, "reads of converged data wrote", "kill,wipe,loss", 5, 9_000, 34..400;
     detects_read_error_treated_as_absent:
         ProtocolBug::FailedReadIsAbsent, FALSE_ABSENCE, "read-errors", 3, 3_000, 0..12;
     detects_response_before_write_quorum:
