@@ -175,7 +175,7 @@ impl Pair {
         let mut rng = SampleRng::new(1);
         // Each state comes with its version vector.
         let mut replicas: [(Option<Bytes>, [u64; REPLICAS]); REPLICAS] = Default::default();
-        let mut reads = Vec::new();
+        let (mut reads, mut compared_count, mut rejected_count) = (Vec::new(), 0, 0);
         let fold =
             |states: &[Option<Bytes>]| self.call(|build| build.fold(states)).expect("valid states");
         let view = |states: &[Option<Bytes>]| {
@@ -196,9 +196,13 @@ impl Pair {
                 let (read, read_seen) = rng.pick(&reads[reads.len().saturating_sub(8)..]);
                 next.body = clear_scope(read_seen);
                 let actual = match self.latest.apply(state.as_deref(), &next) {
-                    Err(reason) if reason.starts_with("inseparable") => continue,
+                    Err(reason) if reason.starts_with("inseparable") => {
+                        rejected_count += 1;
+                        continue;
+                    }
                     result => result.expect("a valid scope"),
                 };
+                compared_count += 1;
                 let clear_all = operation(r#"{"clear":true}"#, REPLICAS as u64, 1, None);
                 let emptied = self.latest.apply(read.as_deref(), &clear_all).ok();
                 assert_eq!(view(&[emptied.clone(), read.clone()]).len(), "{}".len());
@@ -213,6 +217,7 @@ impl Pair {
                 replicas[at] = (result, seen);
             }
         }
+        assert!(compared_count > 4 * rejected_count, "{rejected_count} clears were rejected");
     }
 
     /// Takes two actors past the window of 256 operation ids. The ids are unique, because release

@@ -242,11 +242,15 @@ pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
                 key: key(&name),
                 hash: row.as_ref().map(|row| row.set.hash()),
                 deleted_at_us: newest_us.filter(|_| number == 1),
-                expiry: row.map(|row| row.set.expiry()).unwrap_or_default(),
+                expiry: kinfold_causality::expiry::ItemExpiry {
+                    concurrent_delete_us: newest_us.filter(|_| number == 2),
+                    is_delete_last: number == 2,
+                    ..Default::default()
+                },
             }
         })
         .collect();
-    assert!(expected_leaves[2].expiry.concurrent_delete_us.is_some());
+
     assert_eq!(expected_leaves[3].hash, None);
     let corrupt_count = store.stats().corrupt_rows;
     for limit in [1, 3, 10, 11] {
