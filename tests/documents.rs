@@ -77,11 +77,13 @@ fn concurrent_saves_merge_by_field_and_show_their_conflicts() {
         .assert_status(204);
     let start = read(&cluster, &path);
     assert_eq!(start.header("kinfold-conflicts"), None);
-    let own =
-        send(1, after(&start, put(&path, json!({"coins": 15, "name": "Ada"})))).assert_status(204);
-    send(2, after(&start, put(&path, json!({"coins": 7, "name": "Anne", "old": 1, "age": 36}))))
-        .assert_status(204);
-    send(0, after(&own, put(&path, json!({"coins": 16, "name": "Ada"})))).assert_status(204);
+    let save = |node: usize, read: &Reply, document: Value| {
+        let request = with_header(put(&path, document), "idempotency-key", &node.to_string());
+        send(node, after(read, request)).assert_status(204)
+    };
+    let own = save(1, &start, json!({"coins": 15, "name": "Ada"}));
+    save(2, &start, json!({"coins": 7, "name": "Anne", "old": 1, "age": 36}));
+    save(0, &own, json!({"coins": 16, "name": "Ada"}));
 
     let merged = read(&cluster, &path);
     assert_eq!(body(&merged), json!({"age": 36, "coins": 13, "name": "Anne"}));
@@ -118,7 +120,7 @@ fn bad_writes_change_nothing_in_either_table_type() {
         let (client, path) = (cluster.client(1), item_url(table, "careful"));
         client.send(put(&path, json!({"a": 1}))).assert_status(204);
         let partly_valid =
-            json!([{"op": "remove", "path": "/a"}, {"op": "test", "path": "/b", "value": 1}]);
+            json!([{"op": "remove", "path": "/a"}, {"op": "replace", "path": "/b", "value": 1}]);
         for (request, status, code, place) in [
             (Request::put(&path, "{\"a\":2,}"), 400, "bad_operation", "byte 7"),
             (Request::put(&path, "{\"a\":2,\"a\":3}"), 400, "bad_operation", "\"a\""),
@@ -361,7 +363,7 @@ fn appends_with_different_idempotency_keys_are_all_kept() {
 }
 
 #[test]
-fn write_warns_if_a_field_was_kept_or_a_resend_would_count_twice() {
+fn write_warns_if_a_field_was_kept() {
     let cluster = shared_cluster();
     // Each node is asked, so that some warnings come from another coordinator.
     let warning = |node: usize, request| {
@@ -391,16 +393,6 @@ fn write_warns_if_a_field_was_kept_or_a_resend_would_count_twice() {
         }
         assert_eq!(warning(1, patch(&path, MERGE_PATCH, json!({"status": "paid"}))), "");
     }
-
-    let path = item_url("players", "resent");
-    assert_eq!(warning(0, put(&path, json!({"coins": 10}))), "");
-    let start = read(&cluster, &path);
-    let save = |document| after(&start, put(&path, document));
-    for node in 0..3 {
-        assert!(warning(node, save(json!({"coins": 15}))).starts_with("not_idempotent"));
-    }
-    assert_eq!(warning(0, save(json!({"coins": 10, "name": "Ada"}))), "");
-    assert_eq!(warning(0, with_header(save(json!({"coins": 15})), "idempotency-key", "k")), "");
 }
 
 #[test]

@@ -7,6 +7,7 @@
 mod common;
 
 mod access;
+mod ambiguous_writes;
 mod backup;
 mod bench;
 mod change_feed;

@@ -158,6 +158,21 @@ test('the removal of an array element is confirmed', async () => {
   await check();
 });
 
+test('each of two removed elements with one index is resolved on its own', async () => {
+  const tasks = (done) => ({ tasks: [1, 2].map((id) => ({ id, done })) });
+  await saveConcurrently('removed', tasks(false), { tasks: [] }, tasks(true));
+  const { page, check } = await openItem('removed');
+  await page.getByRole('button', { name: 'Keep the removal' }).last().click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Remove' }).click();
+  await page.getByRole('heading', { name: '1 conflict' }).waitFor();
+  await page.getByRole('button', { name: 'Keep this value' }).click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Save' }).click();
+  await page.locator('.lead .good').waitFor();
+  const stored = await (await send(node, 'GET', itemPath('removed'))).json();
+  assert.deepEqual(stored, { tasks: [{ done: true, id: 1 }] });
+  await check();
+});
+
 test('an edit and a resolution show the warning of their write', async () => {
   await saveConcurrently('warning', { a: 0 }, { a: 1 }, { a: 2 });
   const { page, check } = await openItem('warning');

@@ -1,8 +1,9 @@
 //! Decides to which version of an item a write applies, or rejects it.
 
-use kinfold_reconciler::document::{Base, Details, Format, Write, WriteError};
+use kinfold_reconciler::document::{Base, Details, Write, WriteError};
 use kinfold_reconciler::json::text;
 
+use crate::change::Change;
 use crate::conflicts::is_expired_marker;
 use crate::digests::{self, Values};
 use crate::edit::Failure;
@@ -23,58 +24,56 @@ pub struct Item<'a, 'i> {
 /// What a write's context says about the client's version.
 enum Knowledge {
     Exact(Version),
-    /// Also exact, but the client has only the fields that it has written since a PUT without a context.
-    Partial(Version),
+
     /// The client may have seen more.
     AtLeast(Version),
 }
 
-/// The version that a client has edited.
+/// A version before the current one.
 pub struct Restored<'a> {
     pub version: Version,
     pub tree: Node<'a>,
-    /// Whether the client has never read the item, and has only the fields that it has written.
-    pub is_partial: bool,
 }
 
 impl<'a> Item<'a, '_> {
-    /// Returns the client's version, or `None` if the write applies to the current version.
+    /// Returns the client's version, or `None` if the write applies to the current version. Fails if that
+    /// version is of an earlier item, or if the log no longer restores it.
     pub fn restore(
         &mut self,
         (write, details): (&Write, &Details),
-        (format, body): (Format, &str),
+        change: &Change<'_>,
     ) -> Result<Option<Restored<'a>>, Failure> {
         if write.base == Base::Current {
             return Ok(None);
         }
         // An edit of the current version does not decode the log, and any other decodes it once.
         let mut log = None;
-        let (version, is_exact, is_partial) = match self.knowledge(write, details, &mut log)? {
-            Knowledge::Exact(version) => (version, true, false),
-            Knowledge::Partial(version) => (version, true, true),
-            Knowledge::AtLeast(version) => (version, false, false),
-        };
+        let knowledge = self.knowledge(write, details, &mut log)?;
+        let (Knowledge::Exact(version) | Knowledge::AtLeast(version)) = &knowledge;
         // The deletion may have lost to a concurrent edit, and then the item is still the client's.
         let may_be_successor = self.incarnation > 0 || version.is_empty(self.actors);
         if write.predates_deletion && may_be_successor {
             return Err(WriteError::VersionTooOld.into());
         }
-        if is_exact && version.is_current() {
-            return Ok(None);
+        match knowledge {
+            Knowledge::Exact(version) if version.is_current() => Ok(None),
+            Knowledge::Exact(version) if version.is_restorable(self.actors) => {
+                let tree = version.restore(self.tree, self.log(&mut log)?, self.actors)?;
+                // The tree has no root if the client has only ever patched the item without reading it, or
+                // if its item has lost to a newer one with the same key.
+                let is_document =
+                    |tree: &Node<'_>| !tree.entries.is_empty() || version.is_empty(self.actors);
+                let tree = tree.filter(is_document).ok_or(WriteError::VersionTooOld)?;
+                Ok(Some(Restored { version, tree }))
+            }
+            Knowledge::Exact(version) | Knowledge::AtLeast(version) => {
+                let is_harmless = change.merge_patch().is_some_and(|patch| {
+                    !version.is_empty(self.actors)
+                        && !could_erase(&version, self.history.horizon, self.tree, patch)
+                });
+                if is_harmless { Ok(None) } else { Err(WriteError::VersionTooOld.into()) }
+            }
         }
-        if is_exact && version.is_restorable(self.actors) {
-            let tree = version.restore(self.tree, self.log(&mut log)?, self.actors)?;
-            // The tree has no root if the client has only ever patched the item without reading it, or if
-            // its item has lost to a newer one with the same key. It then has no document to edit.
-            let is_document =
-                |tree: &Node<'_>| !tree.entries.is_empty() || version.is_empty(self.actors);
-            let tree = tree.filter(is_document).ok_or(WriteError::VersionTooOld)?;
-            return Ok(Some(Restored { version, tree, is_partial }));
-        }
-        let is_harmless = format == Format::MergePatch
-            && !version.is_empty(self.actors)
-            && !could_erase(&version, self.history.horizon, self.tree, body);
-        if is_harmless { Ok(None) } else { Err(WriteError::VersionTooOld.into()) }
     }
 
     /// Returns the log, which it decodes into `cache` on the first call.
@@ -93,7 +92,7 @@ impl<'a> Item<'a, '_> {
         log: &mut Option<LogReader<'a>>,
     ) -> Result<Knowledge, Failure> {
         let (actors, listed) = (self.actors, Version::with_only(&details.seen, self.actors));
-        // The context that a PUT without one returns lists only that PUT, and later the client's saves. It
+        // The context for a retried PUT without one lists only that PUT, and later the client's saves. It
         // is complete however old the item is, whereas the node assumes that a client has seen old writes.
         let lists_only_edits = !details.is_truncated
             && !details.seen.is_empty()
@@ -113,18 +112,19 @@ impl<'a> Item<'a, '_> {
         if version.is_current() && !may_lack_import {
             return Ok(Knowledge::Exact(version));
         }
-        let copy = version.first_copy(self.log(log)?);
-        if let Some(ClientCopy::Complete(counters)) = copy {
-            version.add_writes(counters);
-        } else if may_lack_import {
-            version.remove_imports(actors);
-            if copy != Some(&ClientCopy::Rewritten) {
-                // The client has read an earlier plain value.
-                return Ok(Knowledge::AtLeast(version));
+        Ok(match version.first_copy(self.log(log)?) {
+            Some(ClientCopy::Complete(counters)) => {
+                version.add_writes(counters);
+                Knowledge::Exact(version)
             }
-        }
-        let is_partial = is_own_copy && copy == Some(&ClientCopy::Rewritten);
-        Ok(if is_partial { Knowledge::Partial(version) } else { Knowledge::Exact(version) })
+            // The client has read an earlier plain value.
+            _ if may_lack_import => {
+                version.remove_imports(actors);
+                Knowledge::AtLeast(version)
+            }
+            Some(ClientCopy::Rewritten) if is_own_copy => Knowledge::AtLeast(version),
+            _ => Knowledge::Exact(version),
+        })
     }
 }
 
@@ -171,35 +171,6 @@ fn is_ambiguous<'a>(node: &Node<'a>, view: &View<'a, '_>) -> bool {
         // A set is sorted by value, even if some of it was written as a list.
         || view.is_set(node) && digests::has_digest(node)
         || node.children.iter().any(|(_, child)| is_ambiguous(child, view))
-}
-
-/// Returns whether `json` sets an array or a sum, or removes a field, that the `current` object has and the
-/// client's partial `copy` lacks. That would count as a concurrent creation, and not replace the value.
-pub fn needs_missing_field<'a>(
-    version: &Version,
-    mut copy: Option<&mut Node<'a>>,
-    current: &mut Node<'a>,
-    (json, is_merge_patch): (&'a str, bool),
-) -> bool {
-    let has_value =
-        |node: &&mut Node<'a>| node.entries.iter().any(|it| it.is_value() && !it.is_filler());
-    let is_seen = |node: &&mut Node<'a>| node.entries.iter().any(|it| version.has_seen(it.stamp));
-    let mut fields = text::members(json).filter(|_| Container::of(json) == Some(Container::Object));
-    fields.any(|(name, value)| {
-        let path = [Key::Field(unquote(name))];
-        let Some(current) = current.get_mut(&path).filter(has_value) else { return false };
-        let is_sum = current.entries.iter().any(|entry| matches!(entry.content, Content::Sum(_)));
-        let copy = copy.as_mut().and_then(|copy| copy.get_mut(&path)).filter(is_seen);
-        match Container::of(value) {
-            Some(Container::Object) => {
-                needs_missing_field(version, copy, current, (value, is_merge_patch))
-            }
-            _ if copy.is_some() => false,
-            Some(Container::Array) => true,
-            None if value == "null" => is_merge_patch,
-            None => is_sum,
-        }
-    })
 }
 
 /// Returns whether a merge patch of `node` could undo a change that its client has not seen.

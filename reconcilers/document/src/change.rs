@@ -1,70 +1,74 @@
 //! What the body of a request does to the client's document.
 
-use kinfold_reconciler::document::{Base, Format, Write, WriteError};
+use kinfold_reconciler::document::{Format, WriteError};
+use kinfold_reconciler::json::text;
 
 use crate::patch::{self, IncrementRule, JsonPatch, Patched};
 use crate::scope::Scope;
+use crate::tree::Container;
 
 /// A parsed request.
-pub struct Change<'b> {
-    body: &'b str,
-    kind: Kind<'b>,
-}
-
-enum Kind<'b> {
+pub enum Change<'b> {
     /// The body is the client's new document.
     Replace,
-    /// The same from a PUT without a context, which removes no field.
-    SetFields,
-    MergePatch,
+    MergePatch(&'b str),
     JsonPatch(JsonPatch<'b>),
 }
 
 impl<'b> Change<'b> {
-    /// `body` is canonical, and `format` is not [`Format::Patch`].
-    pub fn parse(write: &Write, format: Format, body: &'b str) -> Result<Self, WriteError> {
-        let kind = match format {
-            Format::MergePatch => Kind::MergePatch,
-            Format::JsonPatch => Kind::JsonPatch(JsonPatch::parse(body)?),
-            _ if write.base == Base::Current && !write.is_strict => Kind::SetFields,
-            _ => Kind::Replace,
-        };
-        Ok(Change { body, kind })
-    }
-
-    pub fn scope(&self) -> Scope<'_> {
-        match &self.kind {
-            Kind::Replace | Kind::SetFields => Scope::All,
-            Kind::MergePatch => Scope::of_merge_patch(self.body),
-            Kind::JsonPatch(patch) => Scope::of_paths(patch.paths()),
+    /// Parses a body that is valid JSON with sorted keys.
+    pub fn parse(format: Format, body: &'b str) -> Result<Self, WriteError> {
+        match (format, Container::of(body)) {
+            (Format::Whole, _) => Ok(Change::Replace),
+            (Format::MergePatch, _) | (Format::Patch, Some(Container::Object)) => {
+                Ok(Change::MergePatch(body))
+            }
+            (Format::JsonPatch, _) | (Format::Patch, Some(Container::Array)) => {
+                JsonPatch::parse(body).map(Change::JsonPatch)
+            }
+            (Format::Patch, None) => Err(WriteError::Invalid(
+                r#"an operation is a merge patch, like {"name":"Ada"}, or a JSON Patch, like [{"op":"remove","path":"/name"}]"#.into(),
+            )),
         }
     }
 
-    pub fn needs_old_document(&self) -> bool {
-        !matches!(self.kind, Kind::Replace)
+    pub fn is_patch(&self) -> bool {
+        !matches!(self, Change::Replace)
     }
 
-    pub fn sets_fields(&self) -> bool {
-        matches!(self.kind, Kind::SetFields)
+    pub fn merge_patch(&self) -> Option<&'b str> {
+        if let Change::MergePatch(patch) = self { Some(patch) } else { None }
     }
 
-    /// Returns whether the change is right whatever the old values were, as only increments are.
-    pub fn is_relative(&self) -> bool {
-        matches!(&self.kind, Kind::JsonPatch(patch) if patch.has_only_increments())
+    pub fn scope(&self) -> Scope<'_> {
+        match self {
+            Change::Replace => Scope::All,
+            Change::MergePatch(patch) => Scope::of_merge_patch(patch),
+            Change::JsonPatch(patch) => Scope::of_paths(patch.paths()),
+        }
     }
 
     /// Returns the client's new document, or `None` if that is the body.
     pub fn apply(
-        self,
+        &'b self,
         old: &'b str,
         can_increment: IncrementRule<'_>,
     ) -> Result<Option<Patched<'b>>, WriteError> {
-        Ok(match self.kind {
-            Kind::Replace => None,
-            Kind::SetFields if patch::has_all_fields(old, self.body) => None,
-            Kind::SetFields => Some(patch::set_fields(old, self.body)),
-            Kind::MergePatch => Some(patch::merge_patch(old, self.body)),
-            Kind::JsonPatch(patch) => Some(patch.apply(old, can_increment)?),
+        Ok(match self {
+            Change::Replace => None,
+            Change::MergePatch(patch) => Some(patch::merge_patch(old, patch)),
+            Change::JsonPatch(patch) => Some(patch.apply(old, can_increment)?),
         })
     }
+}
+
+/// Returns whether `new` has each field of `old`, at any depth outside of arrays.
+pub fn has_all_fields(old: &str, new: &str) -> bool {
+    if !old.starts_with('{') || !new.starts_with('{') || old == new {
+        return true;
+    }
+    let mut given = text::members(new);
+    text::members(old).all(|(name, old)| {
+        given.find(|(other, _)| *other == name).is_some_and(|(_, new)| has_all_fields(old, new))
+    })
 }

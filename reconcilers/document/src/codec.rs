@@ -109,7 +109,7 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry<'_>, base: Stamp, previous: &mut P
 fn put_key(out: &mut Vec<u8>, key: &Key<'_>, flags: u8, previous: &mut Previous) {
     let (kind, text) = match key {
         Key::Field(name) => (0, &**name),
-        Key::Id(id) => (1, *id),
+        Key::Id(id) => (1, &**id),
         Key::Member(value) => (2, *value),
         Key::Slot(position)
             if previous.as_ref().is_some_and(|it| it.next().cmp(position).is_eq()) =>
@@ -275,7 +275,7 @@ impl<'a> Decoder<'a> {
     fn key(&mut self, kind: u8, previous: &mut Previous) -> Result<Key<'a>, Fault> {
         Ok(match kind {
             0 => Key::Field(self.text()?.into()),
-            1 => Key::Id(self.text()?),
+            1 => Key::Id(self.text()?.into()),
             2 => Key::Member(self.text()?),
             3 => Key::Slot(self.position(previous)?),
             NEXT_SLOT => {

@@ -6,12 +6,12 @@ use std::mem;
 use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
 
-use crate::elements::inherited_family;
-use crate::options::{self, Policy};
-use crate::orphans::{Reviver, is_revived};
+use crate::elements::{Elements, inherited_family};
+use crate::orphans::{ChangedElement, Reviver};
 use crate::state::{State, is_predecessor};
-use crate::tree::{Container, Content, Entry, Key, Node};
+use crate::tree::{Container, Content, Entry, Key, Node, unquote};
 use crate::view::{Candidate, Resolution, View};
+use crate::{old_tuples, options};
 
 /// Returns whether each register of a tree has one entry that accounts for its children, and no element can
 /// have a copy. Apart from an object's [trace](is_expired_marker), a removal counts only if it is later than
@@ -46,10 +46,12 @@ pub fn is_expired_marker(node: &Node<'_>, horizon: u64) -> bool {
 /// What a value has lost against, or won over, outside of its own register.
 #[derive(Default)]
 struct Rivals {
-    /// The values of other copies of an element, the predecessors of a document, or joined tuples.
+    /// The values of other copies of an element, or the predecessors of a document.
     values: Vec<String>,
     /// Whether the element was removed.
     is_removed: bool,
+    /// Whether an element that it has replaced was changed. Only a list has the values of that one.
+    has_changed_predecessor: bool,
 }
 
 /// Finds the conflicts of a tree.
@@ -57,26 +59,36 @@ pub struct Conflicts<'a, 'v> {
     view: View<'a, 'v>,
     /// `None` if the conflicts are only counted.
     reviver: Option<Reviver<'a>>,
+    has_old_tuples: bool,
     count: u32,
     json: Vec<u8>,
 }
 
 impl<'a, 'v> Conflicts<'a, 'v> {
-    /// Returns the number of paths that have a conflict.
-    pub fn count(view: View<'a, 'v>, root: &Node<'a>) -> Result<u32, Fault> {
-        let mut conflicts = Conflicts { view, reviver: None, count: 0, json: Vec::new() };
-        conflicts.visit_root(root)?;
-        Ok(conflicts.count)
+    fn find(
+        view: View<'a, 'v>,
+        state: &State<'a>,
+        reviver: Option<Reviver<'a>>,
+    ) -> Result<Self, Fault> {
+        let has_old_tuples = !state.history.is_current_revision;
+        let mut conflicts = Conflicts { view, reviver, has_old_tuples, count: 0, json: Vec::new() };
+        conflicts.visit_root(&state.root)?;
+        Ok(conflicts)
+    }
+
+    /// Returns the number of conflicts.
+    pub fn count(view: View<'a, 'v>, state: &State<'a>) -> Result<u32, Fault> {
+        Ok(Conflicts::find(view, state, None)?.count)
     }
 
     /// Returns the conflicts as a JSON array.
     pub fn list(view: View<'a, 'v>, state: &'a State<'a>) -> Result<Vec<u8>, Fault> {
-        let reviver = Some(Reviver::new(state)?);
-        let mut conflicts = Conflicts { view, reviver, count: 0, json: vec![b'['] };
-        conflicts.visit_root(&state.root)?;
-        conflicts.json.pop_if(|last| *last == b',');
-        conflicts.json.push(b']');
-        Ok(conflicts.json)
+        let reviver = Reviver::new(&state.history, &state.actors)?;
+        let mut json = Conflicts::find(view, state, Some(reviver))?.json;
+        json.pop_if(|last| *last == b',');
+        json.insert(0, b'[');
+        json.push(b']');
+        Ok(json)
     }
 
     fn visit_root(&mut self, root: &Node<'a>) -> Result<(), Fault> {
@@ -86,28 +98,30 @@ impl<'a, 'v> Conflicts<'a, 'v> {
                 values.extend(self.view.json(predecessor)?);
             }
         }
-        self.visit(root, Rivals { values, is_removed: false })
+        self.visit(root, Rivals { values, ..Rivals::default() })
     }
 
     fn visit(&mut self, node: &Node<'a>, mut rivals: Rivals) -> Result<(), Fault> {
-        rivals.values.extend(self.joined_tuples(node)?);
-        if !rivals.values.is_empty() {
-            let mut known = BTreeSet::from_iter(self.view.json(node)?);
-            rivals.values.retain(|json| known.insert(json.clone()));
+        if self.has_old_tuples {
+            rivals.values.extend(old_tuples::creations(&mut self.view, node)?);
         }
-        if rivals.values.is_empty() && !rivals.is_removed && is_settled(node, 0) {
+        if !rivals.values.is_empty() {
+            let canonical = |json: &String| text::normalized(json).into_owned();
+            let mut known = BTreeSet::from_iter(self.view.json(node)?.as_ref().map(canonical));
+            rivals.values.retain(|json| known.insert(canonical(json)));
+        }
+        let has_change = node.entries.iter().any(|entry| entry.is_value() && !entry.is_filler());
+        rivals.is_removed |= has_change && node.is_removed();
+        let has_rivals =
+            !rivals.values.is_empty() || rivals.is_removed || rivals.has_changed_predecessor;
+        if !has_rivals && is_settled(node, 0) {
             return Ok(());
         }
         let resolution = self.view.resolve(node)?;
-        let has_orphans =
-            [Container::Object, Container::Array].iter().any(|kind| self.has_orphans(node, *kind));
-        let has_change = node.entries.iter().any(|entry| entry.is_value() && !entry.is_filler());
-        rivals.is_removed |= has_change && node.is_removed();
-        if !resolution.losers.is_empty()
-            || has_orphans
-            || rivals.is_removed
-            || !rivals.values.is_empty()
-        {
+        let has_orphans = [Container::Object, Container::Array]
+            .into_iter()
+            .any(|kind| self.has_orphans(node, &resolution, kind));
+        if has_rivals || has_orphans || !resolution.losers.is_empty() {
             self.count += 1;
             if self.reviver.is_some() {
                 self.describe(node, &resolution, rivals)?;
@@ -124,53 +138,59 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         }
     }
 
-    /// Returns the concurrent creations of an array, newest first, if they look like *tuples*, in which an index is a
-    /// place: equally many numbers, such as coordinates, or values among vacancies, or sums. The array has the
-    /// elements of all, which no client may have meant.
-    fn joined_tuples(&mut self, node: &Node<'a>) -> Result<Vec<String>, Fault> {
-        let creations = self.view.creations(node);
-        if creations.len() < 2
-            || *self.view.policy() == Policy::Set
-            || self.view.resolve(node)?.container() != Some(Container::Array)
-        {
-            return Ok(Vec::new());
-        }
-        let mut arrays = Vec::new();
-        for creation in creations.into_iter().rev() {
-            let mut created = node.clone();
-            created.retain(&|entry| entry.stamp.is_same_write(creation));
-            arrays.extend(
-                self.view.json(&created)?.filter(|json| json != "[]" && !arrays.contains(json)),
-            );
-        }
-        let lengths = BTreeSet::from_iter(arrays.iter().map(|json| text::items(json).count()));
-        let are_numbers = arrays
-            .iter()
-            .flat_map(|json| json.bytes())
-            .all(|byte| b"[],+-.0123456789e".contains(&byte));
-        let is_vacancy = |json: &str| matches!(json, "null" | r#""""#);
-        let has_vacancy = arrays.iter().any(|json| text::items(json).any(is_vacancy));
-        let have_one_shape = lengths.len() == 1 && !lengths.contains(&1);
-        let are_sums = are_numbers && self.view.options.has_sum_below(&self.view.path);
-        let are_tuples =
-            arrays.len() > 1 && (are_sums || have_one_shape && (are_numbers || has_vacancy));
-        Ok(if are_tuples { arrays } else { Vec::new() })
-    }
-
     fn visit_elements(&mut self, node: &Node<'a>) -> Result<(), Fault> {
         let elements = self.view.elements(node)?;
+        self.count += elements.removed.len() as u32;
+        let mut removed = self.complete(node, &elements, &elements.removed)?;
+        removed.sort_by_key(|element| element.index);
+        let mut removed = removed.into_iter().peekable();
         for (index, element) in elements.shown.iter().enumerate() {
-            let is_removed = elements.removals.contains_key(&element.child);
-            let mut rivals = Rivals { values: Vec::new(), is_removed };
-            for copy in elements.copies.get(&element.child).into_iter().flatten() {
-                let (key, copy) = &node.children[*copy];
-                rivals
-                    .values
-                    .extend(self.view.enter(key, index, |view| view.variants(copy.clone()))?);
+            while let Some(element) = removed.next_if(|element| element.index == index) {
+                self.describe_removed(element);
             }
+            let rivals = self.rivals_of(node, &elements, index)?;
             self.visit_child(&node.children[element.child], index, rivals)?;
         }
+        removed.for_each(|element| self.describe_removed(element));
         Ok(())
+    }
+
+    /// Returns what conflicts with the element at `index`.
+    fn rivals_of(
+        &mut self,
+        node: &Node<'a>,
+        elements: &Elements<'_>,
+        index: usize,
+    ) -> Result<Rivals, Fault> {
+        let child = elements.shown[index].child;
+        let is_removed = elements.removals.contains_key(&child);
+        let mut rivals = Rivals { is_removed, ..Rivals::default() };
+        for copy in elements.copies.get(&child).into_iter().flatten() {
+            let (key, copy) = &node.children[*copy];
+            rivals.is_removed |= copy.is_removed();
+            rivals.values.extend(self.view.enter(key, index, |view| view.variants(copy.clone()))?);
+        }
+        if let Some(replaced) = elements.replaced.get(&child) {
+            let (json, mut changed) =
+                (self.view.element_json(&node.children[child], index)?, replaced.clone());
+            changed.retain(|orphan| !has_changes_of(&json, &node.children[*orphan].1));
+            rivals.has_changed_predecessor = !changed.is_empty();
+            let changed = self.complete(node, elements, &changed)?;
+            rivals.values.extend(changed.into_iter().flat_map(|element| element.values));
+        }
+        Ok(rivals)
+    }
+
+    /// Returns the values of elements that are gone, or nothing if the conflicts are only counted.
+    fn complete(
+        &mut self,
+        node: &Node<'a>,
+        elements: &Elements<'_>,
+        gone: &[usize],
+    ) -> Result<Vec<ChangedElement>, Fault> {
+        let Some(reviver) = &self.reviver else { return Ok(Vec::new()) };
+        let children = gone.iter().map(|child| &node.children[*child]);
+        children.map(|child| reviver.element(&mut self.view, elements, child)).collect()
     }
 
     fn visit_child(
@@ -185,9 +205,11 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         Ok(())
     }
 
-    /// Returns whether a register has orphans of this kind. A removed element has no index, so it counts
-    /// towards its array.
-    fn has_orphans(&self, node: &Node<'a>, kind: Container) -> bool {
+    /// Returns whether a register has orphans of this kind. The array that a read shows lists its own, by element.
+    fn has_orphans(&self, node: &Node<'a>, resolution: &Resolution<'a>, kind: Container) -> bool {
+        if resolution.container() == Some(kind) {
+            return false;
+        }
         let is_held = node.entries.iter().any(|entry| entry.content == Content::Container(kind));
         let mut children = node.children.iter().filter(|(key, _)| key.container() == kind);
         children.any(|(key, child)| match is_held {
@@ -206,9 +228,7 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         let mut values = vec![self.view.json(node)?];
         for loser in &resolution.losers {
             let variants = match *loser {
-                Candidate::Container(kind) => {
-                    self.view.container_variants(node.clone(), kind, &|_| true)?
-                }
+                Candidate::Container(kind) => self.view.container_variants(node.clone(), kind)?,
                 loser => vec![self.view.json_of(node, loser)?],
             };
             add_variants(&mut values, variants);
@@ -216,28 +236,53 @@ impl<'a, 'v> Conflicts<'a, 'v> {
         values.extend(rivals.values.into_iter().map(Some));
         for kind in [Container::Object, Container::Array] {
             if let Some(reviver) = &self.reviver
-                && self.has_orphans(node, kind)
+                && self.has_orphans(node, resolution, kind)
             {
                 let path = self.view.path.iter().map(|(key, _)| key.clone()).collect();
                 let revived = reviver.revive(node, path, kind)?;
-                // The other elements of an array list their own conflicts.
-                let is_shown = resolution.container() == Some(kind);
-                let counts = |child: &Node<'_>| !is_shown || is_revived(child);
-                add_variants(&mut values, self.view.container_variants(revived, kind, &counts)?);
+                add_variants(&mut values, self.view.container_variants(revived, kind)?);
             }
         }
         if rivals.is_removed {
             values.push(None);
         }
+        self.put(&options::pointer(&self.view.path), values);
+        Ok(())
+    }
+
+    fn describe_removed(&mut self, ChangedElement { index, values: variants }: ChangedElement) {
+        let mut values = vec![None];
+        add_variants(&mut values, variants);
+        self.put(&format!("{}/{index}", options::pointer(&self.view.path)), values);
+    }
+
+    /// Appends a conflict. `None` stands for a removal.
+    fn put(&mut self, pointer: &str, values: Vec<Option<String>>) {
         self.json.extend_from_slice(br#"{"path":"#);
-        text::put_string(&mut self.json, &options::pointer(&self.view.path));
+        text::put_string(&mut self.json, pointer);
         if let Some(index) = values.iter().position(Option::is_none) {
             self.json.extend_from_slice(format!(r#","removed":{index}"#).as_bytes());
         }
         let values = Vec::from_iter(values.iter().map(|value| value.as_deref().unwrap_or("null")));
         self.json.extend_from_slice(format!(r#","values":[{}]}},"#, values.join(",")).as_bytes());
-        Ok(())
     }
+}
+
+/// Returns whether a value has all that was changed in the fields of an `orphan`, as it does after equal changes.
+fn has_changes_of(json: &str, orphan: &Node<'_>) -> bool {
+    let is_object = Container::of(json) == Some(Container::Object);
+    orphan.children.iter().all(|(key, change)| {
+        let (Key::Field(name), true) = (key, is_object) else { return false };
+        let field = text::members(json).find(|(other, _)| unquote(other) == *name).map(|it| it.1);
+        let has_entry = |entry: &Entry<'_>| match entry.content {
+            Content::Json(json) | Content::Whole(json) => {
+                entry.is_filler() || field.is_some_and(|field| text::is_equal(field, json))
+            }
+            Content::Removed => field.is_none(),
+            _ => false,
+        };
+        change.entries.iter().all(has_entry) && has_changes_of(field.unwrap_or_default(), change)
+    })
 }
 
 /// Adds the first variant of a value, and each further one that is new.

@@ -5,6 +5,7 @@
 //! has sent, so the view shows them as *placeholders*: strings that no canonical JSON contains. Comparisons
 //! then have the same results as with the real values. A write that would store a placeholder is rejected.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use kinfold_reconciler::bytes::hash;
@@ -32,7 +33,7 @@ pub struct Digest {
 
 impl Digest {
     fn of(json: &str) -> Self {
-        let [bytes @ .., _] = hash(0, json.as_bytes()).to_le_bytes();
+        let [bytes @ .., _] = hash(0, text::normalized(json).as_bytes()).to_le_bytes();
         Digest { bytes, is_container: Container::of(json).is_some() }
     }
 
@@ -85,7 +86,7 @@ impl Retention {
                 {
                     json
                 }
-                // The parts of such a value can identify an element.
+                // A field of such a value can identify an element.
                 Content::Whole(_) if is_in_array => continue,
                 Content::Whole(json) if json.len() > MAX_SHORT_WHOLE_BYTES => json,
                 _ => continue,
@@ -144,7 +145,7 @@ impl<'a> Values<'a> {
             }
         }
         for (key, child) in &tree.children {
-            if let Key::Id(id) = key {
+            if let Key::Id(Cow::Borrowed(id)) = key {
                 self.search(id);
             }
             self.search_tree(child);

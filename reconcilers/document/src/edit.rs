@@ -4,18 +4,19 @@
 //! client has not seen stays, unless it is an older one that a sum or a text includes. Each removal is logged.
 
 mod arrays;
-mod evidence;
-mod limits;
+mod cleanup;
+mod new_elements;
 mod pairing;
+mod sets;
 mod sums;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use kinfold_reconciler::Dot;
 use kinfold_reconciler::document::WriteError;
 use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
+use kinfold_reconciler::{Dot, VERSION_TOO_OLD};
 use kinfold_sequence::embedded;
 
 use crate::conflicts::is_settled;
@@ -38,16 +39,37 @@ pub struct Failure(pub WriteError);
 
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
-        Failure(WriteError::Invalid(invalid_state(fault)))
+        Failure(match fault {
+            // A text no longer has the characters that the client has read.
+            VERSION_TOO_OLD => WriteError::VersionTooOld,
+            _ => WriteError::Invalid(invalid_state(fault)),
+        })
+    }
+}
+
+impl From<WriteError> for Failure {
+    fn from(error: WriteError) -> Self {
+        Failure(error)
     }
 }
 
 type Outcome = Result<(), Failure>;
 
+/// Who else reads and merges the result of an edit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    /// Nobody, because the table is strict.
+    Nobody,
+    /// Among others, nodes of release 0.8, which know neither the spelling of numbers nor moved slots.
+    PreviousRelease,
+    CurrentRelease,
+}
+
 /// One edit in progress.
 pub struct Editor<'a, 'v> {
     pub view: View<'a, 'v>,
     pub stamp: Stamp,
+    pub audience: Audience,
     /// Makes the positions of inserted elements unique. Without it, they follow from the values.
     pub tag: Option<u32>,
     /// More bits of the request's id, if another attempt may insert the same elements elsewhere.
@@ -92,7 +114,7 @@ impl<'a, 'n> Children<'a, 'n> {
 
 fn is_unchanged(node: &Node<'_>, new: &str, intent: &Intent<'_>) -> bool {
     matches!(intent, Intent::None | Intent::Resolve)
-        && node.sole_entry().is_some_and(|entry| entry.content == Content::Json(new))
+        && matches!(node.sole_entry(), Some(Entry { content: Content::Json(old), .. }) if text::is_equal(old, new))
 }
 
 impl<'a> Editor<'a, '_> {
@@ -160,14 +182,6 @@ impl<'a> Editor<'a, '_> {
         if is_unchanged(node, new, intent) {
             return Ok(());
         }
-        if matches!(intent, Intent::Rewrite) && !self.record.is_paused {
-            // One tree takes less of the log than each of its entries with a path.
-            self.log(node.clone());
-            self.record.is_paused = true;
-            self.write(node, new, intent)?;
-            self.record.is_paused = false;
-            return Ok(());
-        }
         node.unpack();
         let (policy, old) = (self.view.policy(), self.view.resolve(node)?);
         if let Some(container) = old.container()
@@ -175,18 +189,13 @@ impl<'a> Editor<'a, '_> {
             && *policy != Policy::Whole
         {
             if intent.resolves() {
-                self.remove_losers(node, &old, &mut |_, _| true);
+                self.remove_losers(node, &old);
             }
-            self.write_children(node, container, new, intent)?;
-            if intent.rewrites() {
-                self.remove_entries(node, |entry| entry.content == Content::Container(container));
-                self.add(node, Content::Container(container));
-            }
-            return Ok(());
+            return self.write_children(node, container, new, intent);
         }
         // A merge patch takes a placeholder for a string, and so has dropped the value's other fields.
         if matches!(old.winner, Some(Candidate::Digest(digest)) if digest.is_container)
-            && matches!(intent, Intent::Fields { .. })
+            && matches!(intent, Intent::Fields(_))
         {
             return Err(WriteError::VersionTooOld.into());
         }
@@ -194,9 +203,9 @@ impl<'a> Editor<'a, '_> {
         let is_forced = match intent {
             Intent::Assign => true,
             Intent::Resolve => !is_settled(node, 0),
-            _ => intent.rewrites(),
+            _ => false,
         };
-        if old_json.as_deref() == Some(new) && !is_forced {
+        if old_json.as_deref().is_some_and(|old| text::is_equal(old, new)) && !is_forced {
             return Ok(());
         }
         self.require_known(new)?;
@@ -216,13 +225,12 @@ impl<'a> Editor<'a, '_> {
                 if old_json.starts_with('"')
                     && new.starts_with('"')
                     && old.ruling.is_none()
-                    && !intent.rewrites()
                     && (!is_old_unknown || self.converted_text(node, &old).is_some()) =>
             {
                 return self.write_text(node, &old, new);
             }
             (Policy::Order(order), old_json) => {
-                let rank = |json: &str| order.iter().position(|value| value == json);
+                let rank = |json: &str| order.iter().position(|value| text::is_equal(value, json));
                 if rank(new).is_none() {
                     return Err(self.unprocessable(new, &format!("one of {}", order.join(", "))));
                 }
@@ -240,15 +248,9 @@ impl<'a> Editor<'a, '_> {
     /// Adds the value `new` to a register in which the client sees none.
     fn create(&mut self, node: &mut Node<'a>, new: &'a str) -> Outcome {
         let policy = self.view.policy();
-        // Unpacking knows neither policies nor keys other than `id`.
-        let needs_unpacking = || {
-            matches!(policy, Policy::Set | Policy::Key(_))
-                || self.view.options.has_policy_below(&self.view.path)
-                || ElementKey::may_occur_in(new)
-        };
         match Container::of(new) {
             Some(_) if *policy == Policy::Whole => self.add(node, Content::Whole(new)),
-            Some(container) if needs_unpacking() => {
+            Some(container) if !self.can_stay_packed(new)? => {
                 self.add(node, Content::Container(container));
                 // Equal values that are created concurrently must get equal positions.
                 let tag = self.tag.take();
@@ -258,6 +260,20 @@ impl<'a> Editor<'a, '_> {
             _ => self.add(node, Content::Json(new)),
         }
         Ok(())
+    }
+
+    /// Returns whether unpacking will give a new object or array the right children. It knows no policies, no
+    /// keys other than `id`, and not which elements an earlier value had.
+    fn can_stay_packed(&mut self, new: &str) -> Result<bool, Fault> {
+        let has_policy = matches!(self.view.policy(), Policy::Set | Policy::Key(_) | Policy::Index)
+            || self.view.options.has_policy_below(&self.view.path);
+        if has_policy || ElementKey::may_differ_in(new) {
+            return Ok(false);
+        }
+        let has_children = |entry: &Entry<'_>| {
+            entry.packed().is_some() || matches!(entry.content, Content::Container(_))
+        };
+        Ok(!new.contains('[') || !self.removals.at(&self.view.path)?.iter().any(has_children))
     }
 
     fn write_children(

@@ -2,22 +2,25 @@
 //!
 //! Concurrent writes can leave several *copies* of one element, of which a read shows the newest:
 //!
-//! - An element that replaces another, or is moved without a key, gets a new slot. Its position names the
+//! - An element that replaces another, or is moved without being identified, gets a new slot. Its position names the
 //!   [`Family`] of the old one, so two such writes to one element leave two members of a family.
 //! - Two writes that create the same array each have their own slots for the values that both contain.
 //! - Both sides of a partition can apply one request. A side without its read quorum gives the new elements a
 //!   family that names the request.
 //!
-//! A hidden copy with another value is a conflict.
+//! A hidden copy with another value is a conflict. So is a change inside an element that is gone: at its *heir*,
+//! which is the shown member of its family, or on its own if it has none.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use kinfold_reconciler::bytes::hash;
+use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
 
 use crate::position::{Family, Hasher, Position};
-use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
+use crate::state::is_predecessor;
+use crate::tree::{Container, Content, Entry, GENERATION_SEPARATOR, Key, Node, Stamp};
 use crate::view::View;
 
 /// An element of an array.
@@ -29,7 +32,7 @@ pub struct Element<'n> {
     pub child: usize,
 }
 
-/// The children of an array that have a value.
+/// The elements of an array, and the children that conflict with them.
 #[derive(Default)]
 pub struct Elements<'n> {
     /// In the order of a read.
@@ -38,14 +41,26 @@ pub struct Elements<'n> {
     pub copies: BTreeMap<usize, Vec<usize>>,
     /// For each shown child, the slots from which a concurrent write has removed a member of its family.
     pub removals: BTreeMap<usize, Vec<usize>>,
+    /// For each shown child, the elements that it has replaced while a concurrent write changed them.
+    pub replaced: BTreeMap<usize, Vec<usize>>,
+    /// The elements that were removed while a concurrent write changed them.
+    pub removed: Vec<usize>,
 }
 
 /// Returns the position of a child. One that was moved twice is at its later destination.
 pub fn position_of<'n>((key, child): &'n (Key<'_>, Node<'_>)) -> Option<&'n Position> {
-    match key {
-        Key::Slot(position) => Some(position),
-        _ => positions(child).map(|(stamp, at)| (stamp.time, at)).max().map(|(_, at)| at),
-    }
+    let moved = positions(child).map(|(stamp, at)| (stamp.time, at)).max();
+    moved.map(|(_, at)| at).or(key.slot())
+}
+
+/// Returns whether one write has replaced a block with this element by a shorter one, and another has removed
+/// the element in any other way. The marker of such a block comes with a position that identifies the block.
+fn is_removed_from_replaced_block(child: &Node<'_>) -> bool {
+    let markers = child.entries.iter().filter(|entry| entry.content == Content::Removed);
+    let mut blocks = markers.map(|marker| {
+        positions(child).find_map(|(stamp, at)| stamp.is_same_write(marker.stamp).then_some(at))
+    });
+    blocks.next().is_some_and(|first| blocks.any(|other| other != first))
 }
 
 fn positions<'n>(child: &'n Node<'_>) -> impl Iterator<Item = (Stamp, &'n Position)> {
@@ -60,11 +75,12 @@ pub fn inherited_family(child: &(Key<'_>, Node<'_>)) -> Option<Family> {
     position_of(child)?.family()
 }
 
-/// Returns the family of an element that replaces none.
+/// Returns the family of an element that replaces none. All generations of a key have the same.
 pub fn own_family(key: &Key<'_>) -> Family {
     Family::from_hash(match key {
         Key::Slot(position) => position.hash(),
-        Key::Id(text) | Key::Member(text) => hash(0, text.as_bytes()),
+        Key::Id(id) => hash(0, id.split(GENERATION_SEPARATOR).next().unwrap_or(id).as_bytes()),
+        Key::Member(text) => hash(0, text.as_bytes()),
         Key::Field(name) => hash(0, name.as_bytes()),
     })
 }
@@ -74,6 +90,37 @@ pub fn family_of(child: &(Key<'_>, Node<'_>)) -> Family {
 }
 
 impl Elements<'_> {
+    /// Finds the conflicts among the children that are `gone`, which have no value.
+    fn assign_to_heirs(&mut self, node: &Node<'_>, gone: Vec<usize>) {
+        let heirs = self.shown.iter().filter_map(|it| Some((it.position?.family()?, it.child)));
+        let heirs = BTreeMap::from_iter(heirs);
+        for index in gone {
+            let child @ (key, value) = &node.children[index];
+            let heir = (!heirs.is_empty()).then(|| heirs.get(&family_of(child)).copied()).flatten();
+            let heir_of_removal = if is_removed_from_replaced_block(value) {
+                // The new block ends just before the old elements that it has no counterpart for.
+                self.shown[..self.index_at(position_of(child))].last().map(|it| it.child)
+            } else {
+                // An heir with a key is another element than the removed one with a key.
+                let is_same = |heir: &usize| key.slot().or(node.children[*heir].0.slot()).is_some();
+                heir.filter(|heir| value.is_removed() && is_same(heir))
+            };
+            if let Some(heir) = heir_of_removal {
+                self.removals.entry(heir).or_default().push(index);
+            }
+            match heir {
+                _ if !value.has_change() => {}
+                Some(heir) => self.replaced.entry(heir).or_default().push(index),
+                None => self.removed.push(index),
+            }
+        }
+    }
+
+    /// Returns the index that an element at this position would have. Without one, it is the last.
+    pub fn index_at(&self, position: Option<&Position>) -> usize {
+        self.shown.partition_point(|element| position.is_none() || element.position < position)
+    }
+
     /// Hides all but the newest child of each group.
     fn hide_older(&mut self, node: &Node<'_>, groups: impl Iterator<Item = Vec<usize>>) {
         let mut is_hidden = vec![false; node.children.len()];
@@ -97,11 +144,16 @@ impl Elements<'_> {
 impl<'a> View<'a, '_> {
     /// Returns the elements of an array.
     pub fn elements<'n>(&mut self, node: &'n Node<'a>) -> Result<Elements<'n>, Fault> {
-        let mut elements = Elements::default();
+        let (mut elements, mut gone) = (Elements::default(), Vec::new());
         elements.shown.reserve_exact(node.children.len());
         for (index, child) in node.children.iter().enumerate() {
-            if matches!(child.0, Key::Slot(_) | Key::Id(_)) && self.is_present(&child.1) {
-                elements.shown.push(Element { position: position_of(child), child: index });
+            match child {
+                (Key::Field(_) | Key::Member(_), _) => {}
+                (_, value) if self.is_present(value) => {
+                    elements.shown.push(Element { position: position_of(child), child: index })
+                }
+                (key, _) if is_predecessor(key) => {}
+                _ => gone.push(index),
             }
         }
         if !elements.shown.is_sorted_by_key(|element| element.position) {
@@ -118,6 +170,9 @@ impl<'a> View<'a, '_> {
         let creations = self.creations(node);
         if creations.len() > 1 {
             self.merge_creations(node, &creations, &mut elements)?;
+        }
+        if !gone.is_empty() {
+            elements.assign_to_heirs(node, gone);
         }
         Ok(elements)
     }
@@ -137,7 +192,7 @@ impl<'a> View<'a, '_> {
     fn merge_families(&self, node: &Node<'a>, elements: &mut Elements<'_>) {
         let mut hasher = Hasher::default();
         let mut family = |element: &Element<'_>| match &node.children[element.child] {
-            (Key::Slot(position), _) if position.family().is_none() => {
+            (Key::Slot(position), _) if element.position.and_then(Position::family).is_none() => {
                 Family::from_hash(hasher.hash(position))
             }
             child => family_of(child),
@@ -148,17 +203,6 @@ impl<'a> View<'a, '_> {
             members.get_mut(&family(element)).into_iter().for_each(|it| it.push(element.child));
         }
         elements.hide_older(node, members.into_values());
-
-        let heirs = elements.shown.iter().filter_map(|it| Some((it.position?.family()?, it.child)));
-        let heirs = BTreeMap::from_iter(heirs);
-        for (index, child) in node.children.iter().enumerate() {
-            let is_removed_slot = matches!(child.0, Key::Slot(_))
-                && child.1.is_removed()
-                && !self.is_present(&child.1);
-            if is_removed_slot && let Some(heir) = heirs.get(&family_of(child)) {
-                elements.removals.entry(*heir).or_default().push(index);
-            }
-        }
     }
 
     /// Shows an element once that an attempt with a read quorum and one without have both inserted. Only the
@@ -213,7 +257,7 @@ impl<'a> View<'a, '_> {
             let is_inserted_later = owners.is_empty();
             owners.extend(is_inserted_later.then_some(None));
             match &child.0 {
-                Key::Slot(position) => {
+                Key::Slot(position) if positions(&child.1).next().is_none() => {
                     placements.extend(owners.iter().map(|owner| (position, element.child, *owner)));
                 }
                 _ => placements.extend(
@@ -227,7 +271,7 @@ impl<'a> View<'a, '_> {
             let name = match key.of(&json) {
                 Some(id) => Cow::Owned(format!("#{id}")),
                 None if is_inserted_later => continue,
-                None => json,
+                None => text::normalized(&json).into_owned().into(),
             };
             let occurrences = owners.into_iter().map(|owner| {
                 let count = counts.entry((owner, name.clone())).or_default();

@@ -9,6 +9,8 @@
 //! history = horizon, record count, records
 //! compact = conflict values, log
 //! ```
+//!
+//! A compact log has one record, so its count is the log's *revision* instead, which release 0.8 ignores.
 
 mod edits;
 mod log;
@@ -34,6 +36,9 @@ const MAX_EDITS: u64 = 1_000;
 /// The size of the log, which every write stores again. It fits all edits if each replaces 30 values.
 const MAX_BYTES: usize = 512 << 10;
 
+/// The revision of a compact log that has an edit of release 0.9 or later. That of any other is 1.
+const CURRENT_REVISION: u64 = 2;
+
 /// The removals of all edits after a horizon.
 #[derive(Clone, Debug, Default)]
 pub struct History<'a> {
@@ -42,6 +47,8 @@ pub struct History<'a> {
     /// The removed values that conflicts show, and of which the log has only digests. It is empty, or a JSON
     /// array.
     pub conflict_values: Cow<'a, str>,
+    /// Whether release 0.9 or later has edited the state, which then has no [tuples](crate::old_tuples).
+    pub is_current_revision: bool,
     form: Form<'a>,
 }
 
@@ -83,7 +90,8 @@ impl<'a> History<'a> {
         let mut compact = Reader::new(compact);
         let values = str::from_utf8(compact.bytes()?).map_err(|_| "a value is not UTF-8")?;
         let history = History::from_log(compact.rest().into(), actors)?;
-        Ok(History { conflict_values: values.into(), ..history })
+        let is_current_revision = count == CURRENT_REVISION;
+        Ok(History { conflict_values: values.into(), is_current_revision, ..history })
     }
 
     /// Appends the history of a state whose newest edit has the time `clock`.
@@ -96,7 +104,7 @@ impl<'a> History<'a> {
             }
             Form::Compact(log) => {
                 varint::put(out, clock);
-                varint::put(out, 1);
+                varint::put(out, if self.is_current_revision { CURRENT_REVISION } else { 1 });
                 let mut values = Vec::new();
                 varint::put_bytes(&mut values, self.conflict_values.as_bytes());
                 records::put_wrapped(out, clock, &[&values, log]);
@@ -153,7 +161,7 @@ impl<'a> History<'a> {
     ) -> Result<History<'static>, Fault> {
         let log = self.to_log(actors, record.retention())?;
         let log = Log::decode(&log, actors.len())?.append(&record)?;
-        History::from_log(log.into(), actors)
+        Ok(History { is_current_revision: true, ..History::from_log(log.into(), actors)? })
     }
 
     /// Returns the union of two logs, without conflict values. `indexes` maps `their_actors` to `actors`.
@@ -168,6 +176,7 @@ impl<'a> History<'a> {
             (self.to_log(actors, retention)?, other.to_log(their_actors, retention)?);
         let theirs = LogReader::new(Log::decode(&theirs, their_actors.len())?)?;
         let log = Log::decode(&ours, actors.len())?.join(&theirs, indexes, actors)?;
-        History::from_log(log.into(), actors)
+        let is_current_revision = self.is_current_revision || other.is_current_revision;
+        Ok(History { is_current_revision, ..History::from_log(log.into(), actors)? })
     }
 }

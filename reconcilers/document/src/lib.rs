@@ -43,10 +43,10 @@
 //! | `state`, `codec` | whole states, their join and their encoding |
 //! | `base`, `version` | the version that a client read |
 //! | `options` | the table's policies |
-//! | `view`, `conflicts`, `orphans`, `variants` | what a read returns |
+//! | `view`, `conflicts`, `orphans`, `variants`, `old_tuples` | what a read returns |
 //! | `change`, `patch`, `scope` | the kinds of request, and the fields that they name |
 //! | `edit` | records the difference between two versions |
-//! | `write` | the steps of one write |
+//! | `write`, `limits` | the steps of one write, and how many conflicts it may leave |
 //! | `types` | the module's interface |
 //!
 //! The merge laws hold because trees form a join semilattice, as in an observed-remove map, and logs
@@ -63,6 +63,8 @@ mod edit;
 mod elements;
 mod history;
 mod instant;
+mod limits;
+mod old_tuples;
 mod options;
 mod orphans;
 mod patch;

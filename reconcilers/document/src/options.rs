@@ -1,52 +1,56 @@
 //! The table's `reconciler_options`.
 
+use std::borrow::Cow;
+
 use kinfold_reconciler::json::text;
 
 use crate::patch::parse_pointer;
 use crate::state::parse_json;
 use crate::tree::{Container, Key, unquote};
 
-const POLICIES: &str = r#""latest", "sum", "max", "min", "set", "text", "whole", {"key": field} or {"order": [first, second, …]}"#;
-/// The fields that identify an array element without a policy, as JSON. The first that it has counts.
+const POLICIES: &str = r#""latest", "sum", "max", "min", "set", "text", "whole", "index", {"key": field} or {"order": [first, second, …]}"#;
+/// The fields that identify an array element without a policy, as JSON.
 const DEFAULT_KEYS: [&str; 3] = [r#""id""#, r#""_id""#, r#""uuid""#];
 
-/// The field that identifies the elements of an array.
+/// The fields that identify the elements of an array.
 #[derive(Clone, Copy)]
-pub struct ElementKey<'k>(Option<&'k str>);
+pub enum ElementKey<'k> {
+    Default,
+    /// The name of a field, as JSON.
+    Field(&'k str),
+    /// Only the index does.
+    None,
+}
+
+/// Returns whether the value of a field can identify an element.
+pub fn is_label(json: &str) -> bool {
+    json != "null" && Container::of(json).is_none()
+}
 
 impl ElementKey<'_> {
-    /// Returns the key of an element, or `None` unless it is an object whose key is not null.
-    #[inline]
-    pub fn of(self, element: &str) -> Option<&str> {
-        if Container::of(element) == Some(Container::Object) {
-            self.of_object(element)
-        } else {
-            None
+    /// Returns the names of the fields as JSON. An earlier one takes precedence.
+    pub fn fields(&self) -> &[&str] {
+        match self {
+            ElementKey::Default => &DEFAULT_KEYS,
+            ElementKey::Field(name) => std::slice::from_ref(name),
+            ElementKey::None => &[],
         }
     }
 
-    fn of_object(self, element: &str) -> Option<&str> {
-        let names = self.0.as_ref().map_or(&DEFAULT_KEYS[..], std::slice::from_ref);
-        let keys = text::members(element).filter(|(_, value)| *value != "null");
-        let keys = keys
-            .filter_map(|(name, value)| Some((names.iter().position(|it| *it == name)?, value)));
-        keys.min().map(|(_, value)| value)
+    /// Returns the key of an element as canonical JSON, or `None` unless it is an object that has one.
+    pub fn of(self, element: &str) -> Option<Cow<'_, str>> {
+        Container::of(element).filter(|kind| *kind == Container::Object)?;
+        let rank = |name| self.fields().iter().position(|field| *field == name);
+        let labels = text::members(element).filter(|(_, value)| is_label(value));
+        let (_, key) = labels.filter_map(|(name, value)| Some((rank(name)?, value))).min()?;
+        Some(text::normalized(key))
     }
 
-    /// Returns the key for comparing these elements: `_id` or `uuid`, if all have that and only some have an `id`.
-    /// An element thus keeps its identity when a client adds or drops its `id`.
-    pub fn common_to<'e>(self, elements: impl Iterator<Item = &'e str> + Clone) -> Self {
-        let is_common = |name: &&'static str| {
-            elements.clone().all(|element| ElementKey(Some(name)).of(element).is_some())
-        };
-        let [id, others @ ..] = DEFAULT_KEYS;
-        let other = others.into_iter().filter(|_| self.0.is_none()).find(is_common);
-        other.filter(|_| !is_common(&id)).map_or(self, |name| ElementKey(Some(name)))
-    }
-
-    /// Returns false if no array in `json` has an element with a default key other than `id`.
-    pub fn may_occur_in(json: &str) -> bool {
-        json.contains('[') && DEFAULT_KEYS[1..].iter().any(|name| json.contains(name))
+    /// Returns false if unpacking gives each element in `json` its default key. It knows only `id`, and
+    /// accepts any value for that.
+    pub fn may_differ_in(json: &str) -> bool {
+        let other_keys = [DEFAULT_KEYS[1], DEFAULT_KEYS[2], r#""id":{"#];
+        json.contains('[') && other_keys.iter().any(|name| json.contains(name))
     }
 }
 
@@ -64,12 +68,18 @@ pub enum Policy {
     Set,
     Text,
     Whole,
+    /// An array in which each index is a place, like a grid or a tuple.
+    Index,
 }
 
 impl Policy {
     /// Returns what identifies the elements of an array with this policy.
     pub fn key(&self) -> ElementKey<'_> {
-        ElementKey(if let Policy::Key(name) = self { Some(name) } else { None })
+        match self {
+            Policy::Key(name) => ElementKey::Field(name),
+            Policy::Index => ElementKey::None,
+            _ => ElementKey::Default,
+        }
     }
 
     fn parse(json: &str) -> Result<Policy, String> {
@@ -81,6 +91,7 @@ impl Policy {
             r#""set""# => Policy::Set,
             r#""text""# => Policy::Text,
             r#""whole""# => Policy::Whole,
+            r#""index""# => Policy::Index,
             _ if json.starts_with(r#"{"key":"#) && text::members(json).count() == 1 => {
                 let name = text::members(json).map(|(_, name)| name).next().unwrap_or_default();
                 if !name.starts_with('"') || name.starts_with("\"/") {
@@ -143,6 +154,7 @@ impl Options {
 
     pub fn parse(json: &[u8]) -> Result<Options, String> {
         let (json, mut options) = (parse_json(json)?, Options::default());
+        let json = text::normalized(&json);
         if Container::of(&json) != Some(Container::Object) {
             return Err("expected an object with on_delete or fields".into());
         }
@@ -183,12 +195,20 @@ impl Options {
         Ok(options)
     }
 
-    /// Returns the policy of the value at `path`.
+    /// Returns the policy of the value at `path`. The rows of a grid inherit `index`.
     pub fn policy(&self, path: &[Step<'_>]) -> &Policy {
         let mut fields = self.fields.iter();
         let field =
             fields.find(|(pattern, _)| pattern.len() == path.len() && matches(pattern, path));
-        field.map_or(&Policy::Latest, |(_, policy)| policy)
+        match (field, path.split_last()) {
+            (Some((_, policy)), _) => policy,
+            (None, Some(((key, _), parent)))
+                if key.is_element() && *self.policy(parent) == Policy::Index =>
+            {
+                &Policy::Index
+            }
+            _ => &Policy::Latest,
+        }
     }
 
     /// Returns the values that any policy `order` permits.

@@ -4,23 +4,22 @@
 //! as it has the removal, but only as [digests](crate::digests). The write or join that creates an orphan
 //! still has their values, and keeps them in the state's *conflict values* until the conflict is gone.
 
+use std::mem;
+
 use kinfold_reconciler::varint::Fault;
 
 use crate::conflicts::is_settled;
 use crate::digests::{Digest, Values};
-use crate::history::{LogReader, Removal};
-use crate::state::{State, is_predecessor};
+use crate::elements::{Elements, position_of};
+use crate::history::{History, LogReader, Removal};
+use crate::state::{Actor, State, is_predecessor};
 use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
+use crate::view::View;
 
 /// The total size of the conflict values. Every write stores them again.
 const MAX_CONFLICT_VALUE_BYTES: usize = 256 << 10;
 /// The time of a parent that is given back. It wins over any copy of itself.
 const REVIVED_TIME: u64 = u64::MAX;
-
-/// Returns whether a [`Reviver`] has given this register its value.
-pub fn is_revived(node: &Node<'_>) -> bool {
-    node.entries.iter().any(|entry| entry.stamp.time == REVIVED_TIME)
-}
 
 fn is_changed((key, child): &(Key<'_>, Node<'_>)) -> bool {
     !is_predecessor(key) && (child.is_removed() || child.has_change())
@@ -39,10 +38,18 @@ fn removed_parent<'a>(
     path: &[Key<'a>],
     (orphans, kind): (&Node<'a>, Container),
 ) -> Result<Node<'a>, Fault> {
-    let removals = log.select_at(path, |removal| removal.sole_write.is_none())?.into_iter();
-    let parents = removals.filter(|removal| holds(&removal.tree, kind));
-    let newest = parents.max_by_key(|Removal { edit, .. }| (edit.time, edit.counter));
-    let mut parent = newest.map(|removal| removal.tree).unwrap_or_default();
+    // It may have been removed as part of a value that was written again since.
+    let mut parents = Vec::new();
+    for depth in 0..=path.len() {
+        for Removal { edit, mut tree } in
+            log.select_at(&path[..depth], |it| it.sole_write.is_none())?
+        {
+            let parent = tree.get_mut(&path[depth..]).filter(|parent| holds(parent, kind));
+            parents.extend(parent.map(|parent| ((edit.time, edit.counter), mem::take(parent))));
+        }
+    }
+    let newest = parents.into_iter().max_by_key(|(edit, _)| *edit);
+    let mut parent = newest.map(|(_, parent)| parent).unwrap_or_default();
     apply_changes(&mut parent, orphans);
     add_earlier_values(log, &mut parent, &mut path.to_vec())?;
     Ok(parent)
@@ -103,6 +110,14 @@ fn apply_changes<'a>(value: &mut Node<'a>, orphans: &Node<'a>) {
     }
 }
 
+/// An array element that is gone, as the concurrent writes have changed it.
+pub struct ChangedElement {
+    /// The index that it would have.
+    pub index: usize,
+    /// Its [variants](crate::variants).
+    pub values: Vec<String>,
+}
+
 /// Gives orphans their parents back, with the parts whose values are known.
 pub struct Reviver<'a> {
     log: LogReader<'a>,
@@ -110,9 +125,29 @@ pub struct Reviver<'a> {
 }
 
 impl<'a> Reviver<'a> {
-    pub fn new(state: &'a State<'_>) -> Result<Self, Fault> {
-        let log = state.history.open(&state.actors)?;
-        Ok(Reviver { log, conflict_values: &state.history.conflict_values })
+    pub fn new(history: &'a History<'_>, actors: &[Actor<'_>]) -> Result<Self, Fault> {
+        Ok(Reviver { log: history.open(actors)?, conflict_values: &history.conflict_values })
+    }
+
+    /// Completes an element of the array at the view's path that is gone, and was changed concurrently.
+    pub fn element(
+        &self,
+        view: &mut View<'a, '_>,
+        elements: &Elements<'_>,
+        (key, orphan): &(Key<'a>, Node<'a>),
+    ) -> Result<ChangedElement, Fault> {
+        let mut element = ChangedElement { index: elements.shown.len(), values: Vec::new() };
+        for kind in [Container::Object, Container::Array] {
+            if !orphan.children.iter().any(|it| it.0.container() == kind && is_changed(it)) {
+                continue;
+            }
+            let path = view.path.iter().map(|(key, _)| key).chain([key]).cloned().collect();
+            let revived = (key.clone(), self.revive(orphan, path, kind)?);
+            element.index = elements.index_at(position_of(&revived));
+            let variants = |view: &mut View<'a, '_>| view.container_variants(revived.1, kind);
+            element.values.extend(view.enter(key, element.index, variants)?);
+        }
+        Ok(element)
     }
 
     /// Returns a copy of the register at `path` that has the parent of its orphans of one kind.

@@ -1,9 +1,10 @@
-//! Applies JSON Merge Patch (RFC 7396) and JSON Patch (RFC 6902) to canonical JSON.
+//! Applies JSON Merge Patch (RFC 7396) and JSON Patch (RFC 6902) to JSON with sorted keys.
 //!
 //! A patch also yields the fields that it names, and what it does to array elements. Writing a field resolves
 //! its conflict, even if the value stays the same.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use kinfold_reconciler::document::WriteError;
@@ -14,9 +15,9 @@ use crate::tree::{Container, unquote};
 
 /// Maximum number of operations in a JSON Patch. Each can take time linear in the document.
 const MAX_OPERATIONS: usize = 1_000;
-/// Maximum total size of the values that a JSON Patch copies or tests. A few copies could
-/// otherwise exhaust the memory.
-const MAX_COPIED_BYTES: usize = 4 << 20;
+/// Maximum total size of the values that a JSON Patch copies or tests. The result is built
+/// twice, and must fit the sandbox's memory.
+const MAX_COPIED_BYTES: usize = 2 << 20;
 
 /// Where an element of a new array comes from. An index is that of an element in the client's version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,13 +29,20 @@ pub enum Source {
     Moved(usize),
     /// It takes the place of that element, and no concurrent edit of that one applies to it.
     Replaces(usize),
+    /// The same, if both are scalars without a policy. Such a value needs no new register.
+    Overwrites(usize),
+    /// It is new, and part of a block that replaces a shorter one.
+    Extends,
 }
 
 impl Source {
     pub fn index(self) -> Option<usize> {
         match self {
-            Source::New => None,
-            Source::Kept(index) | Source::Moved(index) | Source::Replaces(index) => Some(index),
+            Source::New | Source::Extends => None,
+            Source::Kept(index)
+            | Source::Moved(index)
+            | Source::Replaces(index)
+            | Source::Overwrites(index) => Some(index),
         }
     }
 }
@@ -48,32 +56,38 @@ pub enum Intent<'a> {
     Resolve,
     /// The value is assigned or removed.
     Assign,
-    /// The value is written again, although it may be unchanged.
-    Rewrite,
-    /// Some fields have an intent. If `is_rewritten`, the object itself is written again.
-    Fields { fields: Vec<(Cow<'a, str>, Intent<'a>)>, is_rewritten: bool },
+    /// Some fields have an intent.
+    Fields(Vec<(Cow<'a, str>, Intent<'a>)>),
     /// A JSON Patch has changed the array of the client's version.
-    Elements(Vec<(Source, Intent<'a>)>),
+    Elements { elements: Vec<(Source, Intent<'a>)>, withdrawn: Vec<Withdrawn<'a>> },
+}
+
+/// A value that a JSON Patch has added to an array, and then removed. That names a removed element.
+#[derive(Clone, Copy, Debug)]
+pub struct Withdrawn<'a> {
+    pub json: &'a str,
+    /// The index of the next element in the client's version, or `None` at its end.
+    pub next: Option<usize>,
 }
 
 impl Intent<'_> {
     fn inherited(&self) -> &Self {
         match self {
             Intent::Resolve | Intent::Assign => &Intent::Resolve,
-            Intent::Rewrite => &Intent::Rewrite,
+
             _ => &Intent::None,
         }
     }
 
     pub fn of_field(&self, name: &str) -> &Self {
-        let Intent::Fields { fields, .. } = self else { return self.inherited() };
+        let Intent::Fields(fields) = self else { return self.inherited() };
         let index = fields.binary_search_by(|(other, _)| (**other).cmp(name));
         index.map_or(&Intent::None, |index| &fields[index].1)
     }
 
     /// Returns the intent of the element at `index`, if that stems from `source`.
     pub fn of_element(&self, index: usize, source: Source) -> &Self {
-        let Intent::Elements(elements) = self else { return self.inherited() };
+        let Intent::Elements { elements, .. } = self else { return self.inherited() };
         let (stated, intent) = &elements[index];
         // The indexes inside an intent refer to the stated source.
         if stated.index() == source.index() || intent.resolves() { intent } else { &Intent::None }
@@ -81,20 +95,12 @@ impl Intent<'_> {
 
     /// Returns whether the write names the element at `index`.
     pub fn names_element(&self, index: usize) -> bool {
-        match self {
-            Intent::Elements(elements) => matches!(elements[index].1, Intent::Assign),
-            _ => matches!(self, Intent::Rewrite),
-        }
-    }
-
-    /// Returns whether the value's own entry is written again, although it may be unchanged.
-    pub fn rewrites(&self) -> bool {
-        matches!(self, Intent::Rewrite | Intent::Fields { is_rewritten: true, .. })
+        matches!(self, Intent::Elements { elements, .. } if matches!(elements[index].1, Intent::Assign))
     }
 
     /// Returns whether the write decides among the value's concurrent versions.
     pub fn resolves(&self) -> bool {
-        matches!(self, Intent::Resolve | Intent::Assign | Intent::Rewrite)
+        matches!(self, Intent::Resolve | Intent::Assign)
     }
 }
 
@@ -110,10 +116,9 @@ enum Draft<'a> {
     /// The sources are those of the client's version, unless the array is assigned.
     Array {
         elements: Vec<(Source, Draft<'a>)>,
+        withdrawn: Vec<Withdrawn<'a>>,
         is_assigned: bool,
     },
-    /// The result of an increment.
-    Number(Box<str>),
 }
 
 impl<'a> Draft<'a> {
@@ -132,7 +137,8 @@ impl<'a> Draft<'a> {
                 }
                 Some(Container::Array) => {
                     let elements = (0..).map(Source::Kept).zip(text::items(json).map(child));
-                    *self = Draft::Array { elements: elements.collect(), is_assigned };
+                    let (elements, withdrawn) = (elements.collect(), Vec::new());
+                    *self = Draft::Array { elements, withdrawn, is_assigned };
                 }
                 None => {}
             }
@@ -140,7 +146,7 @@ impl<'a> Draft<'a> {
         self
     }
 
-    /// Marks a value that is moved or copied to another parent, whose old value it has nothing to do with.
+    /// Marks a value that is moved to another parent, whose old value it has nothing to do with.
     fn into_assigned(mut self) -> Self {
         match &mut self {
             Draft::Json { is_assigned, .. } | Draft::Array { is_assigned, .. } => {
@@ -151,21 +157,16 @@ impl<'a> Draft<'a> {
                     .values_mut()
                     .for_each(|field| *field = field.take().map(Draft::into_assigned));
             }
-            Draft::Number(_) => {}
         }
         self
     }
 
     /// Appends the JSON, and returns the intents.
-    fn finish(self, out: &mut Vec<u8>, is_rewritten: bool) -> Intent<'a> {
+    fn finish(self, out: &mut Vec<u8>) -> Intent<'a> {
         let (intent, end) = match self {
             Draft::Json { json, is_assigned } => {
                 out.extend_from_slice(json.as_bytes());
-                return match is_assigned {
-                    true if is_rewritten => Intent::Rewrite,
-                    true => Intent::Assign,
-                    false => Intent::None,
-                };
+                return if is_assigned { Intent::Assign } else { Intent::None };
             }
             Draft::Object(object) => {
                 out.push(b'{');
@@ -175,27 +176,24 @@ impl<'a> Draft<'a> {
                     if let Some(value) = value {
                         text::put_string(out, &name);
                         out.push(b':');
-                        intent = value.finish(out, is_rewritten);
+                        intent = value.finish(out);
                         out.push(b',');
                     }
                     if !matches!(intent, Intent::None) {
                         fields.push((name, intent));
                     }
                 }
-                (Intent::Fields { fields, is_rewritten }, b'}')
+                (Intent::Fields(fields), b'}')
             }
-            Draft::Array { elements, is_assigned } => {
+            Draft::Array { elements, withdrawn, is_assigned } => {
                 out.push(b'[');
                 let mut intents = Vec::with_capacity(elements.len());
                 for (source, value) in elements {
-                    intents.push((source, value.finish(out, is_rewritten)));
+                    intents.push((source, value.finish(out)));
                     out.push(b',');
                 }
-                (if is_assigned { Intent::Assign } else { Intent::Elements(intents) }, b']')
-            }
-            Draft::Number(json) => {
-                out.extend_from_slice(json.as_bytes());
-                return Intent::Assign;
+                let intent = Intent::Elements { elements: intents, withdrawn };
+                (if is_assigned { Intent::Assign } else { intent }, b']')
             }
         };
         out.pop_if(|last| *last == b',');
@@ -203,9 +201,24 @@ impl<'a> Draft<'a> {
         intent
     }
 
-    fn into_patched(self, is_rewritten: bool) -> Patched<'a> {
-        let mut out = Vec::new();
-        let intent = self.finish(&mut out, is_rewritten);
+    /// Returns the size of the JSON, apart from escapes in the names of opened objects.
+    fn size(&self) -> usize {
+        match self {
+            Draft::Json { json, .. } => json.len(),
+            Draft::Object(object) => {
+                let fields =
+                    object.iter().filter_map(|(name, it)| Some(name.len() + it.as_ref()?.size()));
+                2 + fields.map(|size| size + r#""":,"#.len()).sum::<usize>()
+            }
+            Draft::Array { elements, .. } => {
+                2 + elements.iter().map(|(_, it)| it.size() + 1).sum::<usize>()
+            }
+        }
+    }
+
+    fn into_patched(self) -> Patched<'a> {
+        let mut out = Vec::with_capacity(self.size());
+        let intent = self.finish(&mut out);
         (String::from_utf8(out).expect("it consists of UTF-8 pieces"), intent)
     }
 
@@ -219,11 +232,10 @@ impl<'a> Draft<'a> {
             Draft::Array { elements, .. } => {
                 elements.iter().map(|(_, value)| 1 + value.depth()).max().unwrap_or(0)
             }
-            Draft::Number(_) => 0,
         }
     }
 
-    fn merge(&mut self, patch: &'a str, keeps_nulls: bool) {
+    fn merge(&mut self, patch: &'a str) {
         if !patch.starts_with('{') {
             return *self = Draft::assigned(patch);
         }
@@ -233,10 +245,10 @@ impl<'a> Draft<'a> {
         let Draft::Object(object) = self else { unreachable!("it was just replaced") };
         for (name, value) in text::members(patch) {
             let field = object.entry(unquote(name)).or_default();
-            if value == "null" && !keeps_nulls {
+            if value == "null" {
                 *field = None;
             } else {
-                field.get_or_insert(Draft::assigned("null")).merge(value, keeps_nulls);
+                field.get_or_insert(Draft::assigned("null")).merge(value);
             }
         }
     }
@@ -278,6 +290,18 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Like [`Self::remove`], for a value that the patch does not use again.
+    fn discard(&mut self, path: &[String]) -> Option<()> {
+        let ((source, value), (token, parent)) = (self.remove(path)?, path.split_last()?);
+        if let (Source::New, Draft::Json { json, .. }) = (source, value)
+            && let Draft::Array { elements, withdrawn, .. } = self.get(parent)?
+        {
+            let next = elements[parse_index(token)?..].iter().find_map(|(it, _)| it.index());
+            withdrawn.push(Withdrawn { json, next });
+        }
+        Some(())
+    }
+
     fn replace(&mut self, path: &[String], value: Draft<'a>) -> Option<()> {
         let source = match path {
             [] => None,
@@ -297,26 +321,8 @@ fn too_deep() -> WriteError {
 /// Applies a JSON Merge Patch.
 pub fn merge_patch<'a>(json: &'a str, patch: &'a str) -> Patched<'a> {
     let mut draft = Draft::Json { json, is_assigned: false };
-    draft.merge(patch, false);
-    draft.into_patched(false)
-}
-
-/// Rewrites the fields that `fields` has, at any depth, and keeps the others.
-pub fn set_fields<'a>(json: &'a str, fields: &'a str) -> Patched<'a> {
-    let mut draft = Draft::Json { json, is_assigned: false };
-    draft.merge(fields, true);
-    draft.into_patched(true)
-}
-
-/// Returns whether [`set_fields`] would keep no field.
-pub fn has_all_fields(json: &str, fields: &str) -> bool {
-    if !json.starts_with('{') || !fields.starts_with('{') || json == fields {
-        return true;
-    }
-    let mut given = text::members(fields);
-    text::members(json).all(|(name, old)| {
-        given.find(|(other, _)| *other == name).is_some_and(|(_, new)| has_all_fields(old, new))
-    })
+    draft.merge(patch);
+    draft.into_patched()
 }
 
 /// Splits a JSON Pointer (RFC 6901) into its tokens.
@@ -361,6 +367,8 @@ struct Operation<'a> {
     action: Action<'a>,
     path: Vec<String>,
     json: &'a str,
+    /// The value that the operation has read or computed, which the draft then borrows.
+    result: OnceCell<String>,
 }
 
 impl<'a> Operation<'a> {
@@ -406,17 +414,17 @@ impl<'a> Operation<'a> {
             Action::Move(from) if from.len() < path.len() && path.starts_with(from) => {
                 Err("a value cannot move into itself".into())
             }
-            _ => Ok(Operation { action, path, json }),
+            _ => Ok(Operation { action, path, json, result: OnceCell::new() }),
         }
     }
 
     fn apply(
-        self,
+        &'a self,
         draft: &mut Draft<'a>,
         copied_bytes: &mut usize,
         can_increment: IncrementRule<'_>,
     ) -> Result<(), WriteError> {
-        let Operation { action, path, json } = self;
+        let Operation { action, path, json, result } = self;
         let describe = |member, problem: &str| {
             let pointer = text::clipped(Operation::member(json, member).unwrap_or_default());
             format!("{member} {pointer} {problem}")
@@ -424,32 +432,33 @@ impl<'a> Operation<'a> {
         let conflict = |member, problem| WriteError::Conflict(describe(member, problem));
         let missing = |member| conflict(member, "does not exist in the document");
         let mut read = |value: &Draft<'a>| {
-            let (json, _) = value.clone().into_patched(false);
-            *copied_bytes += json.len();
+            *copied_bytes += value.size();
             if *copied_bytes > MAX_COPIED_BYTES {
                 let limit = MAX_COPIED_BYTES >> 20;
                 return Err(WriteError::Invalid(format!(
                     "the patch copies or tests more than {limit} MiB"
                 )));
             }
-            Ok(json)
+            Ok(match value {
+                Draft::Json { json, .. } => *json,
+                _ => result.get_or_init(|| value.clone().into_patched().0),
+            })
         };
         let (source, value) = match action {
             Action::Add(value) => (Source::New, Draft::assigned(value)),
-            Action::Remove => return draft.remove(&path).map(drop).ok_or_else(|| missing("path")),
+            Action::Remove => return draft.discard(path).ok_or_else(|| missing("path")),
             Action::Replace(value) if path.len() + text::depth(value) > MAX_DEPTH => {
                 return Err(too_deep());
             }
             Action::Replace(value) => {
-                return draft.replace(&path, Draft::assigned(value)).ok_or_else(|| missing("path"));
+                return draft.replace(path, Draft::assigned(value)).ok_or_else(|| missing("path"));
             }
             Action::Move(from) if from == path => {
-                return draft.get(&from).map(drop).ok_or_else(|| missing("from"));
+                return draft.get(from).map(drop).ok_or_else(|| missing("from"));
             }
             Action::Move(from) => {
-                let (source, value) = draft.remove(&from).ok_or_else(|| missing("from"))?;
-                let [old_parent, parent] =
-                    [&from, &path].map(|it| it.split_last().map(|(_, it)| it));
+                let (source, value) = draft.remove(from).ok_or_else(|| missing("from"))?;
+                let [old_parent, parent] = [from, path].map(|it| it.split_last().map(|(_, it)| it));
                 match source {
                     Source::Kept(index) | Source::Moved(index) if old_parent == parent => {
                         (Source::Moved(index), value)
@@ -459,29 +468,28 @@ impl<'a> Operation<'a> {
                 }
             }
             Action::Copy(from) => {
-                let value = draft.get(&from).ok_or_else(|| missing("from"))?;
-                read(value)?;
-                (Source::New, value.clone().into_assigned())
+                let value = draft.get(from).ok_or_else(|| missing("from"))?;
+                (Source::New, Draft::assigned(read(value)?))
             }
-            Action::Increment(_) if !can_increment(&path) => {
+            Action::Increment(_) if !can_increment(path) => {
                 let problem = "needs the policy \"sum\" for incr, or a concurrent change would be lost; \
                                add it to the table's reconciler_options";
                 return Err(WriteError::Unprocessable(describe("path", problem)));
             }
             Action::Increment(amount) => {
-                let old = draft.get(&path).map(|old| read(old)).transpose()?;
-                let number = old.as_deref().filter(|old| *old != "null").unwrap_or("0");
+                let old = draft.get(path).map(|old| read(old)).transpose()?;
+                let number = old.filter(|old| *old != "null").unwrap_or("0");
                 if !is_number(number) {
                     return Err(conflict("path", "is not a number"));
                 }
                 let problem = || format!("cannot be incremented exactly; use {}", sum::EXACT_RANGE);
-                let result = sum::add_exactly(number, amount)
+                let total = sum::add_exactly(number, amount)
                     .ok_or_else(|| WriteError::Unprocessable(describe("path", &problem())))?;
-                let value = Draft::Number(result.into());
-                let Some(old) = draft.get(&path) else {
+                let value = Draft::assigned(result.get_or_init(|| total));
+                let Some(old) = draft.get(path) else {
                     let parent = draft.get(&path[..path.len() - 1]).map(Draft::open);
                     let is_field = matches!(parent, Some(Draft::Object(_)));
-                    let added = if is_field { draft.add(&path, Source::New, value) } else { None };
+                    let added = if is_field { draft.add(path, Source::New, value) } else { None };
                     return added
                         .ok_or_else(|| conflict("path", "is not in an object of the document"));
                 };
@@ -489,14 +497,15 @@ impl<'a> Operation<'a> {
                 return Ok(());
             }
             Action::Test(value) => {
-                let is_equal = read(draft.get(&path).ok_or_else(|| missing("path"))?)? == value;
+                let actual = read(draft.get(path).ok_or_else(|| missing("path"))?)?;
+                let is_equal = text::is_equal(actual, value);
                 return is_equal.then_some(()).ok_or_else(|| conflict("path", "fails its test"));
             }
         };
         if path.len() + value.depth() > MAX_DEPTH {
             return Err(too_deep());
         }
-        draft.add(&path, source, value).ok_or_else(|| {
+        draft.add(path, source, value).ok_or_else(|| {
             conflict("path", "has no parent in the document, or is past an array's end")
         })
     }
@@ -522,10 +531,6 @@ impl<'a> JsonPatch<'a> {
         operations.collect::<Result<_, _>>().map(JsonPatch)
     }
 
-    pub fn has_only_increments(&self) -> bool {
-        self.0.iter().all(|operation| matches!(operation.action, Action::Increment(_)))
-    }
-
     /// Returns the paths of all values that the patch reads or changes.
     pub fn paths(&self) -> impl Iterator<Item = &[String]> {
         let sources = self.0.iter().filter_map(|operation| match &operation.action {
@@ -536,12 +541,12 @@ impl<'a> JsonPatch<'a> {
     }
 
     pub fn apply(
-        self,
+        &'a self,
         json: &'a str,
         can_increment: IncrementRule<'_>,
     ) -> Result<Patched<'a>, WriteError> {
         let (mut draft, mut copied_bytes) = (Draft::Json { json, is_assigned: false }, 0);
-        for (index, operation) in self.0.into_iter().enumerate() {
+        for (index, operation) in self.0.iter().enumerate() {
             operation.apply(&mut draft, &mut copied_bytes, can_increment).map_err(|error| {
                 match error {
                     WriteError::Unprocessable(message) => {
@@ -552,6 +557,6 @@ impl<'a> JsonPatch<'a> {
                 }
             })?;
         }
-        Ok(draft.into_patched(false))
+        Ok(draft.into_patched())
     }
 }

@@ -17,9 +17,13 @@ pub const ORIGIN: u32 = 1 << 31;
 /// constant space, but consecutive saves of two clients can interleave at that point.
 const MAX_SEGMENTS: usize = 32;
 /// The number of leading values that two concurrent insertions share, as far as they are equal.
-const SHARED_VALUES: usize = 8;
+pub const SHARED_VALUES: usize = 8;
+/// The ordinal of the first [place](places). It is far beyond those that [`allocate`] counts up to.
+const FIRST_PLACE: u32 = ORIGIN + (1 << 30);
 /// The number of leading zero bits of a [`Family`]. Counting down from [`ORIGIN`] never gets that low.
 const FAMILY_ZEROS: u32 = 2;
+/// The lowest ordinal of a segment that is no family.
+const LOWEST_ORDINAL: u32 = 1 << (32 - FAMILY_ZEROS);
 /// The first ten bits of a [family](Family::of_attempt) that joins the attempts of a request.
 const ATTEMPT_PREFIX: u64 = 0xa5;
 
@@ -85,6 +89,12 @@ impl Position {
     /// Returns a position in the same place, which names the family of its element.
     pub fn with_family(&self, family: Family) -> Self {
         self.child(family.0)
+    }
+
+    /// Returns a position in the same place and family that differs for each `tag`.
+    pub fn tagged(&self, tag: u32) -> Self {
+        let tagged = self.child(segment(LOWEST_ORDINAL, tag));
+        self.family().map_or(tagged.clone(), |family| tagged.with_family(family))
     }
 
     /// Returns the family that [`Self::with_family`] has added.
@@ -205,4 +215,12 @@ pub fn allocate(gap: Gap<'_>, values: &[&str], tag: Option<u32>) -> Vec<Position
         positions.extend(children.take(rest.len() - 1));
     }
     positions
+}
+
+/// Returns the positions for appending to an array with the policy `index`, whose `last` element precedes
+/// `index`. Concurrent writes get the same position for the same index.
+pub fn places(index: usize, last: Option<&Position>) -> impl Iterator<Item = Position> + use<> {
+    let after_last = last.and_then(|it| it.segments().next()).map_or(0, |it| ordinal(it) + 1);
+    let first = segment(after_last.max(FIRST_PLACE + index as u32), 0);
+    std::iter::successors(Position::from_segments(&[first]), |place| Some(place.next()))
 }

@@ -51,10 +51,10 @@ impl Actor<'_> {
     }
 }
 
-/// Parses a document or a patch.
+/// Parses a document or a patch. Its numbers keep their spelling.
 pub fn parse_json(bytes: &[u8]) -> Result<String, String> {
     let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    text::canonical_exact(json).map_err(|error| format!("invalid JSON {error}"))
+    text::spelled_exact(json).map_err(|error| format!("invalid JSON {error}"))
 }
 
 /// Describes an error in a stored state.
@@ -65,30 +65,38 @@ pub fn invalid_state(fault: Fault) -> String {
 /// The bytes of a stored version.
 pub enum Stored<'a> {
     State(&'a [u8]),
-    /// A plain value, as canonical JSON.
-    Plain(String),
+    /// A plain value, and its canonical form if that differs.
+    Plain(String, Option<String>),
 }
 
 impl<'a> Stored<'a> {
     pub fn new(bytes: &'a [u8]) -> Result<Self, String> {
-        match bytes {
-            [MAGIC, ..] => Ok(Stored::State(bytes)),
-            _ => parse_json(bytes)
-                .map(Stored::Plain)
-                .map_err(|error| format!("the stored value is {error}")),
+        if let [MAGIC, ..] = bytes {
+            return Ok(Stored::State(bytes));
         }
+        let json = parse_json(bytes).map_err(|error| format!("the stored value is {error}"))?;
+        let canonical = match text::normalized(&json) {
+            Cow::Owned(canonical) => Some(canonical),
+            Cow::Borrowed(_) => None,
+        };
+        Ok(Stored::Plain(json, canonical))
     }
 
     /// Decodes the state. A plain value counts as written at `time`.
     pub fn open(&self, time: u64) -> Result<State<'_>, Fault> {
         match self {
             Stored::State(bytes) => State::decode(bytes),
-            Stored::Plain(json) => {
-                let id = hash(0, json.as_bytes()).to_le_bytes().to_vec().into();
+            Stored::Plain(json, canonical) => {
+                // Every release must derive the same actor and the same positions from the value.
+                let canonical = canonical.as_ref().unwrap_or(json);
+                let id = hash(0, canonical.as_bytes()).to_le_bytes().to_vec().into();
+                let stamp = Stamp { time, actor: 0, counter: 1 };
+                let mut root = Node::new(stamp, Content::Json(canonical));
+                root.respell(json);
                 Ok(State {
                     clock: time,
                     actors: vec![Actor { id, first: 0, last: 1, forgotten: 0 }],
-                    root: Node::new(Stamp { time, actor: 0, counter: 1 }, Content::Json(json)),
+                    root,
                     ..State::default()
                 })
             }

@@ -17,9 +17,10 @@ pub const RANGE: &str = "a number below 10^19";
 /// What an increment may read and add.
 pub const EXACT_RANGE: &str = "a number below 10^19 with at most 18 decimals";
 
-/// Returns the nearest amount to a canonical JSON number, and whether it is exact. Returns `None` for any
+/// Returns the nearest amount to a JSON number, and whether it is exact. Returns `None` for any
 /// other value, or one outside [`RANGE`].
 fn parse(json: &str) -> Option<(Amount, bool)> {
+    let json = &*text::normalized(json);
     let (sign, magnitude) = json.strip_prefix('-').map_or((1, json), |magnitude| (-1, magnitude));
     let (mantissa, exponent) = magnitude.split_once('e').unwrap_or((magnitude, "0"));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
@@ -48,7 +49,7 @@ pub fn parse_rounded(json: &str) -> Option<Amount> {
     parse(json).map(|(amount, _)| amount)
 }
 
-/// Adds two canonical JSON numbers. Returns `None` unless they and their sum are within [`EXACT_RANGE`].
+/// Adds two JSON numbers. Returns `None` unless they and their sum are within [`EXACT_RANGE`].
 pub fn add_exactly(one: &str, other: &str) -> Option<String> {
     let ((one, true), (other, true)) = (parse(one)?, parse(other)?) else { return None };
     is_in_range(one + other).then(|| format(one + other))

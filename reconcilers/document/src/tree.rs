@@ -11,6 +11,7 @@ use kinfold_reconciler::json::text;
 use kinfold_sequence::embedded::entry_id;
 
 use crate::digests::Digest;
+use crate::elements::position_of;
 use crate::position::{self, Gap, Position};
 use crate::sum::Sum;
 
@@ -37,9 +38,10 @@ impl Stamp {
 pub enum Key<'a> {
     /// An object's field.
     Field(Cow<'a, str>),
-    /// An array element with this key, such as its `id`. Its position is an entry, so that it can move.
-    Id(&'a str),
-    /// Any other array element.
+    /// An array element with this key, such as its `id`. Its position is an entry, so that it can move. A
+    /// key that is used again has a [generation](Key::of_generation).
+    Id(Cow<'a, str>),
+    /// Any other array element, with its first position. After a move, its position is an entry.
     Slot(Position),
     /// A member of a set.
     Member(&'a str),
@@ -63,7 +65,18 @@ impl Container {
     }
 }
 
-impl Key<'_> {
+/// Precedes the generation in a [`Key::Id`]. No canonical JSON contains it.
+pub const GENERATION_SEPARATOR: char = '\n';
+
+impl<'a> Key<'a> {
+    /// Returns the key of an element whose id has belonged to `generation` earlier ones.
+    pub fn of_generation(id: Cow<'a, str>, generation: u32) -> Self {
+        Key::Id(match generation {
+            0 => id,
+            _ => format!("{id}{GENERATION_SEPARATOR}{generation}").into(),
+        })
+    }
+
     /// Returns the kind of value that has such children.
     pub fn container(&self) -> Container {
         if matches!(self, Key::Field(_)) { Container::Object } else { Container::Array }
@@ -247,6 +260,25 @@ impl<'a> Node<'a> {
         }
     }
 
+    /// Gives the numbers of a tree with one entry the spelling that they have in `json`, which has the same
+    /// value. The elements keep their keys and positions.
+    pub fn respell(&mut self, json: &'a str) {
+        if self.entries[0].content == Content::Json(json) {
+            return;
+        }
+        self.unpack();
+        let mut children = Vec::from_iter(&mut self.children);
+        let values = match Container::of(json) {
+            None => return self.entries[0].content = Content::Json(json),
+            Some(Container::Object) => Vec::from_iter(text::members(json).map(|(_, it)| it)),
+            Some(Container::Array) => {
+                children.sort_by_cached_key(|child| position_of(child).cloned());
+                Vec::from_iter(text::items(json))
+            }
+        };
+        children.into_iter().zip(values).for_each(|((_, child), json)| child.respell(json));
+    }
+
     /// Returns the node at `path`, which it creates if needed.
     pub fn descend(&mut self, path: &[Key<'a>]) -> &mut Node<'a> {
         let Some((key, rest)) = path.split_first() else { return self };
@@ -348,7 +380,15 @@ impl<'a> Node<'a> {
             let theirs = other.entries.swap_remove(index);
             // Only a merge knows the time of an imported value.
             ours.stamp.time = ours.stamp.time.max(theirs.stamp.time);
-            if matches!(&ours.content, Content::Text(state) if state.is_empty()) {
+            let is_theirs_better = match (&ours.content, &theirs.content) {
+                (Content::Text(state), _) => state.is_empty(),
+                // Two imports of a number can spell it differently.
+                (Content::Json(ours), Content::Json(theirs)) => {
+                    (ours.len(), ours) < (theirs.len(), theirs)
+                }
+                _ => false,
+            };
+            if is_theirs_better {
                 ours.content = theirs.content;
             }
             true
@@ -422,7 +462,7 @@ fn unpacked_children(container: Container, json: &str, stamp: Stamp) -> Vec<(Key
         let mut child = leaf(value);
         let Some(id) = id else { return (Key::Slot(position), child) };
         child.entries.push(Entry { stamp, content: Content::Position(position) });
-        (Key::Id(id), child)
+        (Key::Id(id.into()), child)
     }));
     sort_children(&mut children);
     children

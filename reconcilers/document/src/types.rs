@@ -76,7 +76,7 @@ impl<R: Rule> Document<R> {
         // Keep the digits of a chosen value, which a `Value` may have rounded.
         let chosen =
             parsed.iter().position(|value| *value == result).map(|index| values[index].clone());
-        chosen.or_else(|| text::canonical_exact(&serde_json::to_vec(&result).ok()?).ok())
+        chosen.or_else(|| text::spelled_exact(&serde_json::to_vec(&result).ok()?).ok())
     }
 
     /// Calls `read` with a decoded state and a function that creates views of it.
@@ -210,7 +210,7 @@ impl<R: Rule> DocumentType for Document<R> {
             if body.is_empty() {
                 body.extend_from_slice(b"null");
             }
-            Ok(DocumentView { body, conflicts: Conflicts::count(view(), &state.root)? })
+            Ok(DocumentView { body, conflicts: Conflicts::count(view(), state)? })
         })
     }
 

@@ -8,17 +8,18 @@ use kinfold_reconciler::varint::Fault;
 use crate::tree::{Container, Key, Node};
 use crate::view::{Candidate, View};
 
-/// The number of variants of one value. Each is as large as the value, and more clients rarely collide.
-const MAX_VARIANTS: usize = 16;
+/// The size up to which a value gets further variants, each of which is as large as the value.
+const MAX_VARIANT_BYTES: usize = 2 << 20;
 
-/// Selects the children whose variants count.
-type ChildFilter<'f> = &'f dyn Fn(&Node<'_>) -> bool;
+fn has_room(variants: &[String]) -> bool {
+    variants.iter().map(String::len).sum::<usize>() < MAX_VARIANT_BYTES
+}
 
 impl<'a> View<'a, '_> {
     /// Returns the variants of a register's value.
     pub fn variants(&mut self, mut node: Node<'a>) -> Result<Vec<String>, Fault> {
         let mut variants = Vec::from_iter(self.json(&node)?);
-        while variants.len() < MAX_VARIANTS && self.drop_winners(&mut node)? {
+        while has_room(&variants) && self.drop_winners(&mut node)? {
             variants.extend(self.json(&node)?);
         }
         Ok(variants)
@@ -29,10 +30,9 @@ impl<'a> View<'a, '_> {
         &mut self,
         mut node: Node<'a>,
         kind: Container,
-        counts: ChildFilter<'_>,
     ) -> Result<Vec<String>, Fault> {
         let mut variants = vec![self.json_of(&node, Candidate::Container(kind))?];
-        while variants.len() < MAX_VARIANTS && self.drop_child_winners(&mut node, kind, counts)? {
+        while has_room(&variants) && self.drop_child_winners(&mut node, kind)? {
             variants.push(self.json_of(&node, Candidate::Container(kind))?);
         }
         Ok(variants)
@@ -42,7 +42,7 @@ impl<'a> View<'a, '_> {
     fn drop_winners(&mut self, node: &mut Node<'a>) -> Result<bool, Fault> {
         let resolution = self.resolve(node)?;
         if let Some(kind) = resolution.container()
-            && self.drop_child_winners(node, kind, &|_| true)?
+            && self.drop_child_winners(node, kind)?
         {
             return Ok(true);
         }
@@ -51,28 +51,21 @@ impl<'a> View<'a, '_> {
         Ok(has_losers)
     }
 
-    fn drop_child_winners(
-        &mut self,
-        node: &mut Node<'a>,
-        kind: Container,
-        counts: ChildFilter<'_>,
-    ) -> Result<bool, Fault> {
-        // Each shown child, and whether it hides a copy that counts.
+    fn drop_child_winners(&mut self, node: &mut Node<'a>, kind: Container) -> Result<bool, Fault> {
+        // Each shown child, and whether it hides a copy.
         let mut shown = Vec::new();
         if kind == Container::Object {
             let is_field = |child: &usize| matches!(node.children[*child].0, Key::Field(_));
             shown.extend((0..node.children.len()).filter(is_field).map(|child| (child, false)));
         } else {
             let elements = self.elements(node)?;
-            for element in &elements.shown {
-                let mut copies = elements.copies.get(&element.child).into_iter().flatten();
-                shown.push((element.child, copies.any(|copy| counts(&node.children[*copy].1))));
-            }
+            let children = elements.shown.iter().map(|element| element.child);
+            shown.extend(children.map(|child| (child, elements.copies.contains_key(&child))));
         }
         let mut has_dropped = false;
         for (index, (child, hides_copy)) in shown.into_iter().enumerate() {
             let (key, child) = &mut node.children[child];
-            if counts(child) && self.enter(key, index, |view| view.drop_winners(child))? {
+            if self.enter(key, index, |view| view.drop_winners(child))? {
                 has_dropped = true;
             } else if hides_copy {
                 (*child, has_dropped) = (Node::default(), true);

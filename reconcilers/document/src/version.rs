@@ -16,6 +16,7 @@ use kinfold_reconciler::varint::Fault;
 
 use crate::history::{ClientCopy, History, LogReader, Summary};
 use crate::options::Step;
+use crate::orphans::Reviver;
 use crate::state::Actor;
 use crate::texts;
 use crate::tree::{Content, Entry, Key, Node, Stamp};
@@ -213,6 +214,11 @@ impl<'a, 'v> SeenRemovals<'a, 'v> {
             self.trees.insert(path.to_vec(), tree);
         }
         Ok(self.trees.get_mut(path).expect("it was just inserted"))
+    }
+
+    /// Returns what completes the orphans of the client's version.
+    pub fn reviver(&self) -> Result<Reviver<'a>, Fault> {
+        Reviver::new(self.history, self.actors)
     }
 
     /// Returns the entries that were removed from one register.

@@ -118,7 +118,11 @@ impl<'a, 'v> View<'a, 'v> {
         for (_, candidate) in by_age {
             if distinct.iter().all(|(other, _)| *other != candidate) {
                 let json = self.scalar(node, candidate)?;
-                if json.is_none() || distinct.iter().all(|(_, other)| *other != json) {
+                let is_known = json.as_deref().is_some_and(|json| {
+                    let mut known = distinct.iter().filter_map(|(_, other)| other.as_deref());
+                    known.any(|other| text::is_equal(other, json))
+                });
+                if !is_known {
                     distinct.push((candidate, json));
                 }
             }
@@ -162,7 +166,7 @@ impl<'a, 'v> View<'a, 'v> {
             }
             Policy::Order(order) => {
                 let rank = |index: usize| {
-                    Some((order.iter().position(|value| value == values[index])?, index))
+                    Some((order.iter().position(|it| text::is_equal(it, values[index]))?, index))
                 };
                 indexes.filter_map(rank).max().map(|(_, index)| index)
             }
@@ -282,7 +286,7 @@ impl<'a, 'v> View<'a, 'v> {
         } else if self.is_set(node) {
             let mut members = Vec::from_iter(self.members(node)?.into_iter().map(|(json, _)| json));
             members.sort_by(|one, other| Ordered(one).cmp(&Ordered(other)));
-            members.dedup();
+            members.dedup_by(|one, other| text::is_equal(one, other));
             members.iter().for_each(|json| out.extend(json.bytes().chain(*b",")));
         } else {
             for (index, element) in self.elements(node)?.shown.into_iter().enumerate() {

@@ -66,9 +66,9 @@ pub struct Report {
     pub state: Vec<u8>,
     /// The JSON Pointer of a field whose policy has ignored the write.
     pub kept_field: Option<String>,
-    /// Whether the write has changed a sum, and would do so again if it were repeated.
+    /// Whether the write has changed a sum. A node rejects it if a retry could do so again.
     pub changes_sum: bool,
-    /// Whether a PUT without a context had all fields, so that its client has the whole new version.
+    /// Whether a PUT without a context had all fields of the document. A node rejects any other.
     pub is_copy_complete: bool,
 }
 

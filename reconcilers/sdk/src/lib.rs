@@ -285,6 +285,9 @@ pub struct Change {
     pub unseen: Vec<Span>,
 }
 
+/// The error of [`Editable::edit`] for which the client gets 409 `version_too_old`, and so reads the item again.
+pub const VERSION_TOO_OLD: &str = "version_too_old";
+
 /// A [`DataType`] for collaborative editing. It accepts a PUT of an edited view, and operations
 /// relative to the version identified by their causal context. Also export the type with
 /// [`export_editing!`].

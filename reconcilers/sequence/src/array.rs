@@ -1,4 +1,5 @@
-//! Converts JSON arrays to the content of a list: one canonical value per line.
+//! Converts JSON arrays to the content of a list: one value per line, which is canonical except for
+//! the spelling of its numbers.
 
 use kinfold_reconciler::json::text::{self, MAX_BYTES};
 
@@ -43,7 +44,7 @@ pub fn parse(json: &[u8]) -> Result<String, String> {
 }
 
 fn parse_batch(json: &[u8]) -> Result<String, String> {
-    to_lines(&text::canonical(json)?).ok_or_else(|| "expected an array".to_owned())
+    to_lines(&text::spelled(json)?).ok_or_else(|| "expected an array".to_owned())
 }
 
 /// Returns the offset of the last comma between entries in a prefix of an array, if there is one.

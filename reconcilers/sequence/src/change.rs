@@ -33,7 +33,7 @@ pub struct EditStep {
 /// Parses an operation into its steps.
 pub fn parse_steps(operation: &[u8], kind: ElementKind) -> Result<Vec<EditStep>, String> {
     let read = || {
-        let json = text::canonical(operation)?;
+        let json = text::spelled(operation)?;
         match json.starts_with('[') {
             true if text::items(&json).nth(MAX_STEPS).is_some() => Err(format!(
                 "the operation has more than {MAX_STEPS} steps; split it, or PUT the full document"
@@ -53,7 +53,8 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
     for (name, value) in text::members(json) {
         let type_error =
             |expected| format!("{name} takes {expected}, not {}", text::clipped(value));
-        let number = || value.parse().map_err(|_| type_error("a non-negative integer"));
+        let number =
+            || text::normalized(value).parse().map_err(|_| type_error("a non-negative integer"));
         match (name.trim_matches('"'), kind) {
             ("at", _) => step.position = Some(number()?),
             ("to", _) => step.to = Some(number()?),

@@ -19,10 +19,11 @@ pub fn id(entry: &str) -> Option<&str> {
 }
 
 /// Applies the top-level fields that differ between the objects `base` and `ours` to `theirs`. A null
-/// for a missing field, as a typed model writes it, replaces nothing.
-pub fn merge<'a>(base: &'a str, ours: &'a str, theirs: &'a str) -> Cow<'a, str> {
+/// for a missing field, as a typed model writes it, replaces nothing. Returns `None` if both have changed a
+/// field differently.
+pub fn merge<'a>(base: &'a str, ours: &'a str, theirs: &'a str) -> Option<Cow<'a, str>> {
     if ours == base || ours == theirs {
-        return theirs.into();
+        return Some(theirs.into());
     }
     let mut fields = BTreeMap::<_, [Option<&str>; 3]>::new();
     for (version, entry) in [base, ours, theirs].into_iter().enumerate() {
@@ -30,9 +31,20 @@ pub fn merge<'a>(base: &'a str, ours: &'a str, theirs: &'a str) -> Cow<'a, str> 
             fields.entry(Ordered(name)).or_default()[version] = Some(value);
         }
     }
-    let merged = fields.into_iter().filter_map(|(Ordered(name), [base, ours, theirs])| {
-        let is_filler = base.is_none() && ours == Some("null") && theirs.is_some();
-        Some([name, if ours == base || is_filler { theirs? } else { ours? }].join(":"))
-    });
-    ["{", &merged.collect::<Vec<_>>().join(","), "}\n"].concat().into()
+    let mut merged = Vec::new();
+    for (Ordered(name), [base, ours, theirs]) in fields {
+        let is_same = |one: Option<&str>, other| {
+            one.map(text::normalized) == Option::map(other, text::normalized)
+        };
+        let is_unchanged = |value| is_same(value, base) || base.is_none() && value == Some("null");
+        let value = match (is_unchanged(ours), is_unchanged(theirs)) {
+            (true, true) => theirs.or(ours),
+            (true, false) => theirs,
+            (false, true) => ours,
+            (false, false) if is_same(ours, theirs) => theirs,
+            (false, false) => return None,
+        };
+        merged.extend(value.map(|value| [name, value].join(":")));
+    }
+    Some(["{", &merged.join(","), "}\n"].concat().into())
 }

@@ -17,7 +17,7 @@
 //! | `array` | parsing the JSON arrays of lists |
 //! | `save` | applying full documents |
 //! | `entry` | the identity and merging of list entries |
-//! | `embedded` | texts and diffs inside another data type |
+//! | `embedded` | texts inside another data type |
 //! | `types` | the two data types |
 //!
 //! The merge laws hold because a state is a grow-only set of elements, each with a grow-only set of

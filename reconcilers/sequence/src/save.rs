@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_reconciler::VERSION_TOO_OLD;
+use kinfold_reconciler::json::text;
 use kinfold_reconciler::varint::Fault;
 
 use crate::diff::{self, Hunk};
@@ -20,7 +22,8 @@ const MIN_ADDED_RUNS: usize = 500;
 /// The number of runs above which the draft is freed during the diff and then decoded again.
 const MAX_RUNS_DURING_DIFF: usize = 10_000;
 
-/// Returns a draft in which the client's copy is `new`. `open` decodes the current state.
+/// Returns a draft in which the client's copy is `new`. `open` decodes the current state. Fails with
+/// [`VERSION_TOO_OLD`] if that no longer has all that the client has read.
 pub fn apply_document<'a, const IS_LIST: bool>(
     open: impl Fn() -> Result<Draft<'a>, Fault>,
     new: &'a str,
@@ -28,7 +31,7 @@ pub fn apply_document<'a, const IS_LIST: bool>(
     // A constant, so that each module contains only its own diff.
     let kind = if IS_LIST { ElementKind::Value } else { ElementKind::Char };
     let mut draft = open()?;
-    let old = draft.visible_content();
+    let old = draft.visible_content().ok_or(VERSION_TOO_OLD)?;
     let max_runs = MAX_RUNS[kind as usize].max(draft.run_count() + MIN_ADDED_RUNS);
     let mut unchanged = Some(draft).filter(|draft| draft.run_count() <= MAX_RUNS_DURING_DIFF);
     let mut reopen = || unchanged.take().map_or_else(&open, Ok);
@@ -71,8 +74,8 @@ fn diff_entries(old: &str, new: &str) -> Vec<Hunk> {
         for value in list.split_inclusive('\n') {
             match entry::id(value) {
                 // No JSON value starts with `#`.
-                Some(id) => keys.extend(["#", id, "\n"]),
-                None => keys.push_str(value),
+                Some(id) => keys.extend(["#", &text::normalized(id), "\n"]),
+                None => keys.push_str(&text::normalized(value)),
             }
         }
         keys
@@ -95,7 +98,7 @@ fn diff_entries(old: &str, new: &str) -> Vec<Hunk> {
     for hunk in key_hunks.into_iter().chain([end]) {
         for _ in 0..count(&keys[0][matched_from..hunk.old.start]) {
             let pair = Hunk { old: take(0, 1), new: take(1, 1) };
-            if old[pair.old.clone()] != new[pair.new.clone()] {
+            if !text::is_equal(&old[pair.old.clone()], &new[pair.new.clone()]) {
                 diff::push_bounded(&mut hunks, pair);
             }
         }

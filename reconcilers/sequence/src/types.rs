@@ -3,7 +3,8 @@
 //! Item tombstones are ignored unless all siblings are tombstones.
 
 use kinfold_reconciler::{
-    Change, DataType, Editable, Event, Item, Outcome, SampleRng, Sibling, Strict, View,
+    Change, DataType, Editable, Event, Item, Outcome, SampleRng, Sibling, Strict, VERSION_TOO_OLD,
+    View,
 };
 
 use crate::draft::Draft;
@@ -97,18 +98,20 @@ impl<const OF_VALUES: bool> Editable for Sequence<OF_VALUES> {
         let (document, steps, mut draft);
         if change.is_whole {
             document = change::parse_document(&change.body, kind)?;
-            draft =
-                save::apply_document::<OF_VALUES>(open, &document).map_err(Self::decode_error)?;
+            let saved = save::apply_document::<OF_VALUES>(open, &document);
+            draft = saved.map_err(|error| match error {
+                VERSION_TOO_OLD => error.to_owned(),
+                _ => Self::decode_error(error),
+            })?;
         } else {
             draft = open().map_err(Self::decode_error)?;
             steps = change::parse_steps(&change.body, kind)?;
             change::apply_steps(&mut draft, &steps, kind)?;
         }
-        Ok(if OF_VALUES {
-            draft.finish_list(change.is_whole)
-        } else {
-            draft.finish_text(change.is_whole)
-        })
+        match OF_VALUES {
+            true => draft.finish_list(change.is_whole).ok_or_else(|| VERSION_TOO_OLD.to_owned()),
+            false => Ok(draft.finish_text(change.is_whole)),
+        }
     }
 }
 

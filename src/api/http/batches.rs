@@ -150,6 +150,10 @@ impl Endpoint {
             "so."
           ]
         },
+        "replace": {
+          "type": "boolean",
+          "description": "Instead of context, for json, text and list: save from the version that the node reads."
+        },
         "expires": {
           "type": "string",
           "description": "The TTL: a duration with its unit, a time, never or keep.",

@@ -1,7 +1,7 @@
-//! Describes the warnings of a write's coordinator: a write to a document has not done all that it says
-//! or is not safe to resend, or any request has proceeded without its read quorum.
+//! Describes the warnings of a write's coordinator: a write to a document has not done all that it says,
+//! or any request has proceeded without its read quorum.
 //!
-//! Clients recognize the warnings by the prefixes `not_changed`, `not_idempotent` and `not_current`.
+//! Clients recognize the warnings by the prefixes `not_changed` and `not_current`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -16,8 +16,6 @@ use crate::index_warnings::{self, Warning};
 
 /// Maximum length of the field in a warning, which must fit a header.
 const MAX_FIELD_CHARS: usize = 100;
-const SUM_WITHOUT_KEY: &str = "not_idempotent: this PUT has changed a sum, and would change it again \
-    if it were resent, as many HTTP libraries do; send an Idempotency-Key";
 const PARTIAL_READ: &str = "not_current: too few of the item's primaries responded, so this request \
     has seen only what the reachable nodes had, and a removal covers only that; read the item again \
     once the others are back";
@@ -30,8 +28,8 @@ pub(crate) fn describe(warning: &WriteWarning) -> Warning {
             let reason = "because its policy allows no step backwards; the rest is stored";
             format!("not_changed: \"{}\" keeps its value, {reason}", field.escape_default()).into()
         }
-        WriteWarning::SumWithoutKey => Cow::Borrowed(SUM_WITHOUT_KEY),
         WriteWarning::PartialRead => Cow::Borrowed(PARTIAL_READ),
+        WriteWarning::Unused => unreachable!("splitting a response drops it"),
     }
 }
 

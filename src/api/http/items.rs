@@ -145,7 +145,10 @@ async fn execute(
     }
 }
 
-/// The query parameters allowed for puts and operations.
+/// The query parameters allowed for puts.
+const PUT_PARAMS: [&str; 6] =
+    ["r", "w", "quorum", "timeout_ms", EXPIRES_PARAM, edits::REPLACE_PARAM];
+/// Those allowed for operations.
 const WRITE_PARAMS: [&str; 5] = ["r", "w", "quorum", "timeout_ms", EXPIRES_PARAM];
 
 fn parse_target<'a>(
@@ -367,7 +370,7 @@ async fn put(
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
     let (parts, header_flags) = (request.parts, request.header_flags);
-    let query = Query::parse(parts.uri.query(), &WRITE_PARAMS)?;
+    let query = Query::parse(parts.uri.query(), &PUT_PARAMS)?;
     let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
     let (expires_text, expires) = expires::from_request(node, &query, &parts.headers)?;
     reject_conditional_write(header_flags, &parts.headers)?;
@@ -375,12 +378,15 @@ async fn put(
     let content_type: Arc<str> =
         headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
     reject_partial_content(header_flags, &parts.headers)?;
-    let client_context =
-        context_token::from_headers(header_flags, &parts.headers, &target.key)?.unwrap_or_default();
+    let client_context = context_token::from_headers(header_flags, &parts.headers, &target.key)?;
+    let replaces_value =
+        client_context.as_ref().is_some_and(|it| !it.is_empty()) || target.table.is_editable();
+    let base =
+        edits::PutBase::new(&target.table, client_context, query.flag(edits::REPLACE_PARAM)?)?;
     let return_representation =
         prefers_representation(header_flags, &parts.headers) && target.may_read(request);
     let mut max_bytes = target.max_body_bytes();
-    let replaces_value = !client_context.is_empty() || target.table.is_editable();
+
     if let Some(bytes) = request.body.declared_bytes()
         && bytes > max_bytes
         && replaces_value
@@ -409,12 +415,8 @@ async fn put(
     if return_representation || keeps_expiry || target.table.module.is_some() {
         target.reserve_memory(node, permit, &mut quorum).await?;
     }
-    let item_op = edits::build_put(
-        &target.table,
-        (value, content_type),
-        client_context,
-        return_representation,
-    )?;
+    let item_op =
+        edits::build_put(&target.table, (value, content_type), base, return_representation)?;
     let result = target.submit_write(node, quorum, item_op, idempotency, expires).await;
     if target.table.is_editable() {
         let (result, warnings) = result.split_warnings();

@@ -111,6 +111,8 @@ error_codes! {
     InvalidTable => UNPROCESSABLE_ENTITY, "invalid_table", "Invalid table definition";
     InvalidModule => UNPROCESSABLE_ENTITY, "invalid_module", "The module was rejected";
     LawViolated => UNPROCESSABLE_ENTITY, "law_violated", "The module violates a merge law";
+    PreconditionRequired => PRECONDITION_REQUIRED, "precondition_required",
+        "The write needs a context or an idempotency key";
     IdempotencyKeyReused => UNPROCESSABLE_ENTITY, "idempotency_key_reused",
         "The idempotency key was used for a different request";
     ValueRejected => UNPROCESSABLE_ENTITY, "value_refused", "The write failed validation";
@@ -357,6 +359,7 @@ impl From<Rejection> for Problem {
             Rejection::PatchConflict(_) => ErrorCode::OperationRejected,
             Rejection::VersionTooOld => ErrorCode::VersionTooOld,
             Rejection::ItemDeleted => ErrorCode::NotFound,
+            Rejection::PreconditionRequired(_) => ErrorCode::PreconditionRequired,
             Rejection::ReconcileFailed(_) => ErrorCode::ReconcileFailed,
             Rejection::Quarantined(_) => ErrorCode::Quarantined,
             Rejection::KeyReused => ErrorCode::IdempotencyKeyReused,

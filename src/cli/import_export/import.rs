@@ -37,9 +37,6 @@ Examples:
   kinfold import profiles people.csv --partition-key email
   kinfold import events events.ndjson --partition-key customer --sort-key at";
 
-const KEEPS_FIELDS: &str = "the table has documents, which keep the fields that their records lack; \
-    to replace a document, delete it first";
-
 /// Import items from files into a table
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -171,14 +168,14 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
     let mut source = Source::new(&args.table, target, files.data, args.parse);
     source.rules = table.as_ref().map(Rules::of).unwrap_or_default();
     let already_imported = progress.items;
-    let load = Load { source, definition, table_exists, checkpoint, progress };
-    let (load, mut summary) = load.validate(progress_bar(&output, "checking", None)).await?;
-    let has_documents =
-        |table: &Value| table["reconciler"] == "json" && table["consistency"] != "strict";
-    let sets_fields = table.as_ref().is_some_and(has_documents) && !args.operations;
-    if sets_fields && already_imported == 0 && has_items == Some(true) {
-        summary.warnings.push(KEEPS_FIELDS.to_owned());
-    }
+    let load = Load { source, definition, table_exists, replaces: false, checkpoint, progress };
+    let (mut load, mut summary) = load.validate(progress_bar(&output, "checking", None)).await?;
+    let is_editable = |table: &Value| {
+        matches!(table["reconciler"].as_str(), Some("json" | "text" | "list"))
+            && table["consistency"] != "strict"
+    };
+    let may_overwrite = has_items != Some(false) || summary.duplicates > 0;
+    load.replaces = may_overwrite && !args.operations && table.as_ref().is_some_and(is_editable);
     if already_imported > 0 {
         summary.warnings.push(format!(
             "skipping the first {already_imported} records, which an earlier run has written; if the table \

@@ -119,6 +119,8 @@ pub struct Load {
     pub source: Source,
     pub definition: Option<Definition>,
     pub table_exists: bool,
+    /// Whether each record replaces the document, text or list with its key.
+    pub replaces: bool,
     pub checkpoint: Checkpoint,
     pub progress: Progress,
 }
@@ -192,7 +194,7 @@ impl Load {
         bar: &ProgressBar,
         warnings: &mut WriteWarnings,
     ) -> Result<(), CliError> {
-        let Load { source, definition, table_exists, checkpoint, mut progress } = self;
+        let Load { source, definition, table_exists, replaces, checkpoint, mut progress } = self;
         let definition = definition.filter(|_| progress.creates_table);
         progress.has_operations =
             matches!(&source.target, Target::Native(target) if target.is_operations);
@@ -218,6 +220,7 @@ impl Load {
             client: client.clone(),
             table: source.table.clone(),
             native_verb,
+            replaces,
             run: progress.run,
             has_validator: source.rules.validator.is_some(),
         };
@@ -354,6 +357,7 @@ struct Writer {
     table: String,
     /// The kind of native batch request, or `None` for a DynamoDB API table.
     native_verb: Option<&'static str>,
+    replaces: bool,
     run: u64,
     has_validator: bool,
 }
@@ -429,6 +433,7 @@ impl Writer {
     /// Sends a native batch without its expired items. Idempotency keys deduplicate retries.
     async fn send_native(&self, verb: &str, items: &[NumberedItem]) -> Result<Outcome, CliError> {
         let (table, run) = (json!(self.table), self.run);
+        let replace = if self.replaces { r#","replace":true"# } else { "" };
         let live_items =
             Vec::from_iter(items.iter().filter(|numbered| !numbered.item.is_expired()));
         if live_items.is_empty() {
@@ -438,7 +443,7 @@ impl Writer {
             let NumberedItem { number, item: PreparedItem { json, .. }, rejections, .. } = numbered;
             let run = run.wrapping_add(u64::from(*rejections));
             format!(
-                r#"{{"{verb}":{{"table":{table},{json},"idempotency_key":"{run:x}-{number}"}}}}"#
+                r#"{{"{verb}":{{"table":{table},{json}{replace},"idempotency_key":"{run:x}-{number}"}}}}"#
             )
         }));
         let request =

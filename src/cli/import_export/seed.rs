@@ -149,8 +149,14 @@ pub async fn load(
             files,
             ParseArgs { infer_types: true, ..ParseArgs::default() },
         );
-        let load =
-            Load { source, definition: Some(definition), table_exists, checkpoint, progress };
+        let load = Load {
+            source,
+            definition: Some(definition),
+            table_exists,
+            replaces: false,
+            checkpoint,
+            progress,
+        };
         loads.push(load.validate(ProgressBar::hidden()).await?);
     }
     for (load, mut summary) in loads {

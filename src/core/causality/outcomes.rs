@@ -24,15 +24,17 @@ pub enum Outcome {
     ValueRejected = 3,
     VersionTooOld = 4,
     ItemDeleted = 5,
+    PreconditionRequired = 6,
 }
 
-const OUTCOMES: [Outcome; 6] = [
+const OUTCOMES: [Outcome; 7] = [
     Outcome::Absent,
     Outcome::BadOperation,
     Outcome::PatchConflict,
     Outcome::ValueRejected,
     Outcome::VersionTooOld,
     Outcome::ItemDeleted,
+    Outcome::PreconditionRequired,
 ];
 
 impl IdempotencyRecord {

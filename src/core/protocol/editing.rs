@@ -14,17 +14,23 @@
 pub mod decimals;
 pub mod deletion;
 pub mod documents;
+pub mod preconditions;
 pub mod removal_scope;
 
 use bytes::Bytes;
 use kinfold_causality::context::{ActorCounters, Context, MAX_CLOUD_DOTS};
 use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::format;
 use kinfold_causality::format::token::{MAX_ISSUED_CHARS, min_token_chars};
 use kinfold_causality::idempotency::IdempotencyRecord;
 
 use serde::{Deserialize, Serialize};
 
 use crate::message::Rejection;
+
+/// The format version that introduced [replacements](DocumentEdit::is_replacement), and the rejection that
+/// asks for one.
+pub const REPLACEMENT_FORMAT_VERSION: u32 = 11;
 
 /// A client's edit of a CRDT document, relative to the document state that the client last read.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -37,6 +43,12 @@ pub struct DocumentEdit {
     /// Whether to respond with only a causal context and no document, because the client keeps
     /// editing its local copy.
     pub minimal_response: bool,
+    /// Whether a full document without a context is a save from the version that the coordinator reads.
+    #[serde(
+        skip_serializing_if = "format::needs::<REPLACEMENT_FORMAT_VERSION, _>",
+        deserialize_with = "format::since::<REPLACEMENT_FORMAT_VERSION, _, _>"
+    )]
+    pub is_replacement: bool,
 }
 
 /// An inclusive range of one actor's write counters.
@@ -80,11 +92,7 @@ impl DocumentEdit {
                 && self.client_context.max_counter(actor) < counters.max_counter()
         }) || self.predates_dot_cloud(item_context)
         {
-            return Err(Rejection::BadOperation(
-                "the Kinfold-Context is missing, or older than the item's retained causal \
-                 context (max_actors): read the item again, and reapply the edit"
-                    .to_owned(),
-            ));
+            return Err(Rejection::VersionTooOld);
         }
         let is_missing = |&(actor, counters): &(Actor, &ActorCounters)| {
             let is_truncated =
@@ -94,12 +102,7 @@ impl DocumentEdit {
         let missing = self.client_context.writers().filter(is_missing);
         let newest_missing_us = missing.map(|(_, counters)| counters.newest_us).max();
         if newest_missing_us.is_some_and(|written_at_us| written_at_us < purge_horizon_us) {
-            return Err(Rejection::BadOperation(
-                "the version that the Kinfold-Context names is no longer available, probably \
-                 because the item was deleted or has expired: read the item again, and reapply \
-                 the edit; if the item is absent, PUT your copy without a context"
-                    .to_owned(),
-            ));
+            return Err(Rejection::VersionTooOld);
         }
         if newest_missing_us.is_some() {
             return Err(Rejection::NotReady(
@@ -262,6 +265,7 @@ mod tests {
             is_full_document: true,
             client_context: context(seen_writes),
             minimal_response: true,
+            is_replacement: false,
         }
     }
 
@@ -310,7 +314,7 @@ mod tests {
             let resolve =
                 |horizon_us| client_edit.resolve_base(&absent_or_recreated, 0, 20, horizon_us);
             assert!(matches!(resolve(201), Err(Rejection::NotReady(_))));
-            assert!(matches!(resolve(202), Err(Rejection::BadOperation(_))));
+            assert!(matches!(resolve(202), Err(Rejection::VersionTooOld)));
         }
     }
 
@@ -323,7 +327,7 @@ mod tests {
         assert_eq!(unseen_writes(&client_edit, &item_context, 3), [(3, 1, 1), (4, 9, 9)]);
         for client_edit in [edit(&[(1, &[1]), (2, &[1])]), edit(&[])] {
             let result = client_edit.resolve_base(&item_context, 0, 3, 0);
-            assert!(matches!(result, Err(Rejection::BadOperation(_))));
+            assert!(matches!(result, Err(Rejection::VersionTooOld)));
         }
     }
 
@@ -338,7 +342,7 @@ mod tests {
             assert_eq!(unseen_writes(&edit(&[(1, &[6, 7])]), &item_context, 20), [(1, 8, 300)]);
             // The writes from 6 on are unseen, but the item cannot distinguish them from earlier ones.
             let result = edit(&[]).resolve_base(&item_context, 0, 20, 0);
-            assert!(matches!(result, Err(Rejection::BadOperation(_))));
+            assert!(matches!(result, Err(Rejection::VersionTooOld)));
         }
     }
 

@@ -129,9 +129,10 @@ impl ItemOperation {
         }
     }
 
-    /// Returns the context of a put or an edit.
+    /// Returns the context of a put or an edit, unless the coordinator supplies it.
     pub fn client_context(&self) -> Option<&Context> {
         match self {
+            ItemOperation::Edit(edit) if edit.is_replacement => None,
             ItemOperation::Put { client_context, .. }
             | ItemOperation::Edit(DocumentEdit { client_context, .. }) => Some(client_context),
             _ => None,
@@ -196,7 +197,10 @@ impl Response {
     /// Separates a response from its warnings.
     pub fn split_warnings(self) -> (Response, Vec<WriteWarning>) {
         match self {
-            Response::Warned(response, warnings) => (*response, warnings),
+            Response::Warned(response, mut warnings) => {
+                warnings.retain(|warning| *warning != WriteWarning::Unused);
+                (*response, warnings)
+            }
             response => (response, Vec::new()),
         }
     }
@@ -341,14 +345,19 @@ pub enum Rejection {
     #[error("the change does not apply, and nothing was written: {0}")]
     PatchConflict(String),
     #[error(
-        "the item no longer has the version that the Kinfold-Context names, and nothing was \
-         written; read it again and repeat the change"
+        "the change cannot be applied to the version that the Kinfold-Context names, because of \
+         later writes, and nothing was written; read the item again and repeat the change"
     )]
     VersionTooOld,
     #[error(
         "the item was deleted, and nothing was written; a PUT without a context creates a new one"
     )]
     ItemDeleted,
+    /// A PUT needs a context or an idempotency key.
+    #[error("nothing was written: {0}")]
+    PreconditionRequired(
+        #[serde(serialize_with = "kinfold_causality::format::only_since::<11, _, _>")] String,
+    ),
 }
 
 impl Rejection {

@@ -610,6 +610,7 @@ fn may_be_stored(rejection: &Rejection) -> bool {
         | Rejection::PatchConflict(_)
         | Rejection::VersionTooOld
         | Rejection::ItemDeleted
+        | Rejection::PreconditionRequired(_)
         | Rejection::ValueRejected(_)
         | Rejection::Storage(_) => false,
     }

@@ -1,41 +1,52 @@
-//! Edits arrays, as lists or as sets.
+//! Edits an array as a list.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use kinfold_reconciler::bytes::hash;
+use kinfold_reconciler::document::WriteError;
 use kinfold_reconciler::json::text;
 use kinfold_sequence::embedded::longest_increasing_subsequence;
 
-use super::pairing::Pairing;
-use super::{Children, Editor, Failure, Outcome};
+use super::new_elements::Names;
+use super::pairing::{Identity, Pairing, Pairs};
+use super::{Audience, Children, Editor, Failure, Outcome, is_unchanged};
 use crate::elements::{self, Elements};
+use crate::options::{self, Policy};
 use crate::patch::{Intent, Source};
-use crate::position::{self, Family, Gap, Position};
-use crate::tree::{Container, Content, Entry, Key, Node, Stamp};
+use crate::position::{self, Gap, Position};
+use crate::tree::{Container, Content, Entry, Key, Node, Stamp, unquote};
+use crate::view::View;
+
+/// Stands for any element in a path, where only its index matters.
+const ANY_ELEMENT: Key<'static> = Key::Member("");
 
 /// An array in the client's version.
-struct OldList<'a> {
+pub struct OldList<'a> {
     /// For each element, its index among the children and its value.
     children: Vec<usize>,
     values: Vec<Cow<'a, str>>,
+    /// For each child, whether it is one of those.
+    pub is_element: Vec<bool>,
     /// The elements' positions, ascending and distinct.
     positions: Vec<Position>,
-    /// As in [`Elements`].
+    /// For each element's child, its hidden copies.
     copies: BTreeMap<usize, Vec<usize>>,
-    removals: BTreeMap<usize, Vec<usize>>,
+    /// For each element's child, the children without a value that conflict with it.
+    rivals: BTreeMap<usize, Vec<usize>>,
+    /// Whether an element was removed while a concurrent write changed it.
+    has_removed: bool,
 }
 
 /// What a write does to one element of the new array.
 #[derive(Clone, Copy)]
-enum Step {
+pub enum Step {
     /// It stays in this child, at the position with this index.
     Stay {
         child: usize,
         rank: usize,
     },
-    /// It has an id, and gets another position.
+    /// It stays in this child, and gets another position.
     Move {
         child: usize,
     },
@@ -46,74 +57,42 @@ enum Step {
     Insert,
 }
 
-/// The ids and families of the elements that a write gives a new position.
-struct Names<'a> {
-    new_ids: BTreeSet<&'a str>,
-    /// The family that an element inherits, by its new index.
-    inherited: BTreeMap<usize, Family>,
-    /// The families that a new element must not join.
-    in_use: BTreeSet<Family>,
+/// What a write does to a child of an array.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    Kept,
+    /// The client has removed the element, so a concurrent replacement is a conflict.
+    Removed,
+    /// The child is no longer needed.
+    Dropped,
 }
 
-impl<'a> Names<'a> {
-    /// Must precede the removal of old elements, whose positions name their families.
-    fn new(node: &Node<'_>, steps: &[Step]) -> Self {
-        let family = |step: &Step| match *step {
-            Step::Succeed { child } => Some(elements::family_of(&node.children[child])),
-            Step::Move { child } => elements::inherited_family(&node.children[child]),
-            _ => None,
-        };
-        let inherited =
-            steps.iter().enumerate().filter_map(|(index, it)| Some((index, family(it)?)));
-        let inherited = BTreeMap::from_iter(inherited);
-        let stored = node.children.iter().filter_map(elements::inherited_family);
-        let in_use = stored.chain(inherited.values().copied()).collect();
-        Names { new_ids: BTreeSet::new(), inherited, in_use }
-    }
+/// The new array, and how it stems from the old one.
+struct NewList<'a, 'i> {
+    values: Vec<&'a str>,
+    pairs: Pairs,
+    steps: Vec<Step>,
+    intent: &'i Intent<'i>,
+}
 
-    /// Returns the key for an id, unless another new element has it.
-    fn claim(&mut self, id: &'a str) -> Option<Key<'a>> {
-        self.new_ids.insert(id).then_some(Key::Id(id))
-    }
-
-    /// Makes the new element at `index` a copy of what other attempts of this request insert for it.
-    fn join_attempts(&mut self, index: usize, position: &Position, salt: u32) {
-        let family = Family::of_attempt(position.origin(), salt);
-        // Only the request's first insertion into an array can be distinguished from the others.
-        if let Some(family) = family.filter(|family| self.in_use.insert(*family)) {
-            self.inherited.insert(index, family);
-        }
-    }
-
-    /// Adds a family to the position of the element at `index`, if it needs one.
-    fn with_family(&self, index: usize, id: Option<&Key<'_>>, position: Position) -> Position {
-        if let Some(family) = self.inherited.get(&index) {
-            return position.with_family(*family);
-        }
-        let own_family = || elements::own_family(id.unwrap_or(&Key::Slot(position.clone())));
-        if self.in_use.is_empty() || !self.in_use.contains(&own_family()) {
-            return position;
-        }
-        // An element that returns must not count as a copy of the one that has replaced it.
-        let mut families =
-            (1..).map(|salt| Family::from_hash(hash(salt, &position.hash().to_le_bytes())));
-        let unused = families.find(|family| !self.in_use.contains(family));
-        position.with_family(unused.expect("few families are in use"))
+impl NewList<'_, '_> {
+    fn intent_of(&self, index: usize) -> &Intent<'_> {
+        self.intent.of_element(index, self.pairs.sources[index])
     }
 }
 
 impl OldList<'_> {
     /// Returns the step for each source. As many kept elements as possible stay at their positions.
-    fn plan(&self, node: &Node<'_>, sources: &[Source]) -> Vec<Step> {
+    fn plan(&self, node: &Node<'_>, pairs: &Pairs, audience: Audience) -> Vec<Step> {
         let rank = |source: &Source| {
-            let Source::Kept(old) = *source else { return None };
+            let (Source::Kept(old) | Source::Overwrites(old)) = *source else { return None };
             let position = elements::position_of(&node.children[self.children[old]])?;
             match self.positions.get(old) == Some(position) {
                 true => Some(old),
                 false => self.positions.binary_search(position).ok(),
             }
         };
-        let mut ranks = Vec::from_iter(sources.iter().map(rank));
+        let mut ranks = Vec::from_iter(pairs.sources.iter().map(rank));
         if !ranks.iter().flatten().is_sorted_by(|one, next| one < next) {
             let ranked =
                 ranks.iter_mut().enumerate().filter_map(|(index, it)| Some([index, it.take()?]));
@@ -121,17 +100,20 @@ impl OldList<'_> {
                 ranks[index] = Some(rank);
             }
         }
+        let can_move = |old: usize| match node.children[self.children[old]].0 {
+            Key::Id(_) => true,
+            _ => pairs.identities[old] != Identity::None && audience != Audience::PreviousRelease,
+        };
         let step = |(source, rank): (&Source, Option<usize>)| {
-            let Some(child) = source.index().map(|old| self.children[old]) else {
-                return Step::Insert;
-            };
-            match (source, rank, &node.children[child].0) {
-                (_, Some(rank), _) => Step::Stay { child, rank },
-                (Source::Kept(_) | Source::Moved(_), _, Key::Id(_)) => Step::Move { child },
+            let Some(old) = source.index() else { return Step::Insert };
+            let child = self.children[old];
+            match (source, rank) {
+                (_, Some(rank)) => Step::Stay { child, rank },
+                (Source::Kept(_) | Source::Moved(_), _) if can_move(old) => Step::Move { child },
                 _ => Step::Succeed { child },
             }
         };
-        sources.iter().zip(ranks).map(step).collect()
+        pairs.sources.iter().zip(ranks).map(step).collect()
     }
 
     /// Returns the gap between two elements that stay, given the ranks after the one and of the other.
@@ -143,91 +125,124 @@ impl OldList<'_> {
     }
 }
 
-impl<'a> Editor<'a, '_> {
-    fn old_list(&mut self, node: &Node<'a>) -> Result<OldList<'a>, Failure> {
-        let Elements { shown, copies, removals } = self.view.elements(node)?;
-        let mut values = Vec::with_capacity(shown.len());
-        for (index, element) in shown.iter().enumerate() {
-            values.push(self.view.element_json(&node.children[element.child], index)?);
-        }
-        let mut positions = Vec::with_capacity(shown.len());
-        positions.extend(shown.iter().filter_map(|element| element.position.cloned()));
-        positions.sort_unstable();
-        positions.dedup();
-        let children = shown.iter().map(|element| element.child).collect();
-        Ok(OldList { children, values, positions, copies, removals })
+/// Appends the values with the policy `sum` at or below the view's path, where `json` is.
+fn collect_sums<'j>(view: &mut View<'j, '_>, json: &'j str, sums: &mut Vec<Cow<'j, str>>) {
+    match Container::of(json) {
+        None if *view.policy() == Policy::Sum => sums.push(text::normalized(json)),
+        Some(Container::Object) => text::members(json).for_each(|(name, json)| {
+            view.enter(&Key::Field(unquote(name)), 0, |view| collect_sums(view, json, sums))
+        }),
+        Some(Container::Array) => text::items(json).enumerate().for_each(|(index, json)| {
+            view.enter(&ANY_ELEMENT, index, |view| collect_sums(view, json, sums))
+        }),
+        None => {}
     }
+}
 
+impl<'a> Editor<'a, '_> {
     /// Pairs the new elements with the old ones, removes the rest, and writes each in its place.
     pub(super) fn write_list(
         &mut self,
         node: &mut Node<'a>,
-        new: &'a str,
+        json: &'a str,
         intent: &Intent<'_>,
     ) -> Outcome {
         // The indexes of a patch refer to the sorted members, if the array has been a set.
         let was_set = self.view.is_set(node);
         let intent = if was_set && !intent.resolves() { &Intent::None } else { intent };
-        if matches!(intent, Intent::None) && self.view.json(node)?.as_deref() == Some(new) {
+        if matches!(intent, Intent::None)
+            && self.view.json(node)?.is_some_and(|old| text::is_equal(&old, json))
+        {
             return Ok(());
         }
-        let (values, old) = (Vec::from_iter(text::items(new)), self.old_list(node)?);
-        let sources = {
-            let old_values = Vec::from_iter(old.values.iter().map(|json| &**json));
-            let pairing = Pairing::new(&old_values, &values, self.view.policy().key());
-            match intent {
-                Intent::Elements(stated) => {
-                    pairing.follow(stated.iter().map(|(source, _)| *source))
-                }
-                _ => pairing.infer(&mut self.view.clone()),
-            }
-        };
-        let intent_of = |index: usize| intent.of_element(index, sources[index]);
-        let steps = old.plan(node, &sources);
-        let mut names = Names::new(node, &steps);
-        let resolved = (0..sources.len()).filter(|index| intent_of(*index).resolves());
-        let resolved = resolved.filter_map(|index| Some(old.children[sources[index].index()?]));
-        self.remove_old_elements(node, &old, &steps, resolved, intent)?;
+        let (values, old) = (Vec::from_iter(text::items(json)), self.old_list(node)?);
+        let pairs = self.pair(&old, &values, intent)?;
+        let new = NewList { steps: old.plan(node, &pairs, self.audience), values, pairs, intent };
+        let names = Names::new(node, &new.steps);
+        self.remove_old_elements(node, &old, &new)?;
+        self.write_elements(node, &old, &new, names)
+    }
 
+    fn old_list(&mut self, node: &Node<'a>) -> Result<OldList<'a>, Failure> {
+        let Elements { shown, copies, removals: mut rivals, replaced, removed } =
+            self.view.elements(node)?;
+        replaced.into_iter().for_each(|(heir, it)| rivals.entry(heir).or_default().extend(it));
+        let (mut values, mut is_element) =
+            (Vec::with_capacity(shown.len()), vec![false; node.children.len()]);
+        for (index, element) in shown.iter().enumerate() {
+            values.push(self.view.element_json(&node.children[element.child], index)?);
+            is_element[element.child] = true;
+        }
+        let mut positions = Vec::with_capacity(shown.len());
+        positions.extend(shown.iter().filter_map(|element| element.position.cloned()));
+        positions.sort_unstable();
+        positions.dedup();
+        let (children, has_removed) =
+            (shown.iter().map(|it| it.child).collect(), !removed.is_empty());
+        Ok(OldList { children, values, is_element, positions, copies, rivals, has_removed })
+    }
+
+    fn pair(&self, old: &OldList<'a>, new: &[&str], intent: &Intent<'_>) -> Result<Pairs, Failure> {
+        let (policy, mut view) = (self.view.policy(), self.view.clone());
+        if *policy == Policy::Index {
+            return Ok(Pairs::by_index(old.values.len(), new.len()));
+        }
+        let before = Vec::from_iter(old.values.iter().map(|json| text::normalized(json)));
+        let after = Vec::from_iter(new.iter().map(|json| text::normalized(json)));
+        let pairing = Pairing::new(&before, &after, policy.key());
+        if let Intent::Elements { elements, .. } = intent {
+            return Ok(pairing.follow(elements.iter().map(|(source, _)| *source)));
+        }
+        let pairs = pairing
+            .infer(|index| view.enter(&ANY_ELEMENT, index, |it| *it.policy() != Policy::Latest));
+        if self.audience != Audience::Nobody && view.options.has_sum_below(&view.path) {
+            reject_unidentified_sums(view, &pairs, [&before, &after])?;
+        }
+        Ok(pairs)
+    }
+
+    /// Writes each new element, in its old child or in a new one.
+    fn write_elements(
+        &mut self,
+        node: &mut Node<'a>,
+        old: &OldList<'a>,
+        new: &NewList<'a, '_>,
+        mut names: Names<'a>,
+    ) -> Outcome {
         let (mut children, mut index, mut after_left) = (Children::new(node), 0, 0);
         let stays = |step: &Step| matches!(step, Step::Stay { .. });
-        for run in steps.chunk_by(|one, next| !stays(one) && !stays(next)) {
+        for run in new.steps.chunk_by(|one, next| !stays(one) && !stays(next)) {
             let range = index..index + run.len();
             index = range.end;
             if let Step::Stay { child, rank } = run[0] {
-                let (key, child) = &mut children.node.children[child];
-                let (index, json) = (range.start, values[range.start]);
-                if !super::is_unchanged(child, json, intent_of(index)) {
-                    self.enter(key, index, |editor| {
-                        editor.write_in_place(child, json, intent_of(index))
-                    })?;
-                }
+                self.write_in_place(&mut children.node.children[child], new, range.start)?;
                 after_left = rank + 1;
                 continue;
             }
-            let right = match steps.get(range.end) {
+            let right = match new.steps.get(range.end) {
                 Some(Step::Stay { rank, .. }) => *rank,
                 _ => old.positions.len(),
             };
-            let positions =
-                position::allocate(old.gap(after_left, right), &values[range.clone()], self.tag);
+            let has_places = *self.view.policy() == Policy::Index && range.end == new.steps.len();
+            // Two equal replacements of a block must insert its further elements once.
+            let tag =
+                self.tag.filter(|_| !new.pairs.sources[range.clone()].contains(&Source::Extends));
+            let positions = if has_places {
+                position::places(range.start, old.positions.last()).take(run.len()).collect()
+            } else {
+                let (gap, values) = (old.gap(after_left, right), &new.values[range.clone()]);
+                self.allocate((children.node, old), gap, values, tag)?
+            };
             for (index, position) in range.zip(positions) {
-                let (json, step) = (values[index], steps[index]);
-                let id = match step {
-                    Step::Move { child } => Some(children.node.children[child].0.clone()),
-                    _ => self.free_id(children.node, json).and_then(|id| names.claim(id)),
+                let element = (index, new.values[index], new.steps[index]);
+                let (key, position) = match has_places && matches!(element.2, Step::Insert) {
+                    true => (Key::Slot(position.clone()), position),
+                    false => self.name((children.node, old), &mut names, element, position)?,
                 };
-                if let Some(salt) = self.attempt_salt.filter(|_| self.tag.is_some())
-                    && matches!((step, &id), (Step::Insert, None))
-                {
-                    names.join_attempts(index, &position, salt);
-                }
-                let position = names.with_family(index, id.as_ref(), position);
-                let key = id.unwrap_or_else(|| Key::Slot(position.clone()));
                 let child = children.get(&key);
                 self.enter(&key, index, |editor| {
-                    editor.write_displaced(child, json, step, intent_of(index))?;
-                    if matches!(key, Key::Id(_)) {
+                    editor.write_displaced(child, new, index)?;
+                    if key.slot().is_none() || matches!(element.2, Step::Move { .. }) {
                         editor.remove_entries(child, Entry::is_position);
                         editor.add(child, Content::Position(position));
                     }
@@ -239,24 +254,42 @@ impl<'a> Editor<'a, '_> {
         Ok(())
     }
 
-    /// Returns the id under which a new element is stored, or `None` if it needs a slot.
-    fn free_id(&self, node: &Node<'a>, json: &'a str) -> Option<&'a str> {
-        let id = self.view.policy().key().of(json)?;
-        let is_taken =
-            node.find(&Key::Id(id)).is_ok_and(|it| self.view.is_present(&node.children[it].1));
-        (!is_taken).then_some(id)
-    }
-
     /// Writes an element that stays at its position.
     fn write_in_place(
         &mut self,
-        child: &mut Node<'a>,
-        new: &'a str,
-        intent: &Intent<'_>,
+        (key, child): &mut (Key<'a>, Node<'a>),
+        new: &NewList<'a, '_>,
+        index: usize,
     ) -> Outcome {
-        self.write(child, new, intent)?;
-        // A new value survives a concurrent removal, so its position must too. It keeps its time, so that
-        // it still loses to a concurrent move.
+        let (json, intent) = (new.values[index], new.intent_of(index));
+        let is_overwritten = matches!(new.pairs.sources[index], Source::Overwrites(_));
+        if !is_overwritten && is_unchanged(child, json, intent) {
+            return Ok(());
+        }
+        self.enter(key, index, |editor| {
+            editor.write(child, json, intent)?;
+            if is_overwritten {
+                editor.renew(child)?;
+            }
+            editor.keep_position(child);
+            Ok(())
+        })
+    }
+
+    /// Writes a scalar again that a block has replaced by an equal one, which need not be the same element.
+    fn renew(&mut self, child: &mut Node<'a>) -> Outcome {
+        let winner = self.view.resolve(child)?.winner;
+        let entry = super::oldest_of(&self.view, child, winner).filter(|it| it.stamp != self.stamp);
+        if let Some(Entry { stamp, content: content @ Content::Json(_) }) = entry.cloned() {
+            self.remove_entries(child, |entry| entry.stamp == stamp && entry.is_value());
+            self.add(child, content);
+        }
+        Ok(())
+    }
+
+    /// Writes the position of an element again if this edit has replaced its value, because that survives a
+    /// concurrent removal. The position keeps its time, so that it still loses to a concurrent move.
+    fn keep_position(&mut self, child: &mut Node<'a>) {
         let is_replaced = child.entries.iter().any(|entry| entry.stamp == self.stamp);
         let positions = child.entries.iter().filter_map(|entry| match &entry.content {
             Content::Position(position) => Some((entry.stamp.time, position)),
@@ -268,63 +301,54 @@ impl<'a> Editor<'a, '_> {
             self.remove_entries(child, Entry::is_position);
             child.entries.push(Entry { stamp, content });
         }
-        Ok(())
     }
 
     /// Writes an element that gets a new position.
     fn write_displaced(
         &mut self,
         child: &mut Node<'a>,
-        new: &'a str,
-        step: Step,
-        intent: &Intent<'_>,
+        new: &NewList<'a, '_>,
+        index: usize,
     ) -> Outcome {
-        if matches!(step, Step::Move { .. }) {
-            return self.write(child, new, intent);
+        if matches!(new.steps[index], Step::Move { .. }) {
+            return self.write(child, new.values[index], new.intent_of(index));
         }
         self.remove(child);
-        let is_copy = self.is_copy || matches!(step, Step::Succeed { .. });
+        let is_copy = self.is_copy || new.pairs.sources[index] != Source::New;
         let was_copy = mem::replace(&mut self.is_copy, is_copy);
-        self.write(child, new, &Intent::None)?;
+        self.write(child, new.values[index], &Intent::None)?;
         self.is_copy = was_copy;
         Ok(())
     }
 
-    /// Removes the children that no step keeps, and the conflicts of the `resolved` children.
+    /// Removes the children that no step keeps, and the conflicts that the write resolves.
     fn remove_old_elements(
         &mut self,
         node: &mut Node<'a>,
         old: &OldList<'a>,
-        steps: &[Step],
-        resolved: impl Iterator<Item = usize>,
-        intent: &Intent<'_>,
+        new: &NewList<'a, '_>,
     ) -> Outcome {
         let mut fates = vec![Fate::Removed; node.children.len()];
-        for step in steps {
+        for step in &new.steps {
             match *step {
                 Step::Stay { child, .. } | Step::Move { child } => fates[child] = Fate::Kept,
                 Step::Succeed { child } => fates[child] = Fate::Dropped,
                 Step::Insert => {}
             }
         }
-        let has_conflict =
-            |child: &usize| old.copies.contains_key(child) || old.removals.contains_key(child);
-        let resolved = BTreeSet::from_iter(resolved.filter(has_conflict));
-        let mut keeps_copies = false;
-        for (index, shown) in
-            old.children.iter().enumerate().filter(|(_, child)| has_conflict(child))
-        {
-            let is_settled = resolved.contains(shown) || fates[*shown] == Fate::Removed;
-            for copy in old.copies.get(shown).into_iter().flatten() {
-                let is_equal =
-                    self.view.element_json(&node.children[*copy], index)? == old.values[index];
-                fates[*copy] = if is_settled || is_equal { Fate::Dropped } else { Fate::Kept };
-                keeps_copies |= fates[*copy] == Fate::Kept;
-            }
-            let removals = old.removals.get(shown).filter(|_| is_settled);
-            removals.into_iter().flatten().for_each(|slot| fates[*slot] = Fate::Dropped);
+        let keeps_copies = self.resolve_rivals(node, old, new, &mut fates)?;
+        if old.has_removed {
+            self.resolve_removed(node, new, &mut fates)?;
         }
-        self.remove_elements(node, &fates, intent);
+        let surplus = Vec::from_iter(new.pairs.surplus.iter().filter_map(|(index, block)| {
+            let child = old.children[*index];
+            Some((child, elements::position_of(&node.children[child])?.tagged(*block)))
+        }));
+        self.remove_elements(node, &fates, new.intent);
+        // The position says which block has replaced the element, so that any other removal is a conflict.
+        for (child, position) in surplus {
+            self.add(&mut node.children[child].1, Content::Position(position));
+        }
         // Without copies, the array needs to remember only one creation. Concurrent edits keep the same.
         if let [earlier @ .., _] = &self.view.creations(node)[..]
             && !keeps_copies
@@ -335,41 +359,91 @@ impl<'a> Editor<'a, '_> {
         Ok(())
     }
 
-    pub(super) fn write_set(
+    /// Drops what conflicts with the elements that the write names, replaces or removes, and the copies that
+    /// equal their element. Returns whether any copy stays.
+    fn resolve_rivals(
         &mut self,
-        node: &mut Node<'a>,
-        new: &'a str,
-        intent: &Intent<'_>,
-    ) -> Outcome {
-        // Whether the write names each member, and whether the client's version has it. A named one is
-        // added again, so that it wins over a concurrent removal.
-        let mut members = BTreeMap::new();
-        for (index, json) in text::items(new).enumerate() {
-            let (is_named, _) = members.entry(json).or_insert((false, false));
-            *is_named |= intent.names_element(index);
+        node: &Node<'a>,
+        old: &OldList<'a>,
+        new: &NewList<'a, '_>,
+        fates: &mut [Fate],
+    ) -> Result<bool, Failure> {
+        let has_conflict = |index: &usize| {
+            let child = &old.children[*index];
+            old.copies.contains_key(child) || old.rivals.contains_key(child)
+        };
+        let resolved = new.pairs.sources.iter().enumerate().filter_map(|(index, source)| {
+            let old_index = source.index().filter(has_conflict)?;
+            let is_replaced = matches!(source, Source::Replaces(_) | Source::Overwrites(_))
+                && !text::is_equal(&old.values[old_index], new.values[index]);
+            (is_replaced || new.intent_of(index).resolves()).then_some(old_index)
+        });
+        let (resolved, mut keeps_copies) = (BTreeSet::from_iter(resolved), false);
+        for index in (0..old.children.len()).filter(has_conflict) {
+            let shown = &old.children[index];
+            let is_settled = resolved.contains(&index) || fates[*shown] == Fate::Removed;
+            for copy in old.copies.get(shown).into_iter().flatten() {
+                let json = self.view.element_json(&node.children[*copy], index)?;
+                let is_rival = node.children[*copy].1.is_removed()
+                    || !text::is_equal(&json, &old.values[index]);
+                let is_needed = is_rival && !is_settled;
+                fates[*copy] = if is_needed { Fate::Kept } else { Fate::Dropped };
+                keeps_copies |= is_needed;
+            }
+            let rivals = old.rivals.get(shown).filter(|_| is_settled);
+            rivals.into_iter().flatten().for_each(|rival| fates[*rival] = Fate::Dropped);
         }
-        let mut fates = vec![Fate::Removed; node.children.len()];
-        for (json, child) in self.view.members(node)? {
-            match members.get_mut(&*json) {
-                Some((false, is_present)) => (fates[child], *is_present) = (Fate::Kept, true),
-                Some((true, _)) => fates[child] = Fate::Dropped,
-                None => {}
+        Ok(keeps_copies)
+    }
+
+    /// Drops the changes of each removed element that the write names: by inserting its listed value, or by
+    /// adding a value at its index and removing that again.
+    fn resolve_removed(
+        &mut self,
+        node: &Node<'a>,
+        new: &NewList<'a, '_>,
+        fates: &mut [Fate],
+    ) -> Outcome {
+        let inserted =
+            new.values.iter().zip(&new.pairs.sources).filter(|(_, it)| it.index().is_none());
+        let inserted = BTreeSet::from_iter(inserted.map(|(json, _)| text::normalized(json)));
+        let withdrawn = match new.intent {
+            Intent::Elements { withdrawn, .. } => &withdrawn[..],
+            _ => &[],
+        };
+        if inserted.is_empty() && withdrawn.is_empty() {
+            return Ok(());
+        }
+        let (elements, reviver) = (self.view.elements(node)?, self.removals.reviver()?);
+        let mut listed = Vec::new();
+        for child in &elements.removed {
+            let element = reviver.element(&mut self.view, &elements, &node.children[*child])?;
+            match element.values.iter().any(|json| inserted.contains(&*text::normalized(json))) {
+                true => fates[*child] = Fate::Dropped,
+                false => listed.push((*child, element)),
             }
         }
-        self.remove_elements(node, &fates, intent);
-        let mut children = Children::new(node);
-        for (json, _) in members.into_iter().filter(|(_, (_, is_present))| !is_present) {
-            self.require_known(json)?;
-            let child = children.get(&Key::Member(json));
-            self.enter(&Key::Member(json), 0, |editor| editor.remove(child));
-            self.add(child, Content::Json(""));
+        for named in withdrawn {
+            // Several elements can have had one index. The value chooses among them.
+            let index = named.next.unwrap_or(elements.shown.len());
+            let candidates =
+                listed.iter().filter(|it| it.1.index == index && fates[it.0] != Fate::Dropped);
+            let has_value =
+                |values: &[String]| values.iter().any(|it| text::is_equal(it, named.json));
+            if let Some((child, _)) = candidates.min_by_key(|(_, it)| !has_value(&it.values)) {
+                fates[*child] = Fate::Dropped;
+            }
         }
-        children.finish();
         Ok(())
     }
 
     /// Removes the children of an array that are not kept. Orphans stay, unless the write resolves conflicts.
-    fn remove_elements(&mut self, node: &mut Node<'a>, fates: &[Fate], intent: &Intent<'_>) {
+    pub(super) fn remove_elements(
+        &mut self,
+        node: &mut Node<'a>,
+        fates: &[Fate],
+        intent: &Intent<'_>,
+    ) {
         for ((key, child), fate) in node.children.iter_mut().zip(fates) {
             if *fate == Fate::Kept || key.container() != Container::Array {
                 continue;
@@ -386,12 +460,27 @@ impl<'a> Editor<'a, '_> {
     }
 }
 
-/// What a write does to a child of an array.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Kept,
-    /// The client has removed the element, so a concurrent replacement is a conflict.
-    Removed,
-    /// The child is no longer needed.
-    Dropped,
+/// Fails if a save replaces an element that nothing identifies by one with other sums. If it has changed the
+/// sum, an equal concurrent change must count too, and if it has exchanged the element, that must not.
+fn reject_unidentified_sums<'j>(
+    mut view: View<'j, '_>,
+    pairs: &Pairs,
+    [old, new]: [&'j [Cow<'j, str>]; 2],
+) -> Outcome {
+    for (index, source) in pairs.sources.iter().enumerate() {
+        let Source::Replaces(old_index) = *source else { continue };
+        let [before, after] = [&old[old_index], &new[index]].map(|json| {
+            let mut sums = Vec::new();
+            view.enter(&ANY_ELEMENT, index, |view| collect_sums(view, json, &mut sums));
+            sums
+        });
+        if pairs.identities[old_index] == Identity::None && before != after {
+            let array = options::pointer(&view.path);
+            return Err(Failure(WriteError::Unprocessable(format!(
+                "this changes a sum in \"{array}/{index}\", but nothing identifies that element; give \
+                 it an id, give the array the policy \"key\" or \"index\", or send a JSON Patch"
+            ))));
+        }
+    }
+    Ok(())
 }

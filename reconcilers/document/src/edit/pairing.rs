@@ -1,321 +1,299 @@
 //! Finds which element of an old array each element of a saved one stems from.
 //!
-//! Guarantees: two different elements are [kept](Source::Kept) as one only if they have the same key, are
-//! scalars in the same place, or on strong evidence. Any other guess is a [replacement](Source::Replaces),
-//! which a concurrent change cannot merge with, and therefore turns into a conflict.
+//! 1. Objects with the same unique key are one element. So are objects without a key that have the same
+//!    unique `name` or `title`. Those are the *identified* elements.
+//! 2. Among the others, the common start and end are unchanged, and so is a value that occurs once in both.
+//! 3. Whatever lies between is replaced as a block.
+//!
+//! Guarantees: two different values are [kept](Source::Kept) as one element only if they are identified, or a
+//! JSON Patch says so.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::ops::Range;
 
+use kinfold_reconciler::bytes::hash;
 use kinfold_reconciler::json::text;
-use kinfold_sequence::embedded::diff_lines;
+use kinfold_sequence::embedded::longest_increasing_subsequence;
 
-use super::evidence::Evidence;
-use crate::options::ElementKey;
+use crate::options::{ElementKey, is_label};
 use crate::patch::Source;
 use crate::tree::Container;
-use crate::view::View;
 
-/// How many inserted or removed strings the search for a changed one looks past, which keeps it linear.
-const MAX_SKIPPED: usize = 16;
+/// The fields that identify an object without a key, as JSON. An earlier one takes precedence.
+const NAMES: [&str; 2] = [r#""name""#, r#""title""#];
+/// The default keys and the names.
+const MAX_LABELS: usize = 5;
+/// The indexes of the two versions in an array that has something for each.
+const OLD: usize = 0;
+const NEW: usize = 1;
 
-/// A range of old elements, and the range of new ones in its place.
-type Hunk = (Range<usize>, Range<usize>);
+/// What tells an element apart from the others.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Identity {
+    None,
+    Name,
+    Key,
+}
+
+/// An object that has a key or a name, which need not be unique.
+struct Labelled<'p> {
+    side: usize,
+    index: usize,
+    /// The value of each identifying field.
+    labels: [Option<&'p str>; MAX_LABELS],
+}
+
+/// How a new array stems from an old one.
+pub struct Pairs {
+    /// For each new element.
+    pub sources: Vec<Source>,
+    /// For each old element.
+    pub identities: Vec<Identity>,
+    /// The old elements of replaced blocks for which the new block is too short, each with a hash of that.
+    pub surplus: Vec<(usize, u32)>,
+}
+
+impl Pairs {
+    /// Pairs the elements with the same index.
+    pub fn by_index(old_length: usize, new_length: usize) -> Self {
+        let source = |index| if index < old_length { Source::Kept(index) } else { Source::New };
+        let identities = vec![Identity::None; old_length];
+        Pairs { sources: (0..new_length).map(source).collect(), identities, surplus: Vec::new() }
+    }
+}
 
 /// The sources of a new array's elements, as far as they are known.
 pub struct Pairing<'p> {
-    old: &'p [&'p str],
-    new: &'p [&'p str],
+    /// The elements as canonical JSON.
+    values: [&'p [Cow<'p, str>]; 2],
     key: ElementKey<'p>,
-    /// For each key that occurs at most once in each array, its old and its new index.
-    ids: BTreeMap<&'p str, [Option<usize>; 2]>,
+    identities: [Vec<Identity>; 2],
+    /// The old and the new index of the elements with the same name.
+    namesakes: Vec<[usize; 2]>,
     is_claimed: Vec<bool>,
     sources: Vec<Source>,
 }
 
-fn is_scalar(json: &str) -> bool {
-    Container::of(json).is_none()
-}
-
-fn is_number(json: &str) -> bool {
-    json.starts_with(|first: char| first == '-' || first.is_ascii_digit())
-}
-
-/// Returns the length of the common prefix and suffix of two strings, if that is at least half of the shorter.
-/// Otherwise, and for other values, returns 0.
-fn similarity(old: &str, new: &str) -> usize {
-    let (Some(old), Some(new)) = (old.strip_prefix('"'), new.strip_prefix('"')) else { return 0 };
-    let is_equal = |(old, new): &(u8, u8)| old == new;
-    let prefix = old.bytes().zip(new.bytes()).take_while(is_equal).count();
-    // The closing quotes are always equal.
-    let suffix = old.bytes().rev().zip(new.bytes().rev()).skip(1).take_while(is_equal).count();
-    let is_similar = 2 * (prefix + suffix) >= old.len().min(new.len());
-    if is_similar { prefix + suffix } else { 0 }
+/// Calls `visit` with the old and the new item of each value that occurs at most once on either side.
+/// `items` have a value, a side and a payload.
+fn for_each_unique(
+    mut items: Vec<(&str, usize, usize)>,
+    mut visit: impl FnMut([Option<usize>; 2]),
+) {
+    items.sort_unstable();
+    for equal in items.chunk_by(|one, next| one.0 == next.0) {
+        match *equal {
+            [(_, OLD, old), (_, NEW, new)] => visit([Some(old), Some(new)]),
+            [(_, OLD, old)] => visit([Some(old), None]),
+            [(_, _, new)] => visit([None, Some(new)]),
+            _ => {}
+        }
+    }
 }
 
 impl<'p> Pairing<'p> {
-    pub fn new(old: &'p [&'p str], new: &'p [&'p str], key: ElementKey<'p>) -> Self {
-        let key = key.common_to(old.iter().chain(new).copied());
-        let (mut ids, mut repeated) = (BTreeMap::<_, [Option<usize>; 2]>::new(), Vec::new());
-        for (side, values) in [old, new].into_iter().enumerate() {
-            for (index, json) in values.iter().enumerate() {
-                if let Some(id) = key.of(json)
-                    && ids.entry(id).or_default()[side].replace(index).is_some()
-                {
-                    repeated.push(id);
+    /// Identifies the elements, and pairs those with the same key.
+    pub fn new(old: &'p [Cow<'p, str>], new: &'p [Cow<'p, str>], key: ElementKey<'p>) -> Self {
+        let mut pairing = Pairing {
+            values: [old, new],
+            key,
+            identities: [old, new].map(|values| vec![Identity::None; values.len()]),
+            namesakes: Vec::new(),
+            is_claimed: vec![false; old.len()],
+            sources: vec![Source::New; new.len()],
+        };
+        let fields = [key.fields(), &NAMES].concat();
+        let objects = pairing.labelled(&fields);
+        for field in 0..fields.len() {
+            let identity = if field < key.fields().len() { Identity::Key } else { Identity::Name };
+            pairing.identify(&objects, field, identity);
+        }
+        pairing
+    }
+
+    fn labelled(&self, fields: &[&str]) -> Vec<Labelled<'p>> {
+        let mut objects = Vec::new();
+        for (side, values) in self.values.into_iter().enumerate() {
+            for (index, json) in values.iter().enumerate().filter(|(_, it)| it.starts_with('{')) {
+                let mut labels = [None; MAX_LABELS];
+                for (name, value) in text::members(json) {
+                    if let Some(field) = fields.iter().position(|field| *field == name) {
+                        labels[field] = Some(value).filter(|value| is_label(value));
+                    }
+                }
+                if labels != [None; MAX_LABELS] {
+                    objects.push(Labelled { side, index, labels });
                 }
             }
         }
-        repeated.into_iter().for_each(|id| _ = ids.remove(id));
-        let (is_claimed, sources) = (vec![false; old.len()], vec![Source::New; new.len()]);
-        Pairing { old, new, key, ids, is_claimed, sources }
+        objects
     }
 
-    /// Returns the key of an element, unless another element has the same.
-    fn unique_id(&self, json: &'p str) -> Option<&'p str> {
-        self.key.of(json).filter(|id| self.ids.contains_key(id))
+    /// Gives `identity` to the objects with a unique value in one field. Two of them are the same element
+    /// unless they differ in an earlier field.
+    fn identify(&mut self, objects: &[Labelled<'p>], field: usize, identity: Identity) {
+        let candidates = objects.iter().enumerate().filter_map(|(number, it)| {
+            let is_open = self.identities[it.side][it.index] <= identity;
+            Some((it.labels[field].filter(|_| is_open)?, it.side, number))
+        });
+        for_each_unique(candidates.collect(), |numbers| {
+            let pair = numbers.map(|number| number.map(|number| &objects[number]));
+            pair.iter().flatten().for_each(|it| self.identities[it.side][it.index] = identity);
+            let [Some(old), Some(new)] = pair else { return };
+            let mut earlier = old.labels.iter().zip(&new.labels).take(field);
+            let is_other = earlier.any(|(old, new)| old.is_some() && new.is_some() && old != new);
+            match identity {
+                _ if is_other => {}
+                Identity::Key => self.assign(new.index, Source::Kept(old.index)),
+                _ => self.namesakes.push([old.index, new.index]),
+            }
+        });
     }
 
-    /// Returns whether an element can become the other without a change of its key.
-    fn keeps_key(&self, old: usize, new: usize) -> bool {
-        self.key.of(self.old[old]).is_none_or(|id| Some(id) == self.key.of(self.new[new]))
-    }
-
+    /// Sets the source of a new element, unless one of the two is already paired.
     fn assign(&mut self, new: usize, source: Source) {
-        self.sources[new] = source;
-        source.index().into_iter().for_each(|old| self.is_claimed[old] = true);
+        let is_taken = source.index().is_some_and(|old| self.is_claimed[old]);
+        if self.sources[new] == Source::New && !is_taken {
+            self.sources[new] = source;
+            source.index().into_iter().for_each(|old| self.is_claimed[old] = true);
+        }
     }
 
-    fn pair_by_key(&mut self) {
-        let pairs = self.ids.values().filter_map(|[old, new]| old.zip(*new));
-        for (old, new) in Vec::from_iter(pairs) {
-            self.assign(new, Source::Kept(old));
-        }
+    fn finish(self, surplus: Vec<(usize, u32)>) -> Pairs {
+        let [identities, _] = self.identities;
+        Pairs { sources: self.sources, identities, surplus }
     }
 
     /// Returns the sources that a JSON Patch has `stated`, unless keys contradict them.
-    pub fn follow(mut self, stated: impl Iterator<Item = Source>) -> Vec<Source> {
-        self.pair_by_key();
+    pub fn follow(mut self, stated: impl Iterator<Item = Source>) -> Pairs {
         for (new, source) in stated.enumerate() {
             let Some(old) = source.index() else { continue };
-            if self.sources[new] != Source::New || self.is_claimed[old] {
-                if self.sources[new] == Source::Kept(old) && source == Source::Moved(old) {
-                    self.sources[new] = source;
-                }
-                continue;
+            if self.sources[new] == Source::Kept(old) && source == Source::Moved(old) {
+                self.sources[new] = source;
             }
-            let (before, after) = (self.old[old], self.new[new]);
+            let (before, after) = (&self.values[OLD][old], &self.values[NEW][new]);
+            let changes_key =
+                || self.key.of(before).is_some_and(|it| Some(it) != self.key.of(after));
             let source = match source {
-                Source::Replaces(_) if before == after || is_scalar(before) && is_scalar(after) => {
+                Source::Replaces(_) if before == after || self.are_scalars(old, new) => {
                     Source::Kept(old)
                 }
-                _ if before != after && !self.keeps_key(old, new) => Source::Replaces(old),
+                _ if before != after && changes_key() => Source::Replaces(old),
                 source => source,
             };
             self.assign(new, source);
         }
-        self.sources
+        self.finish(Vec::new())
     }
 
-    /// Infers the sources from the values. `view` is at the array.
-    pub fn infer(mut self, view: &mut View<'p, '_>) -> Vec<Source> {
-        let has_sums = view.options.has_sum_below(&view.path);
-        let (hunks, is_fixed_layout) = self.align(has_sums);
-        let end = (self.old.len()..self.old.len(), self.new.len()..self.new.len());
-        let mut next = (0, 0);
-        for (removed, inserted) in hunks.iter().chain([&end]) {
-            for (old, new) in (next.0..removed.start).zip(next.1..) {
-                self.assign(new, Source::Kept(old));
-            }
-            next = (removed.end, inserted.end);
-        }
-        self.pair_by_key();
-        if !is_fixed_layout {
-            self.pair_moved_values();
-        }
-        if has_sums {
-            self.pair_renamed_elements();
-        }
-
-        let (old, new) = self.leftovers(&(0..self.old.len(), 0..self.new.len()));
-        let has_containers = old.iter().any(|old| !is_scalar(self.old[*old]))
-            && new.iter().any(|new| !is_scalar(self.new[*new]));
-        let mut evidence = has_containers.then(|| Evidence::new(view, self.old));
-        if let Some(evidence) = evidence.as_mut().filter(|_| !is_fixed_layout) {
-            self.pair_by_evidence(evidence, new);
-        }
-        for hunk in &hunks {
-            let (old, new) = self.leftovers(hunk);
-            let is_same_place = old.len() == new.len();
-            for (old, new) in self.pair_in_order(&old, &new) {
-                let is_edit = match (is_scalar(self.old[old]), &mut evidence) {
-                    (true, _) => is_scalar(self.new[new]),
-                    _ if !is_same_place || !self.keeps_key(old, new) => false,
-                    (false, Some(evidence)) => evidence.is_edit_in_place(old, self.new[new]),
-                    (false, None) => false,
-                };
-                self.assign(new, if is_edit { Source::Kept(old) } else { Source::Replaces(old) });
-            }
-        }
-        self.sources
-    }
-
-    /// Pairs each element of a hunk's shorter side with one of the other side, in order. Where there is a choice,
-    /// a string gets the most similar one, and any other value the first.
-    fn pair_in_order(&self, old: &[usize], new: &[usize]) -> Vec<(usize, usize)> {
-        let (count, surplus) = (old.len().min(new.len()), old.len().abs_diff(new.len()));
-        let pair = |index: usize, skipped: usize| match old.len() < new.len() {
-            true => (old[index], new[index + skipped]),
-            false => (old[index + skipped], new[index]),
-        };
-        let (mut pairs, mut skipped) = (Vec::with_capacity(count), 0);
-        for index in 0..count {
-            let choices = skipped..=surplus.min(skipped + MAX_SKIPPED);
-            if skipped < surplus {
-                let score = |(old, new): (usize, usize)| similarity(self.old[old], self.new[new]);
-                skipped =
-                    choices.min_by_key(|it| Reverse(score(pair(index, *it)))).unwrap_or(skipped);
-            }
-            pairs.push(pair(index, skipped));
-        }
-        pairs
-    }
-
-    /// Returns the elements of a hunk that may still be paired. A new element may have gained a key.
-    fn leftovers(&self, (old, new): &Hunk) -> (Vec<usize>, Vec<usize>) {
-        let is_open =
-            |old: &usize| !self.is_claimed[*old] && self.unique_id(self.old[*old]).is_none();
-        let new = new.clone().filter(|new| self.sources[*new] == Source::New);
-        (old.clone().filter(is_open).collect(), new.collect())
-    }
-
-    /// Returns the places in which the arrays differ, apart from edits of elements with a key. Also returns
-    /// whether the array has a *fixed layout*, like a seating plan or a grid, in which an index is a place.
-    fn align(&self, has_sums: bool) -> (Vec<Hunk>, bool) {
-        // No JSON value starts with `#`.
-        let line = |json: &'p str| self.unique_id(json).map_or((None, json), |id| (Some('#'), id));
-        let [old, new] = [self.old, self.new].map(|values| {
-            let mut lines = String::new();
-            for json in values {
-                let (marker, text) = line(json);
-                lines.extend(marker);
-                lines.push_str(text);
-                lines.push('\n');
-            }
-            lines
-        });
-        let hunks = diff_lines(&old, &new);
-        match self.align_by_index(&hunks, has_sums, |old, new| old == new || line(old) == line(new))
-        {
-            Some(hunks) => (hunks, true),
-            None => (hunks, false),
-        }
-    }
-
-    /// Returns the hunks of a comparison by index, if that explains the change better than the `diff` does. Among
-    /// numbers, rows, vacancies and repeated values, a diff finds moves that no client has made.
-    fn align_by_index(
-        &self,
-        diff: &[Hunk],
-        has_sums: bool,
-        is_same: impl Fn(&'p str, &'p str) -> bool,
-    ) -> Option<Vec<Hunk>> {
-        let (old, new) = (self.old, self.new);
-        let appended = new.len().checked_sub(old.len())?;
-        let changed =
-            Vec::from_iter((0..old.len()).filter(|index| !is_same(old[*index], new[*index])));
-        // A single change cannot be a move.
-        if changed.is_empty() || changed.len() + appended < 2 {
-            return None;
-        }
-        let sorted = |values: &[&'p str]| {
-            let mut values = values.to_vec();
-            values.sort_unstable();
-            values
-        };
-        let are_edited_numbers =
-            old.iter().chain(new).all(|json| is_number(json)) && sorted(old) != sorted(new);
-        let are_edited_sums = are_edited_numbers && has_sums && appended == 0;
-        let diff_cost: usize = diff.iter().map(|(old, new)| old.len().max(new.len())).sum();
-        // In an array that grows, only plain values are places. A record may have moved aside for a new one.
-        let may_be_places = appended == 0 || old.iter().chain(new).all(|json| is_scalar(json));
-        if !may_be_places || changed.len() + appended > diff_cost && !are_edited_sums {
-            return None;
-        }
-        let is_place = |json: &str| json.starts_with('[') || json.contains("null");
-        let is_ambiguous = are_edited_numbers
-            || changed.iter().any(|index| is_place(old[*index]) || is_place(new[*index]))
-            || sorted(old).windows(2).any(|pair| pair[0] == pair[1]);
-        let runs =
-            changed.chunk_by(|one, next| one + 1 == *next).map(|run| run[0]..run[0] + run.len());
-        let tail = (appended > 0).then_some((old.len()..old.len(), old.len()..new.len()));
-        is_ambiguous.then(|| runs.map(|run| (run.clone(), run)).chain(tail).collect())
-    }
-
-    /// Pairs values that were removed in one place and inserted in another. A scalar must occur only once,
-    /// because equal ones are often unrelated.
-    fn pair_moved_values(&mut self) {
-        let (old, new) = self.leftovers(&(0..self.old.len(), 0..self.new.len()));
-        if old.is_empty() || new.is_empty() {
-            return;
-        }
-        let mut removed = BTreeMap::<&str, (Vec<usize>, usize)>::new();
-        old.into_iter().rev().for_each(|old| removed.entry(self.old[old]).or_default().0.push(old));
-        for json in self.old {
-            removed.get_mut(json).into_iter().for_each(|(_, occurrences)| *occurrences += 1);
-        }
-        for new in new {
-            if let Some((indexes, occurrences)) = removed.get_mut(self.new[new])
-                && (*occurrences == 1 || !is_scalar(self.new[new]))
-                && let Some(old) = indexes.pop()
-            {
-                self.assign(new, Source::Kept(old));
-            }
-        }
-    }
-
-    /// Lets a new element replace a removed one that differs only in its key. As an insertion, it would add its
-    /// sums to those of another client that makes the same correction.
-    fn pair_renamed_elements(&mut self) {
-        let other_fields = |json: &'p str, id: &str| {
-            Vec::from_iter(text::members(json).filter(|(_, value)| *value != id))
-        };
-        let mut removed = BTreeMap::new();
-        for (id, indexes) in &self.ids {
-            if let [Some(old), None] = *indexes {
-                removed.insert(other_fields(self.old[old], id), old);
-            }
-        }
-        let added = self
-            .ids
+    fn are_scalars(&self, old: usize, new: usize) -> bool {
+        [&self.values[OLD][old], &self.values[NEW][new]]
             .iter()
-            .filter_map(|(id, [old, new])| Some((*id, new.filter(|_| old.is_none())?)));
-        for (id, new) in Vec::from_iter(added) {
-            if let Some(old) = removed.remove(&other_fields(self.new[new], id))
-                && self.sources[new] == Source::New
-            {
-                self.assign(new, Source::Replaces(old));
+            .all(|it| Container::of(it).is_none())
+    }
+
+    /// Infers the sources from the values. `has_policy` says whether the new element at an index has one.
+    pub fn infer(mut self, mut has_policy: impl FnMut(usize) -> bool) -> Pairs {
+        for [old, new] in std::mem::take(&mut self.namesakes) {
+            self.assign(new, Source::Kept(old));
+        }
+        // Identified elements say best where the common start and end are, unless they interrupt them.
+        let mut indexes = self.values.map(|values| Vec::from_iter(0..values.len()));
+        self.pair_start_and_end(&mut indexes);
+        for (indexes, identities) in indexes.iter_mut().zip(&self.identities) {
+            indexes.retain(|index| identities[*index] == Identity::None);
+        }
+        self.pair_start_and_end(&mut indexes);
+        if indexes.iter().all(|rest| !rest.is_empty()) {
+            self.pair_unique_values();
+        }
+
+        let (mut surplus, mut start) = (Vec::new(), [0, 0]);
+        let end = [self.values[NEW].len(), self.values[OLD].len()];
+        for [new, old] in self.anchors().into_iter().chain([end]) {
+            if start[OLD] < old && start[NEW] < new {
+                let block = [start[OLD]..old, start[NEW]..new];
+                surplus.extend(self.replace_block(block, &mut has_policy));
             }
+            start = [old + 1, new + 1];
+        }
+        self.finish(surplus)
+    }
+
+    /// Pairs the common start and end of these old and new elements, and leaves the others in `indexes`.
+    fn pair_start_and_end(&mut self, [old, new]: &mut [Vec<usize>; 2]) {
+        let mut pair = |(old, new): &(&usize, &usize)| {
+            let is_open = self.sources[**new] == Source::New && !self.is_claimed[**old];
+            if is_open && self.values[OLD][**old] == self.values[NEW][**new] {
+                self.assign(**new, Source::Kept(**old));
+            }
+            self.sources[**new] == Source::Kept(**old)
+        };
+        let start = old.iter().zip(&*new).take_while(&mut pair).count();
+        let end = old[start..].iter().rev().zip(new[start..].iter().rev()).take_while(pair).count();
+        for indexes in [old, new] {
+            indexes.truncate(indexes.len() - end);
+            indexes.drain(..start);
         }
     }
 
-    /// Pairs each of these new elements with the old one that shares the most distinctive values with it.
-    fn pair_by_evidence(&mut self, evidence: &mut Evidence<'_, 'p, '_>, new: Vec<usize>) {
-        let mut matches = Vec::new();
-        for new in new {
-            let is_open = |old: usize| !self.is_claimed[old] && self.keeps_key(old, new);
-            matches.extend(evidence.best_match(self.new[new], is_open).map(|best| (best, new)));
+    fn pair_unique_values(&mut self) {
+        let mut values = Vec::new();
+        for (side, identities) in self.identities.iter().enumerate() {
+            let others = (0..identities.len()).filter(|it| identities[*it] == Identity::None);
+            values.extend(others.map(|index| (&*self.values[side][index], side, index)));
         }
-        matches.sort_by_key(|(best, new)| (best.old, Reverse(best.shared), *new));
-        for rivals in matches.chunk_by(|one, next| one.0.old == next.0.old) {
-            let (best, new) = rivals[0];
-            let is_tied = rivals.get(1).is_some_and(|(next, _)| next.shared == best.shared);
-            let is_edit = best.is_strong && !is_tied;
-            self.assign(
-                new,
-                if is_edit { Source::Kept(best.old) } else { Source::Replaces(best.old) },
-            );
+        for_each_unique(values, |pair| {
+            if let [Some(old), Some(new)] = pair {
+                self.assign(new, Source::Kept(old));
+            }
+        });
+    }
+
+    /// Returns the new and the old index of as many pairs as keep their order, and marks the others as moved.
+    fn anchors(&mut self) -> Vec<[usize; 2]> {
+        let pairs =
+            self.sources.iter().enumerate().filter_map(|(new, it)| Some([new, it.index()?]));
+        let pairs = Vec::from_iter(pairs);
+        if pairs.is_sorted_by_key(|[_, old]| *old) {
+            return pairs;
         }
+        pairs.iter().for_each(|[new, old]| self.sources[*new] = Source::Moved(*old));
+        let anchors = longest_increasing_subsequence(pairs);
+        anchors.iter().for_each(|[new, old]| self.sources[*new] = Source::Kept(*old));
+        anchors
+    }
+
+    /// Lets the unpaired new elements between two anchors replace the old ones, in order. An element with a
+    /// key is removed instead. Returns the old elements that get no replacement, unless none does.
+    fn replace_block(
+        &mut self,
+        [old, new]: [Range<usize>; 2],
+        has_policy: &mut dyn FnMut(usize) -> bool,
+    ) -> Vec<(usize, u32)> {
+        let is_open =
+            |it: &usize| !self.is_claimed[*it] && self.identities[OLD][*it] != Identity::Key;
+        let old = Vec::from_iter(old.filter(is_open));
+        let new = Vec::from_iter(new.filter(|new| self.sources[*new] == Source::New));
+        if old.is_empty() || new.is_empty() {
+            return Vec::new();
+        }
+        for (offset, new) in new.iter().copied().enumerate() {
+            let source = match old.get(offset).copied() {
+                Some(old) if self.are_scalars(old, new) && !has_policy(new) => {
+                    Source::Overwrites(old)
+                }
+                Some(old) => Source::Replaces(old),
+                None if self.identities[NEW][new] == Identity::Key => Source::New,
+                None => Source::Extends,
+            };
+            self.assign(new, source);
+        }
+        if old.len() <= new.len() {
+            return Vec::new();
+        }
+        let values = new.iter().map(|new| self.values[NEW][*new].as_bytes());
+        let block = values.fold(old.len() as u64, hash) as u32;
+        old[new.len()..].iter().map(|old| (*old, block)).collect()
     }
 }

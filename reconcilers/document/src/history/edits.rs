@@ -25,7 +25,7 @@ const HAS_COUNTER: u64 = 4;
 pub enum ClientCopy {
     /// Nothing else.
     Edited,
-    /// A PUT without a context has written each of its fields, and the client has no others.
+    /// Only some fields, which a PUT without a context has set. Releases before 0.9 logged this.
     Rewritten,
     /// A PUT without a context had all fields, so the client has each actor's writes up to a counter.
     Complete(Vec<(usize, u64)>),

@@ -58,8 +58,6 @@ pub struct RecordWriter {
     stamp: Stamp,
     bytes: Vec<u8>,
     retention: Retention,
-    /// Whether the record already has all that the edit is removing.
-    pub is_paused: bool,
 }
 
 impl RecordWriter {
@@ -78,7 +76,7 @@ impl RecordWriter {
                 }
             }
         }
-        RecordWriter { stamp: *stamp, bytes, retention, is_paused: false }
+        RecordWriter { stamp: *stamp, bytes, retention }
     }
 
     pub(super) fn retention(&self) -> Retention {
@@ -100,7 +98,7 @@ impl RecordWriter {
         path: impl ExactSizeIterator<Item = &'k Key<'k>> + Clone,
         mut removed: Node<'_>,
     ) {
-        if !removed.is_empty() && !self.is_paused && !self.is_too_large() {
+        if !removed.is_empty() && !self.is_too_large() {
             self.retention.apply(&mut removed, path.clone().any(Key::is_element));
             codec::put_path(&mut self.bytes, path);
             codec::put_tree(&mut self.bytes, &removed, self.stamp);

@@ -30,10 +30,12 @@ mod checked;
 mod number;
 mod order;
 mod recognize;
+mod spelling;
 
 pub use checked::{Canonical, Sorter};
 pub use order::{Ordered, depth, items, members, unquoted};
 pub use recognize::is_plain;
+pub use spelling::{is_equal, normalized, spelled, spelled_exact};
 
 /// The maximum nesting depth of arrays and objects. The parser is recursive, and a module's stack
 /// is small.
@@ -45,11 +47,15 @@ pub const MAX_BYTES: usize = 1 << 20;
 
 /// Canonicalizes JSON. Syntax errors include the byte offset.
 pub fn canonical(json: &[u8]) -> Result<String, String> {
-    if json.len() > MAX_BYTES {
-        let length = json.len();
-        return Err(format!("input has {length} bytes, but at most {MAX_BYTES} are allowed"));
-    }
+    check_length(json)?;
     parse(json, number::put)
+}
+
+fn check_length(json: &[u8]) -> Result<(), String> {
+    match json.len() {
+        ..=MAX_BYTES => Ok(()),
+        length => Err(format!("input has {length} bytes, but at most {MAX_BYTES} are allowed")),
+    }
 }
 
 /// Like [`canonical`], but accepts input of any size, and keeps every digit of a number.

@@ -3,6 +3,9 @@
 //! If the merged entry differs from the client's, both are inserted with the same origin, as if one
 //! value had been moved twice. The client's version is newer, so it supersedes the merged entry in
 //! the client's copy. It is also a [shadow](super), so readers see only the merged entry.
+//!
+//! A list has no place for a conflict. An edit is therefore rejected if a concurrent one has changed the same
+//! field differently, or if one of the two has deleted an entry that the other has changed or moved.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +27,8 @@ struct Entry<'r, 'a> {
     value: &'a str,
     /// The index among all entries that have content, including deleted ones.
     index: u32,
+    /// The index in its run.
+    offset: u32,
     /// The number of preceding runs that this edit left unchanged in the client's copy.
     own_gap: u32,
     /// The number of those runs that no concurrent edit deleted either.
@@ -39,9 +44,32 @@ enum Identity<'a> {
 }
 
 impl<'a> Entry<'_, 'a> {
+    fn lineage(&self) -> Lineage<'a> {
+        let (run, _) = self.slot;
+        let origin = || run.origin.as_deref().copied().unwrap_or_else(|| run.id_at(self.offset));
+        entry::id(self.value).map_or_else(|| Lineage::Origin(origin()), Lineage::Id)
+    }
+
     fn identity(&self) -> Identity<'a> {
         entry::id(self.value).map_or(Identity::Value(self.shared_gap, self.value), Identity::Id)
     }
+}
+
+/// Identifies an entry across its changes and moves.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lineage<'a> {
+    Id(&'a str),
+    /// The element that a value without an id was first inserted as.
+    Origin(ElementId),
+}
+
+/// What has become of an entry that both this edit and a concurrent one have deleted from its place.
+#[derive(Default)]
+struct Successors {
+    has_ours: bool,
+    has_theirs: bool,
+    /// Whether theirs stays after this edit.
+    keeps_theirs: bool,
 }
 
 /// A change to one entry of the draft.
@@ -82,13 +110,14 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Deduplicates entries by id, and also by value if `by_value` is set. Encodes the new state.
-    pub fn finish_list(mut self, by_value: bool) -> Vec<u8> {
+    /// Deduplicates entries by id, and also by value if `by_value` is set. Returns the new state, or
+    /// `None` if the edit conflicts with a concurrent one.
+    pub fn finish_list(mut self, by_value: bool) -> Option<Vec<u8>> {
         let Some(unseen_stamp) = self.unseen_stamp else {
-            return self.encode();
+            return Some(self.encode());
         };
         self.seek(0);
-        let mut plan = self.plan_merges(by_value && self.has_base);
+        let mut plan = self.plan_merges(by_value && self.has_base)?;
         if self.has_deleted_shadow {
             self.plan_shadowed_deletions(&mut plan);
         }
@@ -96,10 +125,44 @@ impl<'a> Draft<'a> {
         plan.sort_unstable_by_key(|(index, action)| {
             (*index, matches!(action, Action::ShadowMerged(_)))
         });
+        if self.contradicts_deletion(&plan) {
+            return None;
+        }
         // Shorten the draft's lifetime, so that it can borrow merged entries from the plan.
         let mut draft: Draft<'_> = self;
         draft.execute(&plan, unseen_stamp);
-        draft.encode()
+        Some(draft.encode())
+    }
+
+    /// Returns whether only one of this edit and a concurrent one has kept an entry that both have deleted from
+    /// its place. `plan` is sorted by index.
+    fn contradicts_deletion(&self, plan: &Plan<'a>) -> bool {
+        let contested = self.entries(|run, _| {
+            self.has_deleted(run) && !self.has_inserted(run) && run.deletion.stamps().len() > 1
+        });
+        // A shadow without an id has no link to its original.
+        let contested = contested
+            .filter(|it| it.slot.0.shadowed_edit().is_none() || entry::id(it.value).is_some());
+        let contested =
+            contested.take(MAX_MATCHED_ENTRIES).map(|it| (it.lineage(), Successors::default()));
+        let mut contested = BTreeMap::from_iter(contested);
+        if contested.is_empty() {
+            return false;
+        }
+        for entry in self.entries(|run, _| run.deletion == Deletion::Live) {
+            let Some(successors) = contested.get_mut(&entry.lineage()) else { continue };
+            let (run, visibility) = entry.slot;
+            if self.has_inserted(run) {
+                successors.has_ours = true;
+            } else if *visibility != Visibility::Visible {
+                let is_deleted =
+                    plan.binary_search_by_key(&entry.index, |(index, _)| *index).is_ok();
+                successors.has_theirs = true;
+                // A superseded run is deleted with the one that the client has seen.
+                successors.keeps_theirs |= *visibility == Visibility::Hidden && !is_deleted;
+            }
+        }
+        contested.values().any(|it| if it.has_ours { !it.has_theirs } else { it.keeps_theirs })
     }
 
     /// Iterates over the entries of the runs that `filter` accepts. The cursor must be at 0.
@@ -117,11 +180,19 @@ impl<'a> Draft<'a> {
             end += if run.content.is_empty() { 0 } else { run.len };
             let values = if filter(run, *visibility) { run.content } else { "" };
             let values = values.split_inclusive('\n').zip(start..);
-            values.map(move |(value, index)| Entry { slot, value, index, own_gap, shared_gap })
+            values.map(move |(value, index)| Entry {
+                slot,
+                value,
+                index,
+                offset: index - start,
+                own_gap,
+                shared_gap,
+            })
         })
     }
 
-    fn plan_merges(&self, by_value: bool) -> Plan<'a> {
+    /// Returns `None` if two versions of an entry do not merge.
+    fn plan_merges(&self, by_value: bool) -> Option<Plan<'a>> {
         let inserted =
             self.entries(|run, _| self.has_inserted(run) && run.deletion == Deletion::Live);
         // Concurrent moves of a value without an id are deduplicated by their origin.
@@ -178,10 +249,10 @@ impl<'a> Draft<'a> {
             if let Some(theirs) = theirs
                 && base.is_none_or(|base| base.slot.0.deletion.stamps().len() > 1)
             {
-                self.plan_merge(base, *ours, theirs, &mut plan);
+                self.plan_merge(base, *ours, theirs, &mut plan)?;
             }
         }
-        plan
+        Some(plan)
     }
 
     /// Plans one merged entry: at the client's position if the client moved it, and otherwise at
@@ -192,12 +263,13 @@ impl<'a> Draft<'a> {
         ours: Entry<'_, 'a>,
         theirs: Entry<'_, 'a>,
         plan: &mut Plan<'a>,
-    ) {
-        let merged = entry::merge(base.map_or("{}", |base| base.value), ours.value, theirs.value);
+    ) -> Option<()> {
+        let merged = entry::merge(base.map_or("{}", |base| base.value), ours.value, theirs.value)?;
         let is_moved =
             ours.slot.0.origin.is_some() || base.is_some_and(|base| base.own_gap != ours.own_gap);
         if !is_moved && merged == theirs.value && theirs.slot.1 == Visibility::Hidden {
-            return plan.push((ours.index, Action::Shadow(theirs.slot.0.first.stamp)));
+            plan.push((ours.index, Action::Shadow(theirs.slot.0.first.stamp)));
+            return Some(());
         }
         plan.push((theirs.index, Action::Delete));
         if !is_moved || merged != ours.value {
@@ -207,6 +279,7 @@ impl<'a> Draft<'a> {
             plan.push((index, Action::InsertMerged(offset, merged)));
             plan.push((ours.index, Action::ShadowMerged(offset)));
         }
+        Some(())
     }
 
     /// Plans to delete the originals of the shadows that this edit deleted and did not renew.

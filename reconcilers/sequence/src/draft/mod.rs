@@ -30,10 +30,6 @@ const RECENT_EDITS: u32 = 1_000;
 /// The limit on recently deleted content: a quarter of the default maximum value size.
 const MAX_RECENTLY_DELETED_BYTES: usize = 256 << 10;
 
-/// Placeholders for a deleted character and a deleted value whose content was discarded (purged).
-/// U+FFFF is a noncharacter in text and is not a JSON value.
-const PURGED_PLACEHOLDERS: [&str; 2] = ["\u{ffff}", "\u{ffff}\n"];
-
 /// Whether a run is visible in the version that the client read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Visibility {
@@ -181,24 +177,13 @@ impl<'a> Draft<'a> {
         Ok(draft)
     }
 
-    /// Returns the content visible to the client.
-    pub fn visible_content(&mut self) -> String {
+    /// Returns the content visible to the client, or `None` if some of that was purged.
+    pub fn visible_content(&mut self) -> Option<String> {
         self.seek(0);
-        let placeholder = PURGED_PLACEHOLDERS[self.kind as usize];
         let visible =
-            || self.after.iter().filter(|(_, visibility)| *visibility == Visibility::Visible);
-        let sizes = visible().map(|(run, _)| match run.content {
-            "" => run.len as usize * placeholder.len(),
-            text => text.len(),
-        });
-        let mut content = String::with_capacity(sizes.sum());
-        for (run, _) in visible() {
-            match run.content {
-                "" => content.extend((0..run.len).map(|_| placeholder)),
-                text => content.push_str(text),
-            }
-        }
-        content
+            self.after.iter().filter(|(_, visibility)| *visibility == Visibility::Visible);
+        let parts = visible.map(|(run, _)| Some(run.content).filter(|it| !it.is_empty()));
+        Some(parts.collect::<Option<Vec<_>>>()?.concat())
     }
 
     pub fn run_count(&self) -> usize {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kinfold_reconciler::testing::{check_siblings, join, sibling};
-use kinfold_reconciler::{DataType, SampleRng};
+use kinfold_reconciler::{DataType, SampleRng, VERSION_TOO_OLD};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -106,7 +106,13 @@ fn run_history<const IS_LIST: bool>(seed: u64, edits: Edits) {
             true => body(&editor.document, IS_LIST),
             false => operation(&steps, IS_LIST),
         };
-        let write = node.edit(&editor.seen, &request, send_documents).expect("the edit is valid");
+        let write = match node.edit(&editor.seen, &request, send_documents) {
+            Err(error) if IS_LIST && error == VERSION_TOO_OLD && editor.seen != node.writes => {
+                (editor.seen, editor.document) = (node.writes.clone(), node.elements());
+                continue;
+            }
+            result => result.expect("the edit is valid"),
+        };
         if edits == Edits::Modelled {
             tree.edit(write, &editor.seen, &steps, IS_LIST);
             assert_eq!(node.elements(), tree.view(&tree.writes), "after {request}");
@@ -120,7 +126,8 @@ fn run_history<const IS_LIST: bool>(seed: u64, edits: Edits) {
     let one_by_one = (states.iter().rev())
         .fold(states[0].clone(), |joined, state| join::<Sequence<IS_LIST>>(&[&joined, state]));
     assert_eq!(all, one_by_one, "equal states are equal bytes");
-    let siblings = (1..=4).map(|n| sibling(Some(&states[rng.below(120) as usize]), 1, n, 1));
+    let siblings =
+        (1..=4).map(|n| sibling(Some(&states[rng.below(states.len() as u64) as usize]), 1, n, 1));
     let siblings: Vec<_> = siblings.collect();
     assert_eq!(check_siblings(Sequence::<IS_LIST>::fold, &siblings), Ok(()));
 }

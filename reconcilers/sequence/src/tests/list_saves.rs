@@ -1,6 +1,6 @@
 //! Tests that list entries keep their identity across concurrent saves.
 
-use kinfold_reconciler::SampleRng;
+use kinfold_reconciler::{SampleRng, VERSION_TOO_OLD};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -16,7 +16,6 @@ fn concurrent_changes_to_one_entry_merge() {
         [[done, "7,8"], [more, "7,8"], [both, "7,8"]],
         [[done, "7,8"], ["7,8", more], ["7,8", both]],
         [[done, "7,8"], [r#"{"done":null,"id":1,"n":2}"#, "7,8"], [both, "7,8"]],
-        [[done, "7,8"], ["7", "8"], [done, "7,8"]],
         [[done, "7,8"], [open, "6,7,8"], [done, "6,7,8"]],
     ] {
         let [start, one, other, merged] =
@@ -37,7 +36,6 @@ fn entries_without_id_are_deduplicated_by_value_and_position() {
         (&[(0, "[7,2,3]"), (1, "[7,2,3]"), (1, "[2,3,7]")], "[2,3,7]"),
         (&[(0, "[7,1,2,3]"), (1, "[7,7,1,2,3]")], "[7,7,1,2,3]"),
         (&[(0, "[7,1,2,3]"), (1, "[1,2,3,7]")], "[7,1,2,3,7]"),
-        (&[(0, "[7,2,3]"), (1, "[2,3,1]")], "[7,2,3,1]"),
     ] {
         assert_eq!(save_in_turn::<true>("[1,2,3]", saves), merged, "{saves:?}");
     }
@@ -53,6 +51,36 @@ fn operations_merge_entries_by_id() {
         node.edit(&seen, operation, false).expect("the edit is valid");
     }
     assert_eq!(node.view(), r#"[7,{"done":true,"id":1}]"#);
+}
+
+#[test]
+fn save_that_would_drop_a_concurrent_change_is_rejected() {
+    let (removed, moved) = ("[7,8,9]", r#"[7,8,9,{"id":1}]"#);
+    let (ring, knock) = (r#"[{"id":1,"n":"ring"},7,8,9]"#, r#"[{"id":1,"n":"knock"},7,8,9]"#);
+    let (without_seven, seven_last) = (r#"[{"id":1},8,9]"#, r#"[{"id":1},8,9,7]"#);
+    for pair in [[ring, knock], [ring, removed], [moved, removed], [seven_last, without_seven]] {
+        for [first, second] in [pair, [pair[1], pair[0]]] {
+            let mut node = Node::<true>::new(1);
+            node.edit_latest(r#"[{"id":1},7,8,9]"#, true);
+            let seen = node.writes.clone();
+            node.edit_latest(first, true);
+            assert_eq!(node.edit(&seen, second, true), Err(VERSION_TOO_OLD.into()), "{second}");
+            node.edit(&seen, first, true).expect("an equal change is no conflict");
+            assert_eq!(node.view(), first);
+        }
+    }
+}
+
+#[test]
+fn numbers_are_read_as_written_and_compared_by_value() {
+    let mut node = Node::<true>::new(1);
+    node.edit_latest(r#"[1.0,{"id":1,"n":2.50}]"#, true);
+    let seen = node.writes.clone();
+    node.edit_latest(r#"[1,{"id":1,"n":2.5}]"#, true);
+    assert_eq!(node.view(), r#"[1.0,{"id":1,"n":2.50}]"#);
+    node.edit_latest(r#"[{"id":1,"n":3.0}]"#, true);
+    node.edit(&seen, r#"[1,{"id":1,"n":2.5,"x":0}]"#, true).expect("the edit is valid");
+    assert_eq!(node.view(), r#"[{"id":1,"n":3.0,"x":0}]"#);
 }
 
 proptest! {

@@ -8,7 +8,7 @@ mod text_saves;
 use std::collections::BTreeSet;
 
 use kinfold_reconciler::testing::{event, item, join, sibling, view};
-use kinfold_reconciler::{Change, DataType, Editable, SampleRng, Span};
+use kinfold_reconciler::{Change, DataType, Editable, SampleRng, Span, VERSION_TOO_OLD};
 use proptest::prelude::*;
 
 use self::model::WriteId;
@@ -82,7 +82,7 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
         let (kind, dot) =
             (if IS_LIST { ElementKind::Value } else { ElementKind::Char }, event(9, 1).dot);
         let draft = Draft::open(self.state.as_deref(), kind, &dot, &self.unseen(seen));
-        let content = draft.expect("the state is valid").visible_content();
+        let content = draft.expect("the state is valid").visible_content().expect("it is retained");
         match IS_LIST {
             true => {
                 content.lines().map(|line| serde_json::from_str(line).expect("a string")).collect()
@@ -127,7 +127,10 @@ fn save_in_turn<const IS_LIST: bool>(start: &str, saves: &[(usize, &str)]) -> St
         for (seen, copy) in &users {
             let draft = Draft::open(node.state.as_deref(), kind, &dot, &node.unseen(seen));
             let expected = parse_document(copy.as_bytes(), kind).expect("a valid document");
-            assert_eq!(draft.expect("the state is valid").visible_content(), expected);
+            assert_eq!(
+                draft.expect("the state is valid").visible_content().as_deref(),
+                Some(&*expected)
+            );
         }
     }
     node.view()
@@ -157,12 +160,6 @@ fn concurrently_moved_value_appears_once() {
         merge_concurrent::<true>("[1,2,3,4]", ["[2,3,1,4]", "[2,3,4,1]"], true),
         "[2,3,4,1]"
     );
-    let delete_and_move = [r#"{"at":0,"delete":1}"#, moves[1]];
-    assert_eq!(
-        merge_concurrent::<true>("[1,2,3]", delete_and_move, false),
-        "[2,3,1]",
-        "a move wins over a concurrent delete"
-    );
 }
 
 #[test]
@@ -179,7 +176,7 @@ fn concurrent_typing_does_not_interleave() {
 }
 
 #[test]
-fn stale_save_restores_deleted_text_only_after_purge() {
+fn stale_save_is_rejected_once_its_deleted_text_is_purged() {
     let chapter: String = (0..4_000).map(|number| format!("w{number} ")).collect();
     let mut node = Node::<false>::new(1);
     node.edit_latest(&format!("start {chapter}end"), true);
@@ -199,7 +196,7 @@ fn stale_save_restores_deleted_text_only_after_purge() {
     assert!(node.state.as_ref().is_some_and(|state| state.len() > chapter.len()));
     (0..2).for_each(|_| node.edit_latest(r#"{"insert":"."}"#, false));
     assert!(node.state.as_ref().is_some_and(|state| state.len() < chapter.len() / 2));
-    assert_eq!(apply_stale(&node, &document, true), format!("{document}.."));
+    assert_eq!(node.clone().edit(&seen, &document, true), Err(VERSION_TOO_OLD.into()));
     let insert_after = format!(r#"{{"at":{},"insert":"the "}}"#, 6 + chapter.len());
     assert_eq!(
         apply_stale(&node, &insert_after, false),

@@ -123,6 +123,8 @@ struct EntryFields<'a> {
     content_type: Option<Cow<'a, str>>,
     #[serde(borrow)]
     context: Option<Cow<'a, str>>,
+    #[serde(default)]
+    replace: bool,
     #[serde(borrow, default, deserialize_with = "deserialize_present")]
     body: Option<&'a RawValue>,
     #[serde(borrow)]
@@ -424,6 +426,7 @@ impl EntryFields<'_> {
             ("value_base64", self.value_base64.is_some(), kind == EntryKind::Put),
             ("content_type", self.content_type.is_some(), has_contents),
             ("context", self.context.is_some(), is_write),
+            ("replace", self.replace, kind == EntryKind::Put),
             ("if_match", self.if_match.is_some(), is_write),
             ("if_none_match", self.if_none_match.is_some(), is_write),
             ("body", self.body.is_some(), kind == EntryKind::Operation),
@@ -543,7 +546,8 @@ impl EntryFields<'_> {
                 let (value, content_type) = self.put_value(table)?;
                 let idempotency = idempotency(&[b"PUT", content_type.as_bytes(), &value]);
                 let put = (value, content_type.into());
-                (edits::build_put(table, put, context.unwrap_or_default(), false)?, idempotency)
+                let base = edits::PutBase::new(table, context, self.replace)?;
+                (edits::build_put(table, put, base, false)?, idempotency)
             }
             EntryKind::Operation => {
                 let OperationBody { operation, fingerprint } = self.operation(table)?;
@@ -597,6 +601,7 @@ impl Problem {
                 | ErrorCode::AccessKeyExpired
                 | ErrorCode::AccessKeyRevoked
                 | ErrorCode::NotStrict
+                | ErrorCode::NodesTooOld
         );
         let problem = if keep_code { self } else { self.with_code(ErrorCode::BadRequest) };
         let detail = problem.detail().into();

@@ -39,7 +39,9 @@ const CONTEXT_ELEMENTS = 2;
  * @param {number} index
  */
 function patchFor({ path, values, removed }, index) {
-  const write = { op: removed === 0 ? 'add' : 'replace', path, value: values[index] };
+  // Several removed elements can have had one index, so the added value says which is meant.
+  const value = values[index === 0 && removed === 0 ? 1 : index];
+  const write = { op: removed === 0 ? 'add' : 'replace', path, value };
   return compact(index === removed ? [write, { op: 'remove', path }] : [write]);
 }
 

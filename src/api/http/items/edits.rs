@@ -14,10 +14,12 @@ use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::is_planted;
 use kinfold_cluster::catalog::Table;
-use kinfold_protocol::editing::DocumentEdit;
+use kinfold_protocol::editing::{DocumentEdit, REPLACEMENT_FORMAT_VERSION};
 
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 use kinfold_protocol::planted_bugs::PlantedBug;
+use mediatype::names::CHARSET;
+use mediatype::{MediaType, ReadParams};
 
 use super::{
     AccessKind, ItemTarget, OperationBody, Removal, removals, set_context_header, to_http_response,
@@ -27,17 +29,76 @@ use crate::problem::{ErrorCode, Problem};
 use crate::response_body::no_content;
 use crate::{ApiResult, context_token, headers};
 
+/// The query parameter of a PUT that saves from the version that the node reads.
+pub const REPLACE_PARAM: &str = "replace";
+
+/// The version that a PUT changes.
+pub enum PutBase {
+    /// The one with this context, which is empty if the request has none.
+    Read(Context),
+    /// The one that the node reads.
+    Current,
+}
+
+impl PutBase {
+    /// Checks the context and the option `replace` of a PUT to an eventual table.
+    pub fn new(table: &Table, context: Option<Context>, replaces: bool) -> Result<Self, Problem> {
+        match context {
+            context if !replaces => Ok(PutBase::Read(context.unwrap_or_default())),
+            Some(_) => Err(Problem::bad_request(
+                "replace cannot be combined with a context; send only one of them",
+            )),
+            None if !table.is_editable() => Err(Problem::bad_request(
+                "replace is for tables of json, text or list; here, send the context of a read",
+            )),
+            None if table.cluster_format < REPLACEMENT_FORMAT_VERSION => Err(Problem::new(
+                ErrorCode::NodesTooOld,
+                "replace needs release 0.9 on every node; until then, send the context of a read",
+            )),
+            None => Ok(PutBase::Current),
+        }
+    }
+}
+
+/// Fails if the body of a PUT to a text has a charset other than UTF-8 or its subset ASCII.
+fn check_charset(table: &Table, content_type: &str) -> Result<(), Problem> {
+    let media_type = table.has_built_in(&["text"]).then(|| MediaType::parse(content_type).ok());
+    let charset = media_type
+        .flatten()
+        .and_then(|it| Some(it.get_param(CHARSET)?.unquoted_str().into_owned()));
+    match charset {
+        Some(charset)
+            if !["utf-8", "utf8", "us-ascii"]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(&charset)) =>
+        {
+            Err(Problem::new(
+                ErrorCode::UnsupportedMediaType,
+                format_args!(
+                    "a text is UTF-8, and this one has the charset {charset:?}; convert it, and send charset=utf-8"
+                ),
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
 /// put.
 pub fn build_put(
     table: &Table,
     (value, content_type): (Bytes, Arc<str>),
-    client_context: Context,
+    base: PutBase,
     return_representation: bool,
 ) -> Result<ItemOperation, Problem> {
+    let (client_context, is_replacement) = match base {
+        PutBase::Read(context) => (context, false),
+        PutBase::Current => (Context::new(), true),
+    };
     Ok(if table.is_editable() {
+        check_charset(table, &content_type)?;
         let body = if table.has_documents() {
-            OperationBody::new(table, (value, &content_type), None)?.operation
+            OperationBody::of_document(value, &content_type)?
         } else {
             value
         };
@@ -46,6 +107,7 @@ pub fn build_put(
             is_full_document: true,
             client_context,
             minimal_response: !return_representation,
+            is_replacement,
         })
     } else {
         ItemOperation::Put {
@@ -78,6 +140,7 @@ pub fn build_operation(
             is_full_document: false,
             client_context,
             minimal_response: omit_view,
+            is_replacement: false,
         }),
         None => ItemOperation::ApplyOperation {
             operation,

@@ -66,7 +66,7 @@ impl Endpoint {
       "`text` or `list` it applies the difference between the version of Kinfold-Context and this value."
     ],
     "parameters": [
-      "r", "w", "quorum", "timeout_ms", "expires", "Kinfold-Context", "If-Match",
+      "r", "w", "quorum", "timeout_ms", "expires", "replace", "Kinfold-Context", "If-Match",
       "If-None-Match", "Prefer", "Idempotency-Key", "Kinfold-Attempt", "Kinfold-Sent"
     ],
     "requestBody": {
@@ -107,6 +107,7 @@ impl Endpoint {
       "412": "Unmet", "413": "`too_large`",
       "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`, `value_refused` in a table with `check_values`",
+      "428": "`precondition_required`",
       "429": "Throttled", "503": "Unavailable", "504": "MaybeStored", "507": "`storage_full`"
     }
   },

@@ -35,6 +35,7 @@ use tokio::time::timeout;
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::index_warnings::Warning;
+use crate::items::edits::REPLACE_PARAM;
 use crate::items::operation_body::OperationBody;
 use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
 use crate::limiter::RequestPermit;
@@ -260,15 +261,19 @@ async fn long_poll(
     }
 }
 
-/// Parses a write's query parameters and timeout. `expires` is accepted only if `allow_expiry` is
-/// set.
+/// The query parameters of a put. It always replaces the item, so `replace` changes nothing.
+const PUT_PARAMS: &[&str] =
+    &[REPLACE_PARAM, expires::EXPIRES_PARAM, "r", "w", "quorum", "timeout_ms"];
+const OPERATION_PARAMS: &[&str] = PUT_PARAMS.split_at(1).1;
+const DELETE_PARAMS: &[&str] = PUT_PARAMS.split_at(2).1;
+
+/// Parses a write's query parameters and timeout.
 fn parse_write_params(
     request: &ApiRequest<'_>,
-    allow_expiry: bool,
+    allowed: &[&'static str],
 ) -> Result<(Query, u64), Problem> {
-    const WRITE_PARAMS: [&str; 5] = [expires::EXPIRES_PARAM, "r", "w", "quorum", "timeout_ms"];
-    let query =
-        Query::parse(request.parts.uri.query(), &WRITE_PARAMS[usize::from(!allow_expiry)..])?;
+    let query = Query::parse(request.parts.uri.query(), allowed)?;
+    query.flag(REPLACE_PARAM)?;
     check_quorum(|name| query.get(name))?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     Ok((query, timeout_ms))
@@ -280,7 +285,7 @@ async fn put(
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    let (query, timeout_ms) = parse_write_params(request, true)?;
+    let (query, timeout_ms) = parse_write_params(request, PUT_PARAMS)?;
     let expires = expires::from_request(node, &query, &request.parts.headers)?;
     let options = WriteOptions::from_request(node, request, &target.key, expires)?;
     let (parts, header_flags) = (request.parts, request.header_flags);
@@ -313,7 +318,7 @@ async fn apply_operation(
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
 ) -> ApiResult {
-    let (query, timeout_ms) = parse_write_params(request, true)?;
+    let (query, timeout_ms) = parse_write_params(request, OPERATION_PARAMS)?;
     let expires = expires::from_request(node, &query, &request.parts.headers)?;
     let options = WriteOptions::from_request(node, request, &target.key, expires)?;
     let format = documents::check_operation(&target.table, request)?;
@@ -342,7 +347,7 @@ pub(crate) fn operation_warning(
 }
 
 async fn delete(node: &Node, target: &ItemTarget<'_>, request: &ApiRequest<'_>) -> ApiResult {
-    let (_, timeout_ms) = parse_write_params(request, false)?;
+    let (_, timeout_ms) = parse_write_params(request, DELETE_PARAMS)?;
     let options = WriteOptions::from_request(node, request, &target.key, Default::default())?;
     RateLimitScope::new(request.caller, &target.table).admit(node, usage::for_write(0))?;
     let write = options.delete(&target.key)?;

@@ -13,6 +13,7 @@ pub const MAX_OPTIONS_BYTES: usize = 16 << 10;
 pub struct ModuleOptions {
     json: Arc<str>,
     deletes_win: bool,
+    has_index_policy: bool,
 }
 
 impl ModuleOptions {
@@ -24,6 +25,11 @@ impl ModuleOptions {
     /// Returns whether these options of a document type let a delete win over a concurrent write.
     pub fn deletes_win(&self) -> bool {
         self.deletes_win
+    }
+
+    /// Returns whether these options of a document type use the policy `index`, which release 0.8 lacks.
+    pub fn has_index_policy(&self) -> bool {
+        self.has_index_policy
     }
 }
 
@@ -44,7 +50,12 @@ impl<'de> Deserialize<'de> for ModuleOptions {
                 json.len()
             )));
         }
-        Ok(ModuleOptions { json: json.into(), deletes_win: options["on_delete"] == "delete-wins" })
+        let mut policies = options["fields"].as_object().into_iter().flat_map(|it| it.values());
+        Ok(ModuleOptions {
+            json: json.into(),
+            deletes_win: options["on_delete"] == "delete-wins",
+            has_index_policy: policies.any(|policy| policy == "index"),
+        })
     }
 }
 

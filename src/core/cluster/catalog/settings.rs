@@ -446,6 +446,9 @@ impl TableDefinition {
     pub fn new_setting(&self) -> Option<&'static str> {
         let mut new = SETTINGS.iter().filter(|info| info.introduced == Introduced::Now);
         let is_set = |name: &str| self.to_json().get(name) != Self::default().to_json().get(name);
-        new.find(|info| is_set(info.name)).map(|info| info.name)
+        let options =
+            self.reconciler_options.as_ref().filter(|_| self.reconciler.as_deref() == Some("json"));
+        let new_policy = options.filter(|it| it.has_index_policy()).map(|_| "reconciler_options");
+        new.find(|info| is_set(info.name)).map(|info| info.name).or(new_policy)
     }
 }

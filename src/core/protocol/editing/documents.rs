@@ -65,8 +65,9 @@ pub struct DocumentBase {
 pub struct WriteReport {
     /// The JSON Pointer of a field whose policy has ignored the write.
     pub kept_field: Option<String>,
+    /// Whether the write has changed a sum, and would do so again if it were applied twice.
     pub changes_sum: bool,
-    /// Whether a PUT without a context had all fields, so that its client has the whole new version.
+    /// Whether a PUT without a context had all fields of the document.
     pub is_copy_complete: bool,
 }
 
@@ -75,8 +76,8 @@ pub struct WriteReport {
 pub enum WriteWarning {
     /// The field with this JSON Pointer has kept its value.
     FieldKept(String),
-    /// A PUT without an idempotency key has changed a sum, so a resent one would change it again.
-    SumWithoutKey,
+    /// Only release 0.8 sends this, and it is ignored. It keeps the next variant's index on the wire.
+    Unused,
     /// The write has proceeded without its read quorum. This can happen in any table, and to a get too.
     PartialRead,
 }
@@ -133,7 +134,7 @@ pub(crate) fn resolve_base(
     let (version, unseen_writes) = match edit.map(resolve) {
         None => (BaseVersion::Current, Vec::new()),
         Some(Ok(base)) => (BaseVersion::Read, base.unseen_writes),
-        Some(Err(Rejection::BadOperation(_))) => (BaseVersion::Lost, Vec::new()),
+        Some(Err(Rejection::VersionTooOld)) => (BaseVersion::Lost, Vec::new()),
         Some(Err(rejection)) => return Err(rejection),
     };
     let predates_deletion = edit.is_some_and(|DocumentEdit { client_context: read, .. }| {

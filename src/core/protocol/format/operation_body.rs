@@ -24,6 +24,9 @@ const SCOPE_PREFIX: &[u8] = b"\0scope";
 /// Starts the error of a module that cannot separate the writes in a scope from later ones.
 const INSEPARABLE_PREFIX: &str = "inseparable: ";
 
+/// The error of an editable type that cannot apply an edit to its client's version.
+pub const VERSION_TOO_OLD: &str = "version_too_old";
+
 /// Fails if the JSON body that a client has sent starts like one that a node has extended.
 pub fn reject_reserved_prefix(json: &[u8]) -> Result<(), Rejection> {
     let Some(&first) = json.first() else { return Ok(()) };

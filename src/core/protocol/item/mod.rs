@@ -303,11 +303,11 @@ impl ItemCoordinator {
             {
                 return origin.respond(io, Response::Rejected(Rejection::VersionTooOld));
             }
-            // Except for documents, the context of a 404 means the same as the empty one. Replace it,
+            // Except for editable types, the context of a 404 means the same as the empty one. Replace it,
             // so that rows do not store its placeholder dot.
             ItemOperation::Put { client_context: read, .. }
             | ItemOperation::Edit(DocumentEdit { client_context: read, .. })
-                if ClientBase::of(read) == ClientBase::Absent && !table.has_documents() =>
+                if ClientBase::of(read) == ClientBase::Absent && !table.is_editable() =>
             {
                 *read = Context::new();
             }

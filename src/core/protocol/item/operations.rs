@@ -18,11 +18,12 @@ use super::envelope::Target;
 use super::kept_expiry::kept_expiry;
 use super::rendering::{STATE_CONTENT_TYPE, module_request, read_request};
 use super::{deletes, validation};
-use crate::editing::documents::{self, WriteReport, WriteWarning};
+use crate::editing::documents::{self, WriteWarning};
+use crate::editing::preconditions::{WriteFacts, WriteKind};
 use crate::editing::removal_scope::Removal;
 use crate::editing::{self, DocumentEdit, EditBase, decimals};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
-use crate::format::operation_body::inseparable_writes;
+use crate::format::operation_body::{VERSION_TOO_OLD, inseparable_writes};
 use crate::io::Io;
 use crate::message::{ItemOperation, Rejection, Response, ValueResponse};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -40,6 +41,7 @@ pub(super) struct RunningOperation {
     /// Whether the operation is a delete whose client has read the whole item.
     leaves_tombstone: bool,
     is_deduplicated_by_module: bool,
+    facts: WriteFacts,
 }
 
 /// The result of an operation, which its group stores if the view is valid.
@@ -119,6 +121,13 @@ impl<'a> Operation<'a> {
         };
         let item = table.lifecycle(&row.set, io.cluster_time_us());
         self.check_incarnation(&item)?;
+        let facts = WriteFacts {
+            kind: self.write_kind(),
+            item_exists: item.exists(),
+            has_idempotency_key: self.change.idempotency.is_some(),
+            has_read_quorum: !is_partial,
+        };
+        facts.check_request(table)?;
         let (new_expiry_us, is_expiry_unknown) = self.new_expiry_us(io, &item);
         let expires = item.expiry_of_operation(new_expiry_us);
         let created_at_us = expires.map_or(0, |expiry| expiry.created_at_us);
@@ -143,7 +152,9 @@ impl<'a> Operation<'a> {
         });
         let expires = expires.map(|expiry| Expiry { change: change.flatten(), ..expiry });
         let is_deduplicated_by_module = self.is_deduplicated_by_module(io);
-        let needs_id = is_deduplicated_by_module || table.has_documents();
+        // An id makes the insertions of a write its own, whereas a replacement says what the arrays are.
+        let needs_id = is_deduplicated_by_module
+            || table.has_documents() && facts.kind != WriteKind::Replacement;
         let operation_id = (self.change.idempotency)
             .filter(|_| needs_id && !is_planted(PlantedBug::OperationIdsOmitted))
             .map(IdempotencyRecord::operation_id);
@@ -174,6 +185,7 @@ impl<'a> Operation<'a> {
             is_expiry_unknown,
             leaves_tombstone,
             is_deduplicated_by_module,
+            facts,
         };
         Ok((call, running))
     }
@@ -193,7 +205,7 @@ impl<'a> Operation<'a> {
         let resolve = |edit: &DocumentEdit| {
             edit.resolve_base(context, created_at_us, max_actors, purge_horizon_us)
         };
-        let document_base = |edit| {
+        let document_base = |edit: Option<&DocumentEdit>| {
             let limits = (max_actors, table.item_format_version());
             let mut base = documents::resolve_base(edit, item, limits, resolve)?;
             base.document.may_be_duplicate = is_partial && self.change.idempotency.is_some();
@@ -204,7 +216,15 @@ impl<'a> Operation<'a> {
             let needs_writes = !is_clear || table.has_built_in(&["pn-counter"]);
             removal.resolve_removal(context, (max_actors, purge_horizon_us), needs_writes)
         };
-        Ok(match self.kind {
+        let replacement;
+        let kind = match self.kind {
+            OperationKind::Edit(edit) if edit.is_replacement && item.exists() => {
+                replacement = DocumentEdit { client_context: context.clone(), ..edit.clone() };
+                OperationKind::Edit(&replacement)
+            }
+            kind => kind,
+        };
+        Ok(match kind {
             OperationKind::Apply { body, .. } if table.has_documents() => {
                 (body.clone(), document_base(None)?)
             }
@@ -256,11 +276,12 @@ impl<'a> Operation<'a> {
             return Err(Rejection::VersionTooOld);
         }
         let Target { table, key, .. } = self.target;
+        running.facts.check_report(table, &report)?;
         if let OperationKind::Delete(read) = self.kind {
             return Ok(self.finish_delete(io, (running, state), read));
         }
         let (limits, operation_key) = (io.cluster.context_limits(key), self.key(&running));
-        let RunningOperation { row, dot, version, .. } = running;
+        let RunningOperation { row, dot, version, facts, .. } = running;
         let (dot_and_timestamp, expires) = ((dot, version.written_at_us), version.expires);
         let first_check = view.as_ref().filter(|_| has_rules(table)).map(|view| {
             let previous_view = (table.module.as_ref())
@@ -280,7 +301,8 @@ impl<'a> Operation<'a> {
             matches!(ClientBase::of(copy), ClientBase::None | ClientBase::Absent)
                 && row.set.is_absent()
         };
-        let has_all = |copy: &Context| creates_item(copy) || report.is_copy_complete;
+        let is_from_current = matches!(facts.kind, WriteKind::BlindPut | WriteKind::Replacement);
+        let has_all = |copy: &Context| is_from_current || creates_item(copy);
         let client_copy = self
             .client_copy()
             .map(|copy| if has_all(&copy) { row.set.context().clone() } else { copy });
@@ -304,7 +326,11 @@ impl<'a> Operation<'a> {
                 conflicts: view.conflicts,
             }),
             // A patch without a context leaves its client with no copy of the document.
-            (None, Some(copy)) if copy.is_empty() && table.has_documents() && !self.is_put() => {
+            (None, Some(copy))
+                if copy.is_empty()
+                    && table.has_documents()
+                    && facts.kind == WriteKind::Operation =>
+            {
                 Response::Written { context: copy }
             }
             (None, Some(copy)) => {
@@ -318,7 +344,8 @@ impl<'a> Operation<'a> {
             }
             (None, None) => Response::Written { context: set.context().clone() },
         };
-        let response = response.with_warnings(self.warnings(report));
+        let response =
+            response.with_warnings(Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept)));
         let applied_key = self.change.idempotency.map(|key| (key, dot_and_timestamp.1));
         Ok((PlannedOperation { row, applied_key, response }, first_check))
     }
@@ -367,17 +394,17 @@ impl<'a> Operation<'a> {
         }
     }
 
-    fn is_put(&self) -> bool {
-        matches!(self.kind, OperationKind::Edit(edit) if edit.is_full_document)
-    }
-
-    /// Returns the warnings that follow from a document type's report.
-    fn warnings(&self, report: WriteReport) -> Vec<WriteWarning> {
-        let is_sum_unsafe =
-            report.changes_sum && self.is_put() && self.change.idempotency.is_none();
-        let mut warnings = Vec::from_iter(report.kept_field.map(WriteWarning::FieldKept));
-        warnings.extend(is_sum_unsafe.then_some(WriteWarning::SumWithoutKey));
-        warnings
+    fn write_kind(&self) -> WriteKind {
+        match self.kind {
+            OperationKind::Edit(edit) if edit.is_replacement => WriteKind::Replacement,
+            OperationKind::Edit(edit) if edit.is_full_document => {
+                match edit.client_context.is_empty() {
+                    true => WriteKind::BlindPut,
+                    false => WriteKind::Save,
+                }
+            }
+            _ => WriteKind::Operation,
+        }
     }
 
     /// Fails if the operation is for an earlier incarnation, or must not create the item.
@@ -421,10 +448,20 @@ impl<'a> Operation<'a> {
 
     /// Returns the context of the copy that the client of an editable item keeps, or `None` if the
     /// response has a view or the item is not editable.
-    pub fn client_copy(&self) -> Option<Context> {
+    fn client_copy(&self) -> Option<Context> {
         (self.target.table.is_editable() && !self.returns_view).then(|| match self.kind {
             OperationKind::Edit(edit) => edit.client_context.clone(),
             _ => Context::default(),
+        })
+    }
+
+    /// Like [`Self::client_copy`], after a retry of an operation that the item already has.
+    pub fn context_after_retry(&self, key: IdempotencyRecord, item: &Context) -> Option<Context> {
+        let copy = self.client_copy()?;
+        Some(match self.write_kind() {
+            // The version that the first attempt has replaced is no longer known.
+            WriteKind::Replacement => ClientBase::Lost.to_context(),
+            _ => editing::context_after_retry(copy, key, item),
         })
     }
 
@@ -476,6 +513,7 @@ fn to_rejection(reply: ModuleResponse) -> Rejection {
             OperationFault::Malformed | OperationFault::Other => {
                 match inseparable_writes(&reason) {
                     Some(explanation) => Rejection::PatchConflict(explanation.to_owned()),
+                    None if reason == VERSION_TOO_OLD => Rejection::VersionTooOld,
                     None => Rejection::BadOperation(reason),
                 }
             }

@@ -19,6 +19,9 @@ pub(super) fn final_outcome(response: &Response) -> Option<Outcome> {
         Response::Rejected(Rejection::ValueRejected(_)) => Some(Outcome::ValueRejected),
         Response::Rejected(Rejection::VersionTooOld) => Some(Outcome::VersionTooOld),
         Response::Rejected(Rejection::ItemDeleted) => Some(Outcome::ItemDeleted),
+        Response::Rejected(Rejection::PreconditionRequired(_)) => {
+            Some(Outcome::PreconditionRequired)
+        }
         _ => None,
     }
 }
@@ -36,5 +39,6 @@ pub(super) fn repeated_response(outcome: Outcome, set: &SiblingSet) -> Response 
         Outcome::ValueRejected => Rejection::ValueRejected(REPEATED.to_owned()),
         Outcome::VersionTooOld => Rejection::VersionTooOld,
         Outcome::ItemDeleted => Rejection::ItemDeleted,
+        Outcome::PreconditionRequired => Rejection::PreconditionRequired(REPEATED.to_owned()),
     })
 }

@@ -55,7 +55,13 @@ impl Client {
     /// Saves a text as the copy that `context` describes, and returns the new copy's context.
     fn save(&mut self, body: &'static str, client_context: Context) -> Context {
         let (body, is_full_document, minimal_response) = (body.into(), true, true);
-        let edit = DocumentEdit { body, is_full_document, client_context, minimal_response };
+        let edit = DocumentEdit {
+            body,
+            is_full_document,
+            client_context,
+            minimal_response,
+            is_replacement: false,
+        };
         match self.send(0, ItemOperation::Edit(edit), None) {
             Response::Written { context } => context,
             other => panic!("{other:?}"),

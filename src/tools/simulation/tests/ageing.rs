@@ -72,7 +72,13 @@ struct AgedItem {
 /// Returns a PUT of a client's copy.
 fn save(copy: &Value, client_context: Context) -> ItemOperation {
     let (body, is_full_document, minimal_response) = (copy.to_string().into(), true, true);
-    ItemOperation::Edit(DocumentEdit { body, is_full_document, client_context, minimal_response })
+    ItemOperation::Edit(DocumentEdit {
+        body,
+        is_full_document,
+        client_context,
+        minimal_response,
+        is_replacement: false,
+    })
 }
 
 /// Returns a version of a document, in which fields and elements come and go.

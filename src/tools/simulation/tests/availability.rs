@@ -156,6 +156,24 @@ fn last_node_accepts_operations_and_deletes_with_w_1() {
     }
 }
 
+#[test]
+fn node_without_a_read_quorum_rejects_a_change_of_a_sum_that_a_retry_could_repeat() {
+    let options = json!({"fields": {"/coins": "sum"}});
+    let tables = [("players", json!({"reconciler": "json", "reconciler_options": options}))];
+    let mut sim = item_cluster::start(0, item_cluster::settings(0, 3), &tables);
+    let increment = || operation(r#"[{"op":"incr","path":"/coins","value":5}]"#);
+    execute(&mut sim, (0, "players"), (0, increment()), |request| ItemRequest { w: 3, ..request });
+    isolate(&mut sim, 0);
+    assert!(sim.run_until(30_000, |sim| {
+        [1, 2].iter().all(|node| !sim.machine(0).unwrap().membership().is_up(sim.node_id(*node)))
+    }));
+    let response = execute(&mut sim, (0, "players"), (1, increment()), with_w_1);
+    assert!(matches!(response, Response::Rejected(Rejection::NotReady(_))), "{response:?}");
+    expect_warning(execute(&mut sim, (0, "players"), (2, operation(r#"{"a":1}"#)), with_w_1));
+    execute(&mut sim, (1, "players"), (1, increment()), |request| request);
+    assert_eq!(final_value(&mut sim, "players"), r#"{"a":1,"coins":10}"#);
+}
+
 fn wait_until_down(sim: &mut Simulation, down: &[usize]) {
     assert!(sim.run_until(30_000, |sim| {
         let mut machines = (0..sim.len()).filter_map(|node| sim.machine(node));

@@ -1,10 +1,10 @@
 //! Which element of an array a change applies to.
 
-use kinfold_reconciler::document::{Details, Format};
-use serde_json::json;
+use kinfold_reconciler::document::{Details, Format, WriteError};
+use serde_json::{Value, json};
 
 use crate::merges::check;
-use crate::replica::{Replica, details, parse, set_fields};
+use crate::replica::{Replica, details, set_fields};
 
 #[test]
 fn edit_follows_an_element_with_a_key() {
@@ -31,8 +31,8 @@ fn repeated_id_identifies_no_element() {
         [r#"{"id":0,"n":"Ada"}"#, r#"{"id":0,"n":"Bob"}"#, r#"{"admin":true,"id":0,"n":"Ada"}"#];
     check(
         [&format!("[{ada},{bob}]"), &format!("[{bob}]"), &format!("[{admin},{bob}]")],
-        &format!("[{bob}]"),
-        &format!(r#"[{{"path":"","values":[[{bob}],[{admin},{bob}]]}}]"#),
+        &format!("[{admin},{bob}]"),
+        &format!(r#"[{{"path":"/0","removed":1,"values":[{admin},null]}}]"#),
     );
 }
 
@@ -57,19 +57,161 @@ fn move_does_not_bring_back_a_removed_element_with_an_id() {
 
 #[test]
 fn edit_of_a_replaced_element_is_a_conflict() {
-    let [bob, ada] = ["Bob", "Ada"].map(|name| format!(r#"[{{"name":"{name}","role":"viewer"}}]"#));
-    let promoted = r#"[{"name":"Bob","role":"admin"}]"#;
-    let patches = [
-        r#"[{"op":"replace","path":"/0","value":{"name":"Ada","role":"viewer"}}]"#,
-        r#"[{"op":"replace","path":"/0/role","value":"admin"}]"#,
-    ];
-    for first in [&ada, patches[0]] {
-        let conflicts = r#"[{"path":"","values":[[{"name":"Ada","role":"viewer"}],
-            [{"name":"Bob","role":"admin"}]]}]"#;
-        check([&bob, first, patches[1]], &ada, conflicts);
-        let conflicts = r#"[{"path":"/0","values":[{"name":"Bob","role":"admin"},{"name":"Ada","role":"viewer"}]}]"#;
-        check([&bob, first, promoted], promoted, conflicts);
+    for label in ["name", "title", "user"] {
+        let member = |name: &str, role: &str| json!({label: name, "team_id": "t7", "office": "Rome", "role": role});
+        let (eve, promoted) = (member("Eve", "viewer"), member("Ada", "admin"));
+        let [base, saved, promotion] =
+            [&member("Ada", "viewer"), &eve, &promoted].map(|it| json!([it]).to_string());
+        let replacement = json!([{"op": "replace", "path": "/0", "value": eve}]).to_string();
+        let patch = r#"[{"op":"replace","path":"/0/role","value":"admin"}]"#;
+        let conflicts = |values: [&Value; 2]| json!([{"path": "/0", "values": values}]).to_string();
+        for first in [&saved, &replacement] {
+            let mut replica = check([&base, first, patch], &saved, &conflicts([&eve, &promoted]));
+            replica.patch(&replacement);
+            assert_eq!((replica.json(), replica.conflicts()), (json!([eve]), json!([])));
+            match label {
+                "user" => {
+                    check([&base, first, &promotion], &promotion, &conflicts([&promoted, &eve]))
+                }
+                _ => check([&base, first, &promotion], &saved, &conflicts([&eve, &promoted])),
+            };
+        }
     }
+}
+
+#[test]
+fn unique_name_or_title_identifies_an_element_wherever_it_moves() {
+    for label in ["name", "title"] {
+        let (ada, bob) = (
+            |city: &str, role: &str| json!({label: "Ada", "city": city, "role": role}),
+            json!({label: "Bob"}),
+        );
+        let [base, moved, edited, merged] = [
+            json!([ada("Bath", "viewer"), bob, 1]),
+            json!([bob, 1, ada("Hull", "viewer")]),
+            json!([ada("Bath", "editor"), bob, 1]),
+            json!([bob, 1, ada("Hull", "editor")]),
+        ]
+        .map(|it| it.to_string());
+        check([&base, &moved, &edited], &merged, "[]");
+    }
+}
+
+#[test]
+fn label_identifies_only_if_it_is_a_unique_scalar_that_no_earlier_one_contradicts() {
+    for (before, after, other) in [
+        (json!({"name": "Ada", "title": "CTO"}), json!({"name": "Eve", "title": "CTO"}), json!(0)),
+        (json!({"name": "Ada"}), json!({"name": "Ada", "x": 1}), json!({"name": "Ada", "y": 1})),
+        (json!({"name": {"first": "Ada"}}), json!({"name": {"first": "Ada"}, "x": 1}), json!(0)),
+        (json!({"_id": {"$oid": "1"}}), json!({"_id": {"$oid": "1"}, "x": 1}), json!(0)),
+        (json!({"user": {"id": 1}}), json!({"user": {"id": 1}, "x": 1}), json!(0)),
+    ] {
+        let mut promoted = before.clone();
+        promoted["admin"] = json!(true);
+        let [base, saved] = [&before, &after].map(|it| json!([it, other]).to_string());
+        let conflicts = json!([{"path": "/0", "values": [after, promoted]}]).to_string();
+        check(
+            [&base, &saved, r#"[{"op":"add","path":"/0/admin","value":true}]"#],
+            &saved,
+            &conflicts,
+        );
+    }
+}
+
+#[test]
+fn name_does_not_join_two_insertions() {
+    let mut replica = Replica::with("[]");
+    let seen = replica.context.clone();
+    replica.put(r#"[{"name":"Ada","age":1}]"#, &seen);
+    replica.put(r#"[{"name":"Ada","age":2}]"#, &seen);
+    assert_eq!((replica.json().as_array().unwrap().len(), replica.conflicts()), (2, json!([])));
+}
+
+#[test]
+fn edit_never_lands_in_a_later_element_with_the_same_key_or_value() {
+    let (milk, done) =
+        (json!({"id": 2, "what": "milk"}), json!({"id": 2, "what": "milk", "done": true}));
+    let removals = [json!({"l": []}), json!({"l": null}), json!({"l": "none"})];
+    let cases = [
+        (&milk, json!({"id": 2, "what": "rent"})),
+        (&json!({"name": "milk"}), json!({"name": "milk"})),
+    ];
+    for (removal, (old, new)) in
+        removals.iter().flat_map(|it| cases.iter().map(move |case| (it, case)))
+    {
+        for earlier_uses in 0..3 {
+            let mut replica = Replica::with(&json!({"l": [old]}).to_string());
+            let reuse = |replica: &mut Replica, element: &Value| {
+                replica.patch(&removal.to_string());
+                replica.patch(&json!({"l": [element]}).to_string());
+            };
+            (0..earlier_uses).for_each(|_| reuse(&mut replica, old));
+            let (seen, mut other) = (replica.context.clone(), replica.fork(2));
+            reuse(&mut replica, new);
+            let mut same = replica.clone();
+            for replica in [&mut same, &mut other] {
+                let patch = r#"[{"op":"add","path":"/l/0/done","value":true}]"#;
+                replica.write(Format::JsonPatch, patch, Some(&seen)).unwrap();
+            }
+            other.receive(&replica);
+            for replica in [same, other] {
+                assert_eq!(replica.json(), json!({"l": [new]}), "{removal}");
+                let conflicts = replica.conflicts();
+                let [conflict] = &conflicts.as_array().unwrap()[..] else { panic!("{conflicts}") };
+                assert_eq!(conflict["values"][1]["done"], true, "{removal}");
+                if **old == milk && earlier_uses == 0 {
+                    assert_eq!(*conflict, json!({"path": "/l/0", "values": [new, done]}));
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn insertions_of_a_reused_key_are_one_element() {
+    let mut replica = Replica::with("[]");
+    let start = replica.context.clone();
+    replica.save(r#"[{"id":1}]"#);
+    replica.save("[]");
+    let seen = replica.context.clone();
+    replica.put(r#"[{"a":1,"id":1}]"#, &seen);
+    replica.put(r#"[{"b":1,"id":1}]"#, &seen);
+    assert_eq!(
+        (replica.json(), replica.conflicts()),
+        (json!([{"a": 1, "b": 1, "id": 1}]), json!([]))
+    );
+    replica.put(r#"[{"c":1,"id":1}]"#, &start);
+    let values = json!([{"c": 1, "id": 1}, {"a": 1, "b": 1, "id": 1}, null]);
+    assert_eq!(replica.conflicts(), json!([{"path": "/0", "removed": 2, "values": values}]));
+}
+
+#[test]
+fn each_removed_element_has_its_own_conflict() {
+    let rows =
+        |done: bool| Value::from_iter((0..3).map(|id| json!({"id": id, "done": done && id > 0})));
+    let (edited, kept) = (rows(true), json!([rows(false)[0]]));
+    let conflict = |id: usize| json!({"path": "/1", "removed": 0, "values": [null, edited[id]]});
+    let documents = [rows(false), kept.clone(), edited.clone()].map(|it| it.to_string());
+    let [base, removed, saved] = documents.each_ref().map(String::as_str);
+    let replica =
+        check([base, removed, saved], removed, &json!([conflict(1), conflict(2)]).to_string());
+    let add = |value: &Value| json!({"op": "add", "path": "/1", "value": value});
+    let remove = json!({"op": "remove", "path": "/1"});
+    for (patch, length, conflicts) in [
+        (json!([add(&edited[2]), remove]), 1, json!([conflict(1)])),
+        (json!([add(&Value::Null), remove]), 1, json!([conflict(2)])),
+        (json!([add(&edited[2])]), 2, json!([conflict(1)])),
+    ] {
+        let mut replica = replica.clone();
+        replica.patch(&patch.to_string());
+        assert_eq!(
+            (replica.json().as_array().unwrap().len(), replica.conflicts()),
+            (length, conflicts)
+        );
+    }
+    let mut replica = replica;
+    replica.patch(&json!([add(&json!({"id": 9}))]).to_string());
+    assert_eq!(replica.conflicts().as_array().unwrap().len(), 2, "another insertion resolves none");
 }
 
 #[test]
@@ -86,12 +228,20 @@ fn two_replacements_of_one_element_keep_the_length() {
         check(["[null,null,null]", &first, &second], &expected, &conflicts);
         check(["[null,null,null]", &second, &second], &expected, "[]");
     }
-    check(["[0,0,0,0,0]", "[1,0,2,0,0]", "[0,3,0,4,0]"], "[1,3,2,4,0]", "[]");
-    check(["[0,1,0,0]", "[0,0,1,0]", "[0,1,0,2]"], "[0,0,1,2]", "[]");
 }
 
 #[test]
-fn index_is_a_place_in_a_grid_or_among_vacancies() {
+fn policy_index_makes_each_index_a_place() {
+    set_fields(r#"{"":"index"}"#);
+    check(["[0,0,0,0,0]", "[1,0,2,0,0]", "[0,3,0,4,0]"], "[1,3,2,4,0]", "[]");
+    check(["[10,20]", "[20,30]", "[10,25]"], "[20,25]", r#"[{"path":"/1","values":[25,30]}]"#);
+    check(["[2,0]", "[3,0,0]", "[2,1]"], "[3,1,0]", "[]");
+    check(["[1]", "[1,2,4]", "[1,3]"], "[1,3,4]", r#"[{"path":"/1","values":[3,2]}]"#);
+    check(
+        [r#"[{"x":0,"y":0}]"#, r#"[{"x":1,"y":0}]"#, r#"[{"x":0,"y":1}]"#],
+        r#"[{"x":1,"y":1}]"#,
+        "[]",
+    );
     let [base, moved] = [r#"[["ann",null],[null,null]]"#, r#"[[null,null],["ann",null]]"#];
     check([base, moved, r#"[["ann","bob"],[null,null]]"#], r#"[[null,"bob"],["ann",null]]"#, "[]");
     let rows =
@@ -105,23 +255,13 @@ fn index_is_a_place_in_a_grid_or_among_vacancies() {
 }
 
 #[test]
-fn element_with_another_name_is_another_element() {
-    let member = |name: &str, role: &str| json!([{"name": name, "city": "Rome", "team": "red", "role": role}]);
-    let (bob, promoted) = (member("bob", "dev"), member("ann", "admin"));
-    let conflicts = json!([{"path": "", "values": [bob, promoted]}]).to_string();
-    let promotion = r#"[{"op":"replace","path":"/0/role","value":"admin"}]"#;
-    let bob = bob.to_string();
-    check([&member("ann", "dev").to_string(), &bob, promotion], &bob, &conflicts);
-}
-
-#[test]
 fn removal_inside_a_moved_element_is_a_conflict() {
     for fields in ["{}", r#"{"/*/members":"set"}"#] {
         set_fields(fields);
-        let admins = |members: &[&str]| json!({"name": "admins", "members": members});
+        let admins = |members: &[&str]| json!({"group": "admins", "members": members});
         let (moved, removed) =
             (json!([1, 2, admins(&["ann", "eve"])]), json!([admins(&["ann"]), 1, 2]));
-        let conflicts = json!([{"path": "", "values": [moved, removed]}]).to_string();
+        let conflicts = json!([{"path": "/2", "values": [moved[2], removed[0]]}]).to_string();
         let (base, moved) = (json!([admins(&["ann", "eve"]), 1, 2]).to_string(), moved.to_string());
         let mut replica = check([&base, &removed.to_string(), &moved], &moved, &conflicts);
         replica.patch(&json!([{"op": "replace", "path": "", "value": removed}]).to_string());
@@ -216,10 +356,11 @@ fn each_change_inside_a_removed_value_is_listed() {
     {
         replica.write(Format::Patch, &patch.to_string(), Some(seen)).unwrap();
     }
-    let rows = json!([[], [{"name": "B", "n": 1}], [{"name": "A", "n": 2}]]);
+
     let conflicts = json!([
         {"path": "/o", "removed": 0, "values": [null, {"a": 2, "b": 0}, {"a": 1, "b": 0}]},
-        {"path": "/rows", "values": rows},
+        {"path": "/rows/0", "removed": 0, "values": [null, {"name": "A", "n": 2}]},
+        {"path": "/rows/0", "removed": 0, "values": [null, {"name": "B", "n": 1}]},
     ]);
     assert_eq!(replica.conflicts(), conflicts);
 }
@@ -282,50 +423,72 @@ fn lines_appended_after_a_changed_line_follow_it() {
 }
 
 #[test]
-fn changed_string_conflicts_with_its_own_counterpart() {
-    check(
-        [
-            r#"["a","lr = 0.1","z"]"#,
-            r##"["a","# tuned","lr = 0.2","z"]"##,
-            r#"["a","lr = 0.3","z"]"#,
-        ],
-        r##"["a","# tuned","lr = 0.3","z"]"##,
-        r#"[{"path":"/2","values":["lr = 0.3","lr = 0.2"]}]"#,
-    );
-    check(
-        [r##"["# old","lr = 0.1"]"##, r#"["lr = 0.2"]"#, r##"["# old","lr = 0.3"]"##],
-        r#"["lr = 0.3"]"#,
-        r#"[{"path":"/0","values":["lr = 0.3","lr = 0.2"]}]"#,
-    );
+fn common_start_and_end_and_unique_values_are_unchanged() {
+    check(["[0,0,7,0,0]", "[1,0,7,0,2]", "[0,0,8,0,0]"], "[1,0,8,0,2]", "[]");
+    check(["[0,0,0,0]", "[0,1,0,0]", "[0,0,0,2]"], "[0,1,0,2]", "[]");
+    check([r#"[0,{"id":1},0]"#, r#"[{"id":1},0]"#, r#"[0,{"id":1},5]"#], r#"[{"id":1},5]"#, "[]");
+    check([r#"[{"id":1},0,0,{"id":2}]"#, "[0,0,5]", r#"[{"id":1},0,3,{"id":2}]"#], "[0,3,5]", "[]");
 }
 
 #[test]
-fn concurrently_created_coordinates_are_a_conflict() {
-    let mut replica = check(
-        ["{}", r#"{"at":[9.1,47.1]}"#, r#"{"at":[9.2,-47.2]}"#],
-        r#"{"at":[9.1,47.1,9.2,-47.2]}"#,
-        r#"[{"path":"/at","values":[[9.1,47.1,9.2,-47.2],[9.2,-47.2],[9.1,47.1]]}]"#,
-    );
-    replica.patch(r#"{"at":[9.1,47.1]}"#);
-    assert_eq!((replica.text(), replica.conflicts()), (r#"{"at":[9.1,47.1]}"#.into(), parse("[]")));
+fn any_concurrent_change_inside_a_replaced_block_is_a_conflict() {
+    let conflicts = r#"[{"path":"/1","values":[3,0]}]"#;
+    check(["[0,0,0,0]", "[1,0,2,0]", "[0,3,0,0]"], "[1,3,2,0]", conflicts);
+    let removed = r#"[{"path":"/0","removed":1,"values":["B",null]}]"#;
+    for other in [r#"["a","c"]"#, r#"["b","c"]"#] {
+        let mut replica =
+            check([r#"["a","b","c"]"#, r#"["B","c"]"#, other], r#"["B","c"]"#, removed);
+        replica.patch(r#"[{"op":"replace","path":"/0","value":"B"}]"#);
+        assert_eq!(replica.conflicts(), json!([]));
+    }
+    // Each removes another row, and renumbers the rest.
+    let documents = [r#"["a0","b1","c2"]"#, r#"["b0","c1"]"#, r#"["a0","c1"]"#];
+    check(documents, documents[1], r#"[{"path":"/1","removed":1,"values":["c1",null]}]"#);
+}
+
+#[test]
+fn equal_changes_of_a_block_count_once() {
+    for [base, saved] in [["[1,9]", "[2,3,9]"], ["[1,2,9]", "[3,9]"], ["[[1]]", "[[2],[3],[4]]"]] {
+        let mut replica = Replica::with(base);
+        let seen = replica.context.clone();
+        for id in [1, 2] {
+            let details = Details { operation_id: Some(id), ..details(Some(&seen)) };
+            replica.write_with(Format::Whole, saved, Some(&seen), &details).unwrap();
+        }
+        assert_eq!((replica.text(), replica.conflicts()), (saved.into(), json!([])));
+    }
+    let (saved, patch) = (r#"[{"a":2,"b":1}]"#, r#"[{"op":"replace","path":"/0/a","value":2}]"#);
+    check([r#"[{"a":1,"b":1}]"#, saved, patch], saved, "[]");
+}
+
+#[test]
+fn two_creations_are_insertions_unless_the_policy_is_index() {
     check(["{}", r#"{"at":[1,2]}"#, r#"{"at":[1,2]}"#], r#"{"at":[1,2]}"#, "[]");
     check(["{}", r#"{"ratings":[4]}"#, r#"{"ratings":[5]}"#], r#"{"ratings":[4,5]}"#, "[]");
+    let creations = ["{}", r#"{"at":[9.1,47.1]}"#, r#"{"at":[9.2,47.1]}"#];
+    check(creations, r#"{"at":[9.2,9.1,47.1]}"#, "[]");
+    set_fields(r#"{"/at":"index","/votes":"index","/votes/*":"sum"}"#);
+    check(creations, creations[2], r#"[{"path":"/at/0","values":[9.2,9.1]}]"#);
+    check(["{}", r#"{"votes":[1,0]}"#, r#"{"votes":[1,1,0]}"#], r#"{"votes":[2,1,0]}"#, "[]");
 }
 
 #[test]
-fn changed_numbers_are_not_taken_for_a_shift() {
-    check(["[10,20]", "[20,30]", "[10,25]"], "[20,25]", r#"[{"path":"/1","values":[25,30]}]"#);
-    set_fields(r#"{"/*":"sum"}"#);
+fn saved_sum_needs_an_identified_element() {
+    set_fields(r#"{"/a/*":"sum","/b/*/n":"sum"}"#);
+    let mut replica = Replica::with(r#"{"a":[3,9],"b":[{"n":1,"x":0}]}"#);
+    for (patch, path) in [(r#"{"a":[3,10]}"#, "/a/1"), (r#"{"b":[{"n":2,"x":0}]}"#, "/b/0")] {
+        let error = replica.write(Format::Patch, patch, None).unwrap_err();
+        assert!(matches!(&error, WriteError::Unprocessable(it) if it.contains(path)), "{error}");
+    }
+    replica.patch(r#"{"a":[3,9,1],"b":[{"n":1,"x":1}]}"#);
+    replica.patch(r#"[{"op":"incr","path":"/b/0/n","value":2}]"#);
+    assert_eq!(replica.text(), r#"{"a":[3,9,1],"b":[{"n":3,"x":1}]}"#);
+
+    set_fields(r#"{"":"index","/*":"sum"}"#);
     check(["[3,4,9]", "[4,5,9]", "[4,5,9]"], "[5,6,9]", "[]");
-    check(["[1,2,3,4]", "[2,3,4,5]", "[1,2,3,5]"], "[2,3,4,6]", "[]");
-}
-
-#[test]
-fn equal_corrections_of_a_key_do_not_double_a_sum() {
-    set_fields(r#"{"":{"key":"name"},"/*/g":"sum"}"#);
-    let corrected = r#"[{"g":100,"name":"flour"}]"#;
-    check([r#"[{"g":100,"name":"flor"}]"#, corrected, corrected], corrected, "[]");
-    check(["[]", corrected, corrected], r#"[{"g":200,"name":"flour"}]"#, "[]");
+    set_fields(r#"{"/*/n":"sum"}"#);
+    let saved = r#"[{"n":2,"name":"tea"}]"#;
+    check([r#"[{"n":1,"name":"tea"}]"#, saved, saved], r#"[{"n":3,"name":"tea"}]"#, "[]");
 }
 
 #[test]
@@ -357,30 +520,17 @@ fn reordered_numbers_are_moves() {
     let mut ids: Vec<u64> = serde_json::from_value(replica.json()).unwrap();
     ids.sort_unstable();
     assert_eq!(ids, [11, 22, 33]);
-    set_fields(r#"{"/*":"sum"}"#);
     check(["[5,9,2]", "[2,5,9]", "[6,9,2]"], "[2,6,9]", "[]");
 }
 
 #[test]
-fn places_keep_their_index_when_the_array_grows() {
-    check(["[2,0]", "[3,0,0]", "[2,1]"], "[3,1,0]", "[]");
-}
-
-#[test]
-fn two_creations_with_vacancies_or_sums_are_a_conflict() {
-    set_fields(r#"{"/votes/*":"sum"}"#);
-    for (field, creations) in
-        [("forms", [r#"["one",""]"#, r#"["","many"]"#]), ("votes", ["[1,0]", "[0,1,0]"])]
-    {
-        let mut replica = Replica::with("{}");
-        let seen = replica.context.clone();
-        creations
-            .iter()
-            .for_each(|array| _ = replica.put(&format!(r#"{{"{field}":{array}}}"#), &seen));
-        let conflicts = replica.conflicts();
-        let values = conflicts[0]["values"].as_array().expect("a conflict");
-        for array in creations.map(parse) {
-            assert_eq!(values.iter().filter(|value| **value == array).count(), 1, "{conflicts}");
-        }
+fn named_element_is_moved_as_a_copy_while_the_previous_release_reads_the_item() {
+    let mut replica = Replica::with(r#"[{"name":"Ada"},1,2]"#);
+    let seen = replica.context.clone();
+    let details = Details { format_version: 10, ..details(Some(&seen)) };
+    for saved in [r#"[1,2,{"name":"Ada"}]"#, r#"[{"name":"Ada","x":1.0},1,2]"#] {
+        replica.write_with(Format::Whole, saved, Some(&seen), &details).unwrap();
     }
+    let values = json!([{"name": "Ada"}, {"name": "Ada", "x": 1}]);
+    assert_eq!(replica.conflicts(), json!([{"path": "/2", "values": values}]));
 }

@@ -156,27 +156,43 @@ fn restarts_do_not_shorten_the_window_of_sums() {
     assert_eq!(replica.json(), sums(1_061 + 5));
 }
 
-#[test]
-fn only_the_newest_losing_replacements_stay() {
-    let mut replica = Replica::with("[{}]");
+/// Sends writes from one version until one is rejected. Returns how many values its conflicts then list.
+fn losers_at_the_limit(start: &str, body: impl Fn(usize) -> Value) -> usize {
+    let mut replica = Replica::with(start);
     let seen = replica.context.clone();
-    for value in 0..150 {
-        let patch = json!([{"op": "replace", "path": "/0", "value": [value]}]);
-        replica.write(Format::JsonPatch, &patch.to_string(), Some(&seen)).unwrap();
-    }
-    let values = Vec::from_iter((49..150).rev().map(|value| [value]));
-    assert_eq!(replica.conflicts(), json!([{"path": "/0", "values": values}]));
+    let mut results =
+        (0..).map(|it| replica.write(Format::Patch, &body(it).to_string(), Some(&seen)));
+    let accepted = results.position(|result| result == Err(WriteError::VersionTooOld)).unwrap();
+    replica.write(Format::MergePatch, r#"{"other":1}"#, Some(&seen)).expect("it adds no conflict");
+    let listed = replica.conflicts();
+    let counts = listed.as_array().unwrap().iter().map(|it| it["values"].as_array().unwrap().len());
+    assert!(counts.clone().all(|count| count == accepted), "every accepted value is listed");
+    replica.patch(&body(accepted).to_string());
+    assert_eq!(replica.conflicts(), json!([]));
+    counts.map(|count| count - 1).sum()
 }
 
 #[test]
-fn only_the_newest_losing_values_stay() {
-    let mut replica = Replica::with("{}");
-    let seen = replica.context.clone();
-    for value in 0..150 {
-        replica.put(&json!({"a": value}).to_string(), &seen);
-    }
+fn write_is_rejected_instead_of_dropping_a_losing_value() {
+    let fields = |value: usize| Value::from_iter((0..100).map(|field| (field.to_string(), value)));
+    assert_eq!(losers_at_the_limit("{}", fields), 1_000);
+    let replacements = |value: usize| {
+        (0..50)
+            .map(|at| json!({"op": "replace", "path": format!("/a/{at}"), "value": [value]}))
+            .collect()
+    };
     assert_eq!(
-        replica.conflicts(),
-        json!([{"path": "/a", "values": Vec::from_iter((49..150).rev())}])
+        losers_at_the_limit(&json!({"a": vec![json!({}); 50]}).to_string(), replacements),
+        1_000
     );
+    assert_eq!(losers_at_the_limit("{}", |value| json!({"a": format!("{value:060000}")})), 17);
+}
+
+#[test]
+fn every_change_inside_a_removed_value_is_listed() {
+    let mut replica = Replica::with(r#"{"o":{"a":-1}}"#);
+    let seen = replica.context.clone();
+    replica.patch(r#"{"o":null}"#);
+    (0..40).for_each(|value| _ = replica.put(&json!({"o": {"a": value}}).to_string(), &seen));
+    assert_eq!(replica.conflicts()[0]["values"].as_array().unwrap().len(), 1 + 40);
 }

@@ -33,6 +33,8 @@ struct Tally {
     rejections: u64,
     /// The other rejected writes: patches that needed a replaced value.
     unknown_values: u64,
+    /// And saves that changed the sum of a row that nothing identifies.
+    unidentified_sums: u64,
     rounds: u64,
     rounds_with_conflicts: u64,
 }
@@ -136,6 +138,12 @@ impl History<'_> {
                 self.tally.unknown_values += 1;
                 Ok(None)
             }
+            Err(WriteError::Unprocessable(_))
+                if !self.author.schema.identifies_rows() && format != Format::JsonPatch =>
+            {
+                self.tally.unidentified_sums += 1;
+                Ok(None)
+            }
             Err(error) => Err(format!("a valid write was rejected: {error}")),
         }
     }
@@ -157,7 +165,21 @@ impl History<'_> {
         self.tally.rounds_with_conflicts += u64::from(*conflicts != json!([]));
         Outcome { author: &self.author, base, writes, document, conflicts }.check()?;
         self.log.clear();
-        self.resolve_conflicts()
+        self.resolve_conflicts()?;
+        self.remove_repeated_rows();
+        Ok(())
+    }
+
+    /// Leaves one version of each row. The winners of a block's conflicts can be versions of the same one.
+    fn remove_repeated_rows(&mut self) {
+        let rows = self.replicas[0].json()["rows"].as_array().unwrap().clone();
+        let identities = Vec::from_iter(rows.iter().map(|row| self.author.identity(row)));
+        for index in (0..rows.len()).rev().filter(|it| identities[..*it].contains(&identities[*it]))
+        {
+            self.replicas[0]
+                .patch(&json!([{"op": "remove", "path": format!("/rows/{index}")}]).to_string());
+        }
+        self.synchronize();
     }
 
     /// Confirms the value that each conflict shows, as the console does.
@@ -224,15 +246,12 @@ fn stale_write_changes_nothing_that_its_author_left_alone() {
 }
 
 #[test]
-fn stale_change_of_a_rewritten_field_is_applied_or_listed() {
+fn stale_change_is_applied_after_an_unchanged_put_without_a_context() {
     check(100, |history| {
         history.create();
         let stale = history.change_serially(&["name"])?;
-        // A PUT without a context rewrites the fields that it has, here without a change.
-        let mut partial = stale.document.clone();
-        partial.as_object_mut().unwrap().remove("low");
         let replica = history.author.index(2);
-        history.replicas[replica].write(Format::Whole, &partial.to_string(), None).unwrap();
+        history.replicas[replica].write(Format::Whole, &stale.document.to_string(), None).unwrap();
         let field = history.author.rng.pick(&["rows", "seats", "coins", "ratings"]);
         let draft = history.draft(&stale, &[field]);
         let writes = Vec::from_iter(history.send(0, &stale, draft, false)?);

@@ -10,6 +10,7 @@ mod merges;
 mod patches;
 mod replica;
 mod rewrites;
+mod stored;
 
 use kinfold_document::{Document, Json};
 use kinfold_reconciler::{

@@ -2,6 +2,7 @@
 
 use kinfold_document::{Document, Rule};
 use kinfold_reconciler::document::{Base, DocumentType, Format, Write, WriteError};
+use kinfold_reconciler::json::text;
 use kinfold_reconciler::options::{self, Configurable};
 use kinfold_reconciler::{DataType, Outcome, testing};
 use serde_json::{Value, json};
@@ -128,9 +129,9 @@ fn arrays_merge_by_id_or_position() {
         "[]",
     );
     check(
-        [r#"[{"a":1,"b":1,"n":"x"}]"#, r#"[{"a":2,"b":1,"n":"x"}]"#, r#"[{"a":1,"b":2,"n":"x"}]"#],
-        r#"[{"a":2,"b":2,"n":"x"}]"#,
-        "[]",
+        [r#"[{"a":1,"b":1}]"#, r#"[{"a":2,"b":1}]"#, r#"[{"a":1,"b":2}]"#],
+        r#"[{"a":1,"b":2}]"#,
+        r#"[{"path":"/0","values":[{"a":1,"b":2},{"a":2,"b":1}]}]"#,
     );
 }
 
@@ -153,7 +154,7 @@ fn concurrent_insertions_do_not_interleave() {
 #[test]
 fn policies_merge_without_a_conflict() {
     set_fields(
-        r#"{"/n":"sum","/l/*/s":"max","/low":"min","/tags":"set","/bio":"text","/status":{"order":["a","b","c"]}}"#,
+        r#"{"/n":"sum","/l":"index","/l/*/s":"max","/low":"min","/tags":"set","/bio":"text","/status":{"order":["a","b","c"]}}"#,
     );
     for (field, [base, first, second], expected) in [
         ("n", ["10", "15", "7"], "12"),
@@ -219,22 +220,64 @@ fn states_merge_whatever_their_options_were() {
 }
 
 #[test]
-fn numbers_keep_their_exact_value() {
-    let json = r#"{"a":18446744073709551617,"b":0.1000000000000000000001,"c":-9007199254740993}"#;
+fn numbers_are_read_as_they_were_written() {
+    let json = r#"{"a":18446744073709551617,"b":[0.1000000000000000000001,1.0,1E2,-0.0],"c":2.50}"#;
     assert_eq!(Replica::with(json).text(), json);
+    let mut imported = Replica::new(1);
+    imported.state = Some(json.into());
+    imported.patch(r#"{"d":3.0}"#);
+    assert_eq!(imported.text(), json.replace('}', r#","d":3.0}"#));
 }
 
 #[test]
-fn put_without_a_context_removes_no_field() {
-    let mut replica = Replica::with(r#"{"a":1,"o":{"x":1},"l":[1,2]}"#);
-    let id = replica.write(Format::Whole, r#"{"o":{"y":null},"l":[3]}"#, None).unwrap();
-    assert_eq!(replica.json(), json!({"a": 1, "o": {"x": 1, "y": null}, "l": [3]}));
-    // The response's context covers only what the client has written.
-    replica.put(r#"{"o":{},"l":[3]}"#, &[id].into());
-    assert_eq!(
-        (replica.json(), replica.conflicts()),
-        (json!({"a": 1, "o": {"x": 1}, "l": [3]}), json!([]))
-    );
+fn saving_an_equal_number_is_no_change() {
+    set_fields(r#"{"/s":"set","/w":"whole","/o":{"order":[1,2]},"/n":"sum"}"#);
+    let document = |one: &str, two: &str| {
+        let long = "x".repeat(50);
+        format!(
+            r#"{{"a":{one},"l":[{one},{{"id":{two},"x":{one}}},[{one}]],"n":{two},"o":{two},"s":[{one}],"w":{{"{long}":{one}}}}}"#
+        )
+    };
+    let mut replica = Replica::with(&document("1.0", "2.0"));
+    let (seen, before) = (replica.context.clone(), replica.text());
+    replica.save(&document("1", "20e-1"));
+    assert_eq!((replica.text(), replica.report.changes_sum), (before, false));
+    replica.save(&document("7.0", "2"));
+    let changed = replica.text();
+    replica.put(&document("1", "2"), &seen);
+    replica.put(&document("7", "2").replace(r#""id":2"#, r#""id":2.00"#), &seen);
+    assert_eq!(replica.conflicts(), json!([]));
+    let normalized = |json: &str| text::normalized(json).into_owned();
+    assert_eq!(normalized(&replica.text()), normalized(&changed));
+}
+
+#[test]
+fn imports_of_one_value_merge_whatever_its_spelling() {
+    let imports = [r#"{"l":[1.0,2]}"#, r#"{"l":[1,2]}"#].map(|json| {
+        let mut replica = Replica::new(1);
+        replica.state = Some(json.into());
+        replica
+    });
+    for [first, second] in [[0, 1], [1, 0]] {
+        let mut edited = imports[first].clone();
+        edited.patch(r#"[{"op":"remove","path":"/l/1"}]"#);
+        let joined = testing::join::<Doc>(&[edited.bytes(), imports[second].bytes()]);
+        assert_eq!(testing::view::<Doc>(&joined), r#"{"l":[1.0]}"#);
+    }
+}
+
+#[test]
+fn put_without_a_context_reports_whether_it_has_all_fields() {
+    for (saved, has_all) in [
+        (r#"{"a":2,"l":[{}],"o":{"x":1,"y":1}}"#, true),
+        (r#"{"a":1,"l":[],"o":null}"#, true),
+        (r#"{"l":[{"x":1}],"o":{"x":1}}"#, false),
+        (r#"{"a":1,"l":[{"x":1}],"o":{"y":1}}"#, false),
+    ] {
+        let mut replica = Replica::with(r#"{"a":1,"l":[{"x":1}],"o":{"x":1}}"#);
+        replica.write(Format::Whole, saved, None).unwrap();
+        assert_eq!((replica.text(), replica.report.is_copy_complete), (saved.into(), has_all));
+    }
 }
 
 #[test]

@@ -191,7 +191,7 @@ fn errors_name_their_place() {
             false,
             "operation 1",
         ),
-        (Format::JsonPatch, &format!("[{copies}]"), false, "4 MiB"),
+        (Format::JsonPatch, &format!("[{copies}]"), false, "2 MiB"),
         (Format::JsonPatch, &many, false, "at most 1000"),
         (
             Format::JsonPatch,

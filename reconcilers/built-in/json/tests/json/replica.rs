@@ -65,7 +65,7 @@ fn to_spans<'c>(writes: impl IntoIterator<Item = &'c WriteId>) -> Vec<Span> {
 /// Returns the details of a write without an idempotency key, in a cluster of this release.
 pub fn details(seen: Option<&Context>) -> Details {
     let seen = seen.map(to_spans).unwrap_or_default();
-    Details { seen, format_version: 10, ..Details::default() }
+    Details { seen, format_version: 11, ..Details::default() }
 }
 
 impl Replica {

@@ -69,6 +69,21 @@ pub fn put_exact(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns true only if [`put_exact`] leaves a number unchanged, as it does most of them.
+pub fn is_plainly_canonical(text: &[u8]) -> bool {
+    let magnitude = text.strip_prefix(b"-").unwrap_or(text);
+    let has_no_padding = match magnitude.iter().position(|byte| !byte.is_ascii_digit()) {
+        None => text != b"-0",
+        Some(point) => {
+            magnitude[point] == b'.'
+                && magnitude[point + 1..].iter().all(u8::is_ascii_digit)
+                && !magnitude.ends_with(b"0")
+                && !magnitude.starts_with(b"0.000000")
+        }
+    };
+    has_no_padding && magnitude.len() <= MAX_PLAIN_DIGITS
+}
+
 /// 0.`digits` × 10^`exponent`; the first and the last digit are not zero.
 #[derive(Debug, PartialEq, Eq)]
 struct Decimal {

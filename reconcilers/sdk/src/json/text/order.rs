@@ -155,7 +155,7 @@ pub(super) fn value_length(text: impl AsRef<[u8]>) -> usize {
 /// Returns the index of the quote that ends the string whose contents start at `at`, or at least the length of
 /// `text` if there is none. Examines eight bytes at a time.
 #[inline(always)]
-fn closing_quote(text: &[u8], mut at: usize) -> usize {
+pub(super) fn closing_quote(text: &[u8], mut at: usize) -> usize {
     const ONES: u64 = u64::MAX / 255;
     // Sets the high bit of the first byte that equals `byte`, and perhaps those of later ones.
     let mark = |word: u64, byte: u8| {

@@ -55,6 +55,7 @@ fn catalog() -> Catalog {
 pub fn messages() -> Vec<Message> {
     let id = MessageId(1);
     let edit = DocumentEdit {
+        is_replacement: false,
         body: Bytes::from_static(b"text"),
         is_full_document: true,
         client_context: context(),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use kinfold_causality::siblings::SiblingSet;
 
 use super::{Ack, Next, SharedState, Stage, Write};
-use crate::editing;
 use crate::io::Io;
 use crate::item::claims::lease_ms;
 use crate::item::envelope::{PendingRequestId, Target};
@@ -195,10 +194,11 @@ impl Write {
             return self.fail(io, shared, unknown_ring());
         };
         let key = self.change.idempotency.expect("only a keyed write has duplicates");
-        let ack = match self.operation().map(|operation| operation.client_copy()) {
-            Some(Some(copy)) => Ack::Ready(Response::Written {
-                context: editing::context_after_retry(copy, key, set.context()),
-            }),
+        let ack = match self
+            .operation()
+            .map(|operation| operation.context_after_retry(key, set.context()))
+        {
+            Some(Some(context)) => Ack::Ready(Response::Written { context }),
             Some(None) => Ack::Duplicate,
             None => self.ack_for(&AppliedWrite::of_retry(set.clone(), key)),
         };

@@ -240,6 +240,7 @@ impl Sites {
             (_, TableKind::OrCart) => operation(&format!(r#"{{"add":"{element}"}}"#)),
             (_, TableKind::Counter) => operation(&format!(r#"{{"add":{}}}"#, 1 << element)),
             (_, kind) if kind.has_documents() => ItemOperation::Edit(DocumentEdit {
+                is_replacement: false,
                 body,
                 is_full_document: true,
                 client_context,

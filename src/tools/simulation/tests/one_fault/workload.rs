@@ -70,6 +70,7 @@ fn apply(body: &Value) -> ItemOperation {
 
 fn save(document: &Value) -> ItemOperation {
     ItemOperation::Edit(DocumentEdit {
+        is_replacement: false,
         body: document.to_string().into(),
         is_full_document: true,
         client_context: Context::new(),
@@ -121,6 +122,7 @@ impl Workload {
             (_, Some(client_context), 0..4) if is_collection => {
                 let body = r#"{"clear":true}"#.into();
                 ItemOperation::Edit(DocumentEdit {
+                    is_replacement: false,
                     body,
                     client_context,
                     ..DocumentEdit::default()

@@ -23,6 +23,8 @@ pub type Identity = String;
 pub struct Schema {
     /// The field that identifies a row, if there is one.
     pub key: Option<&'static str>,
+    /// The field that says who a row is. kinfold does not know all of them.
+    pub label: &'static str,
     /// Whether clients number the rows, which changes many of them in one save.
     pub has_positions: bool,
     pub has_whole_rows: bool,
@@ -31,6 +33,11 @@ pub struct Schema {
 }
 
 impl Schema {
+    /// Returns whether the manual's rule identifies the rows.
+    pub fn identifies_rows(&self) -> bool {
+        self.key.is_some() || self.label != "user"
+    }
+
     /// Returns the table's policies.
     pub fn fields(&self) -> Value {
         let mut fields = json!({
@@ -144,6 +151,7 @@ impl Author {
         let mut rng = SampleRng::new(seed);
         let schema = Schema {
             key: rng.pick(&[None, None, None, Some("id"), Some("_id"), Some("uuid"), Some("sku")]),
+            label: rng.pick(&["name", "title", "user", "user"]),
             has_positions: rng.below(2) == 0,
             has_whole_rows: rng.below(4) == 0,
             has_long_tokens: seed % 2 == 1,
@@ -181,7 +189,11 @@ impl Author {
             return (identity.clone(), json!(identity));
         }
         let note = self.token(Some(&identity));
-        let mut row = json!({"name": identity, "note": note, "role": "viewer", "stock": 10});
+        // A row's team is distinctive, but a successor keeps it.
+        let team = format!("#{}", self.owners.len());
+        let mut row =
+            json!({self.schema.label: identity, "note": note, "role": "viewer", "stock": 10});
+        (row["team_id"], row["office"]) = (json!(team), json!(format!("o{team}")));
         if let Some(key) = self.schema.key {
             row[key] = json!(self.token(Some(&identity)));
         }
@@ -275,7 +287,10 @@ impl Author {
                 Action::Remove(array, identity)
             }
             3 => {
-                let (new, value) = self.element(array);
+                let (new, mut value) = self.element(array);
+                for field in ["team_id", "office"].into_iter().filter(|_| array == "rows") {
+                    value[field] = draft.document[array][index][field].clone();
+                }
                 draft.operations.push(json!({"op": "replace", "path": path, "value": value}));
                 draft.document[array][index] = value;
                 Action::Replace { array, old: identity, new }
@@ -294,8 +309,10 @@ impl Author {
                 Action::AddStock(identity, 7)
             }
             _ => {
-                let (field, token) =
-                    (self.rng.pick(&["name", "note", "role"]), self.token(Some(&identity)));
+                let (field, token) = (
+                    self.rng.pick(&[self.schema.label, "note", "role"]),
+                    self.token(Some(&identity)),
+                );
                 draft.set(&path, field, json!(token));
                 Action::Edit(identity, field, token)
             }

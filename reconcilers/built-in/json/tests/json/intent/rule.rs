@@ -50,6 +50,22 @@ impl Outcome<'_> {
         self.conflicts_in(field).any(|conflict| conflict["values"].to_string().contains(text))
     }
 
+    /// Returns whether a conflict names the element at `index`, or lists a version of it. Only that excuses it.
+    /// If clients number rows that nothing identifies, a save replaces them all as one block.
+    fn is_contested(&self, array: &str, index: Option<usize>, identity: &Identity) -> bool {
+        let schema = &self.author.schema;
+        let is_one_block = array == "rows" && schema.has_positions && !schema.identifies_rows();
+        self.conflicts_in(array).any(|conflict| {
+            let path = Vec::from_iter(conflict["path"].as_str().unwrap().split('/'));
+            let is_here = conflict["removed"] != 0 && path[2].parse().ok() == index;
+            let mut values = conflict["values"].as_array().unwrap().iter();
+            is_one_block
+                || path.len() == 3 && is_here
+                || values
+                    .any(|it| path.len() == 3 && self.author.identity(it).as_ref() == Ok(identity))
+        })
+    }
+
     /// Returns the first violation of the rule.
     pub fn check(&self) -> Verdict {
         ["name", "email", "phone", "at"]
@@ -136,7 +152,11 @@ impl Outcome<'_> {
             text.split_whitespace().map(str::to_owned).collect()
         };
         let (mut actual, mut expected) = (words(self.document), words(self.base));
-        expected.extend(appended.iter().map(|word| word.to_string()));
+        // After a removal, the history may have too little of the text to merge two changes of it.
+        let is_listed = |word: &str| self.is_unset("bio") && self.lists("bio", word);
+        let applied =
+            appended.iter().filter(|word| actual.iter().any(|it| it == *word) || !is_listed(word));
+        expected.extend(applied.map(|word| word.to_string()));
         actual.sort();
         expected.sort();
         ensure(actual == expected, || format!("the text is {actual:?} instead of {expected:?}"))?;
@@ -153,7 +173,19 @@ impl Outcome<'_> {
     fn check_array(&self, array: &str) -> Verdict {
         let elements = self.elements(&self.document[array])?;
         let actual = BTreeMap::from_iter(elements.iter().cloned());
-        ensure(actual.len() == elements.len(), || format!("{array} has an element twice"))?;
+        let is_contested = |identity: &Identity| {
+            let index = elements.iter().position(|(other, _)| other == identity);
+            self.is_contested(array, index, identity)
+        };
+        for conflict in self.conflicts_in(array) {
+            ensure(conflict["path"] != format!("/{array}"), || {
+                format!("{conflict} names no element")
+            })?;
+        }
+        let count = |identity| elements.iter().filter(|(other, _)| other == identity).count();
+        ensure(actual.keys().all(|it| count(it) == 1 || is_contested(it)), || {
+            format!("{array} has an element twice")
+        })?;
         let base = self.elements(&self.base[array])?;
         let is_removed = |identity: &Identity| {
             self.actions().any(|action| {
@@ -165,11 +197,12 @@ impl Outcome<'_> {
         };
         for (identity, old) in &base {
             match actual.get(identity) {
-                Some(_) if is_removed(identity) && !self.has_conflict(array) => {
+                Some(_) if is_removed(identity) && !is_contested(identity) => {
                     return Err(format!("the removed element {identity} is back"));
                 }
-                Some(new) => self.check_row(identity, old, new)?,
+                Some(new) => self.check_row(identity, old, new, is_contested(identity))?,
                 None if is_removed(identity) => {}
+                None if self.lists(array, identity) || is_contested(identity) => {}
                 None => return Err(format!("the element {identity} is lost")),
             }
         }
@@ -191,7 +224,7 @@ impl Outcome<'_> {
             !matches!(action, Action::Insert(name, _) | Action::Remove(name, _) if *name == array)
         });
         let has_keys = array == "rows" && self.author.schema.key.is_some();
-        let is_longer = are_all_replacements && !has_keys && actual.len() != base.len();
+        let is_longer = are_all_replacements && !has_keys && elements.len() != base.len();
         ensure(!is_longer, || format!("replacements have changed the length of {array}"))?;
 
         // A swap of neighbours does not say which of them has moved, so moves excuse a different order.
@@ -201,19 +234,24 @@ impl Outcome<'_> {
         for write in writers.iter().filter(|_| writers.len() == 1 || !has_moves) {
             let saved = self.elements(&write.document[array])?;
             let common = |one: &[(Identity, &Value)], other: &[(Identity, &Value)]| {
-                let identities = one.iter().map(|(identity, _)| identity.clone());
+                let identities =
+                    one.iter().map(|(identity, _)| identity.clone()).filter(|it| !is_contested(it));
                 Vec::from_iter(identities.filter(|id| other.iter().any(|(other, _)| other == id)))
             };
             let keeps_order = common(&saved, &elements) == common(&elements, &saved);
-            ensure(keeps_order || self.has_conflict(array), || {
-                format!("{array} has changed its order")
-            })?;
+            ensure(keeps_order, || format!("{array} has changed its order"))?;
         }
         Ok(())
     }
 
     /// Checks that a row has only the values that were written to it.
-    fn check_row(&self, identity: &Identity, old: &Value, new: &Value) -> Verdict {
+    fn check_row(
+        &self,
+        identity: &Identity,
+        old: &Value,
+        new: &Value,
+        is_contested: bool,
+    ) -> Verdict {
         let mut stock = old["stock"].as_i64();
         for action in self.actions() {
             if let Action::AddStock(row, amount) = action
@@ -224,10 +262,8 @@ impl Outcome<'_> {
         }
         // Equal values are one value if their policy is `whole`.
         let is_summed = new["stock"].as_i64() == stock || self.author.schema.has_whole_rows;
-        ensure(is_summed || self.has_conflict("rows"), || {
-            format!("the stock of {new} is not {stock:?}")
-        })?;
-        ["name", "note", "role"].into_iter().try_for_each(|field| {
+        ensure(is_summed || is_contested, || format!("the stock of {new} is not {stock:?}"))?;
+        [self.author.schema.label, "note", "role"].into_iter().try_for_each(|field| {
             let is_written = self.actions().any(|action| {
                 matches!(action, Action::Edit(row, name, token)
                     if row == identity && *name == field && new[field] == *token)

@@ -24,7 +24,7 @@ pub(super) fn messages() -> [Message; 5] {
     let (id, set) = (MessageId(1), samples::sibling_set(b"value"));
     let warned = Response::Written { context: set.context().clone() }.with_warnings(vec![
         WriteWarning::FieldKept("/status".into()),
-        WriteWarning::SumWithoutKey,
+        WriteWarning::Unused,
         WriteWarning::PartialRead,
     ]);
     let decimal_patch_that_keeps_the_expiry = ItemRequest {

@@ -11,6 +11,7 @@ use kinfold_causality::past::ItemPast;
 use kinfold_causality::siblings::{SiblingSet, Version};
 
 use super::sample_key;
+use crate::editing::DocumentEdit;
 use crate::format::samples;
 use crate::message::{ItemOperation, ItemRequest, Message, MessageId};
 use crate::replica::Row;
@@ -61,8 +62,9 @@ pub(super) fn messages(version: u32) -> Vec<Message> {
         idempotency: None,
         expires: RequestedExpiry::Kept(lineage()),
     };
-    Vec::from_iter((version >= 11).then_some(Message::Forward {
-        id: MessageId(1),
-        item: Box::new(put_that_keeps_the_expiry),
-    }))
+    let edit = DocumentEdit { is_full_document: true, is_replacement: true, ..Default::default() };
+    let replacement =
+        ItemRequest { operation: ItemOperation::Edit(edit), ..put_that_keeps_the_expiry.clone() };
+    let items = [put_that_keeps_the_expiry, replacement].into_iter().filter(|_| version >= 11);
+    items.map(|item| Message::Forward { id: MessageId(1), item: Box::new(item) }).collect()
 }
