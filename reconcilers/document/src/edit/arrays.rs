@@ -210,6 +210,7 @@ impl<'a> Editor<'a, '_> {
         mut names: Names<'a>,
     ) -> Outcome {
         let (mut children, mut index, mut after_left) = (Children::new(node), 0, 0);
+        let is_indexed = *self.view.policy() == Policy::Index;
         let stays = |step: &Step| matches!(step, Step::Stay { .. });
         for run in new.steps.chunk_by(|one, next| !stays(one) && !stays(next)) {
             let range = index..index + run.len();
@@ -223,7 +224,7 @@ impl<'a> Editor<'a, '_> {
                 Some(Step::Stay { rank, .. }) => *rank,
                 _ => old.positions.len(),
             };
-            let has_places = *self.view.policy() == Policy::Index && range.end == new.steps.len();
+            let has_places = is_indexed && range.end == new.steps.len();
             // Two equal replacements of a block must insert its further elements once.
             let tag =
                 self.tag.filter(|_| !new.pairs.sources[range.clone()].contains(&Source::Extends));
@@ -249,6 +250,14 @@ impl<'a> Editor<'a, '_> {
                     Outcome::Ok(())
                 })?;
             }
+        }
+        if is_indexed && new.values.len() < old.values.len() {
+            // A concurrent append would land at a lower index, so it conflicts with this removal.
+            let next = position::places(old.values.len(), old.positions.last()).next();
+            self.add(
+                children.get(&Key::Slot(next.expect("there is no last place"))),
+                Content::Removed,
+            );
         }
         children.finish();
         Ok(())
@@ -338,7 +347,7 @@ impl<'a> Editor<'a, '_> {
         }
         let keeps_copies = self.resolve_rivals(node, old, new, &mut fates)?;
         if old.has_removed {
-            self.resolve_removed(node, new, &mut fates)?;
+            self.resolve_removed(node, (old, new), &mut fates)?;
         }
         let surplus = Vec::from_iter(new.pairs.surplus.iter().filter_map(|(index, block)| {
             let child = old.children[*index];
@@ -396,16 +405,17 @@ impl<'a> Editor<'a, '_> {
         Ok(keeps_copies)
     }
 
-    /// Drops the changes of each removed element that the write names: by inserting its listed value, or by
+    /// Drops the changes of each removed element that the write names: by writing its listed value, or by
     /// adding a value at its index and removing that again.
     fn resolve_removed(
         &mut self,
         node: &Node<'a>,
-        new: &NewList<'a, '_>,
+        (old, new): (&OldList<'a>, &NewList<'a, '_>),
         fates: &mut [Fate],
     ) -> Outcome {
-        let inserted =
-            new.values.iter().zip(&new.pairs.sources).filter(|(_, it)| it.index().is_none());
+        let inserted = new.values.iter().zip(&new.pairs.sources).filter(|(json, source)| {
+            source.index().is_none_or(|it| !text::is_equal(&old.values[it], json))
+        });
         let inserted = BTreeSet::from_iter(inserted.map(|(json, _)| text::normalized(json)));
         let withdrawn = match new.intent {
             Intent::Elements { withdrawn, .. } => &withdrawn[..],
@@ -460,27 +470,34 @@ impl<'a> Editor<'a, '_> {
     }
 }
 
-/// Fails if a save replaces an element that nothing identifies by one with other sums. If it has changed the
-/// sum, an equal concurrent change must count too, and if it has exchanged the element, that must not.
+/// Fails if a save exchanges elements that nothing identifies for others with other sums. If it has changed a
+/// sum, an equal concurrent change must count too, and if it has exchanged an element, that must not.
 fn reject_unidentified_sums<'j>(
     mut view: View<'j, '_>,
     pairs: &Pairs,
     [old, new]: [&'j [Cow<'j, str>]; 2],
 ) -> Outcome {
+    let mut is_changed = [&pairs.identities, &pairs.new_identities]
+        .map(|identities| Vec::from_iter(identities.iter().map(|it| *it == Identity::None)));
     for (index, source) in pairs.sources.iter().enumerate() {
-        let Source::Replaces(old_index) = *source else { continue };
-        let [before, after] = [&old[old_index], &new[index]].map(|json| {
+        if let Source::Kept(old) | Source::Moved(old) = *source {
+            (is_changed[0][old], is_changed[1][index]) = (false, false);
+        }
+    }
+    let [before, after] =
+        [(old, &is_changed[0]), (new, &is_changed[1])].map(|(values, is_changed)| {
             let mut sums = Vec::new();
-            view.enter(&ANY_ELEMENT, index, |view| collect_sums(view, json, &mut sums));
+            for (index, json) in values.iter().enumerate().filter(|(index, _)| is_changed[*index]) {
+                view.enter(&ANY_ELEMENT, index, |view| collect_sums(view, json, &mut sums));
+            }
             sums
         });
-        if pairs.identities[old_index] == Identity::None && before != after {
-            let array = options::pointer(&view.path);
-            return Err(Failure(WriteError::Unprocessable(format!(
-                "this changes a sum in \"{array}/{index}\", but nothing identifies that element; give \
-                 it an id, give the array the policy \"key\" or \"index\", or send a JSON Patch"
-            ))));
-        }
+    if is_changed.iter().all(|side| side.contains(&true)) && before != after {
+        let array = options::pointer(&view.path);
+        return Err(Failure(WriteError::Unprocessable(format!(
+            "this may change a sum in the array {array:?}, but nothing identifies its element; give the \
+             elements an id, give the array the policy \"key\" or \"index\", or send a JSON Patch"
+        ))));
     }
     Ok(())
 }

@@ -126,7 +126,7 @@ impl<'a> Editor<'a, '_> {
     ) -> Result<(Key<'a>, Position), Fault> {
         let key = match step {
             Step::Move { child } => Some(node.children[child].0.clone()),
-            // A repeated key identifies no element, so a changed version of one needs a slot.
+            // As a later generation, it would not conflict with a concurrent removal of the old element.
             Step::Succeed { child } if self.has_key_of(json, &node.children[child].0) => None,
             _ => self.unused_key((node, old), names, index, json)?,
         };

@@ -49,6 +49,8 @@ pub struct Pairs {
     pub sources: Vec<Source>,
     /// For each old element.
     pub identities: Vec<Identity>,
+    /// The same for each new element.
+    pub new_identities: Vec<Identity>,
     /// The old elements of replaced blocks for which the new block is too short, each with a hash of that.
     pub surplus: Vec<(usize, u32)>,
 }
@@ -57,8 +59,10 @@ impl Pairs {
     /// Pairs the elements with the same index.
     pub fn by_index(old_length: usize, new_length: usize) -> Self {
         let source = |index| if index < old_length { Source::Kept(index) } else { Source::New };
-        let identities = vec![Identity::None; old_length];
-        Pairs { sources: (0..new_length).map(source).collect(), identities, surplus: Vec::new() }
+        let [identities, new_identities] =
+            [old_length, new_length].map(|it| vec![Identity::None; it]);
+        let sources = (0..new_length).map(source).collect();
+        Pairs { sources, identities, new_identities, surplus: Vec::new() }
     }
 }
 
@@ -160,14 +164,22 @@ impl<'p> Pairing<'p> {
     }
 
     fn finish(self, surplus: Vec<(usize, u32)>) -> Pairs {
-        let [identities, _] = self.identities;
-        Pairs { sources: self.sources, identities, surplus }
+        let [identities, new_identities] = self.identities;
+        Pairs { sources: self.sources, identities, new_identities, surplus }
     }
 
     /// Returns the sources that a JSON Patch has `stated`, unless keys contradict them.
     pub fn follow(mut self, stated: impl Iterator<Item = Source>) -> Pairs {
         for (new, source) in stated.enumerate() {
-            let Some(old) = source.index() else { continue };
+            let Some(old) = source.index() else {
+                // The patch has added another element with the key of one that it has removed.
+                if let Source::Kept(old) = self.sources[new]
+                    && self.values[OLD][old] != self.values[NEW][new]
+                {
+                    self.sources[new] = Source::Replaces(old);
+                }
+                continue;
+            };
             if self.sources[new] == Source::Kept(old) && source == Source::Moved(old) {
                 self.sources[new] = source;
             }

@@ -476,7 +476,12 @@ fn two_creations_are_insertions_unless_the_policy_is_index() {
 fn saved_sum_needs_an_identified_element() {
     set_fields(r#"{"/a/*":"sum","/b/*/n":"sum"}"#);
     let mut replica = Replica::with(r#"{"a":[3,9],"b":[{"n":1,"x":0}]}"#);
-    for (patch, path) in [(r#"{"a":[3,10]}"#, "/a/1"), (r#"{"b":[{"n":2,"x":0}]}"#, "/b/0")] {
+    for (patch, path) in [
+        (r#"{"a":[3,10]}"#, "/a"),
+        (r#"{"a":[10,3]}"#, "/a"),
+        (r#"{"b":[{"n":2,"x":0}]}"#, "/b"),
+        (r#"{"b":[{"n":1,"x":9},{"n":2,"x":0}]}"#, "/b"),
+    ] {
         let error = replica.write(Format::Patch, patch, None).unwrap_err();
         assert!(matches!(&error, WriteError::Unprocessable(it) if it.contains(path)), "{error}");
     }
@@ -533,4 +538,35 @@ fn named_element_is_moved_as_a_copy_while_the_previous_release_reads_the_item() 
     }
     let values = json!([{"name": "Ada"}, {"name": "Ada", "x": 1}]);
     assert_eq!(replica.conflicts(), json!([{"path": "/2", "values": values}]));
+}
+
+#[test]
+fn patch_that_removes_an_element_and_adds_its_key_again_moves_it_only_if_it_is_equal() {
+    let (base, edited) = (r#"[{"id":2,"v":"old"},0]"#, r#"[{"done":true,"id":2,"v":"old"},0]"#);
+    let patch = |v: &str| {
+        json!([{"op": "remove", "path": "/0"}, {"op": "add", "path": "/-", "value": {"id": 2, "v": v}}]).to_string()
+    };
+    check([base, &patch("old"), edited], r#"[0,{"done":true,"id":2,"v":"old"}]"#, "[]");
+    let conflicts =
+        r#"[{"path":"/1","values":[{"id":2,"v":"new"},{"done":true,"id":2,"v":"old"}]}]"#;
+    check([base, &patch("new"), edited], r#"[0,{"id":2,"v":"new"}]"#, conflicts);
+}
+
+#[test]
+fn place_after_a_concurrently_removed_one_is_a_conflict() {
+    set_fields(r#"{"":"index"}"#);
+    let conflicts = r#"[{"path":"/1","removed":1,"values":[4,null]}]"#;
+    let mut replica = check(["[1,2,3]", "[1]", "[1,2,3,4]"], "[1,4]", conflicts);
+    for saved in ["[1]", "[1,2,3,4,5,6]"] {
+        replica.save(saved);
+        assert_eq!((replica.text(), replica.conflicts()), (saved.into(), json!([])));
+    }
+
+    let mut replica = Replica::with(r#"[0,{"x":1}]"#);
+    let seen = replica.context.clone();
+    for saved in [r#"[0,{"x":9}]"#, "[0]", r#"[0,{"x":1},2]"#] {
+        replica.put(saved, &seen);
+    }
+    replica.patch(r#"[{"op":"add","path":"/1","value":{"x":9}}]"#);
+    assert_eq!((replica.json(), replica.conflicts()), (json!([0, {"x": 9}, 2]), json!([])));
 }

@@ -24,6 +24,7 @@ fn open(hex: &str) -> Replica {
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
     let mut replica = Replica::new(1);
     replica.state = Some((0..hex.len()).step_by(2).map(byte).collect());
+    replica.context.insert((9, 1));
     replica
 }
 
