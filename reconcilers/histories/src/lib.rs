@@ -13,7 +13,7 @@ use std::marker::PhantomData;
 use kinfold_reconciler::testing::{
     Replica, check_siblings, conclude, event, item, join, report_data_type, sibling,
 };
-use kinfold_reconciler::{DataType, Outcome, SampleRng, Sibling};
+use kinfold_reconciler::{DataType, Dot, Outcome, SampleRng, Sibling};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -230,6 +230,33 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
         });
     }
 
+    /// Checks that an array of sample operations and clears has the view of those operations in order,
+    /// and that it has no effect if one of them is invalid.
+    pub fn check_arrays(&self) {
+        let inputs = (self.histories(MAX_HISTORY_LEN), any::<u64>(), vec(0..8u8, 1..8));
+        run(&inputs, |(history, seed, kinds)| {
+            let samples = D::operations(seed, kinds.len() as u32).into_iter().zip(kinds);
+            let mut operations = Vec::from_iter(samples.map(|(sample, kind)| match kind {
+                0 => r#"{"clear":true}"#.to_owned(),
+                _ => String::from_utf8(sample).expect("a sample is JSON"),
+            }));
+            let (before, _) = run_history::<D, M>(&history).replicas.remove(0);
+            let (mut together, mut separately) = (before.clone(), before.clone());
+            together.does(&array(&operations));
+            for operation in &operations {
+                separately.does(operation);
+            }
+            prop_assert_eq!(together.view(), separately.view());
+            prop_assert_eq!(together.receive(&before).view(), separately.view());
+
+            let prefix = format!("operation at index {}: ", operations.len());
+            operations.push("{}".to_owned());
+            let error = together.apply(&array(&operations)).expect_err("{} is no operation");
+            prop_assert!(error.starts_with(&prefix), "{}", error);
+            Ok(())
+        });
+    }
+
     /// Checks that arbitrary bytes are either rejected, or render and re-encode unchanged.
     pub fn check_canonical_encoding(&self) {
         let edits = vec((any::<Index>(), any::<u8>()), 0..3);
@@ -284,6 +311,19 @@ fn check_view<D: DataType, M: Model<D>>(
         prop_assert_eq!(replica.view(), expected);
     }
     Ok(())
+}
+
+/// Returns the JSON array of `operations`.
+pub fn array(operations: &[impl AsRef<str>]) -> String {
+    format!("[{}]", Vec::from_iter(operations.iter().map(AsRef::as_ref)).join(","))
+}
+
+/// Returns `operation` as a node passes it on if its client has read the writes up to the dot `read`, and
+/// those of no other actor. The dot must be ASCII.
+pub fn scoped(read: &Dot, operation: &str) -> String {
+    let scope = [&b"\0clear\x01"[..], &read.actor, &read.counter.to_be_bytes().repeat(2)].concat();
+    let prefix = [&b"\0scope"[..], &(scope.len() as u32).to_be_bytes(), &scope].concat();
+    String::from_utf8(prefix).expect("the dot is ASCII") + operation
 }
 
 /// Checks that merging ignores tombstones unless all siblings are tombstones.

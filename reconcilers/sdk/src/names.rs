@@ -7,6 +7,10 @@
 //! `MAX_LISTS` other actors have written since. Duplicates are retained until they are resolved,
 //! and do not count towards those limits. A join keeps the newer of an actor's two lists.
 //!
+//! An operation that changes several parts of a state, such as the products of a cart, has a record for
+//! each. Their counters are [qualified](QUALIFIED), and up to [`MAX_QUALIFIED`] of them do not count
+//! towards [`MAX_NAMES`].
+//!
 //! # Encoding
 //!
 //! A state starts with a sorted list of actors and their newest counters. An actor's log follows it
@@ -27,6 +31,7 @@ use std::mem;
 
 use self::list::{Eviction, RecordList};
 use crate::bytes::{common_prefix, compare};
+use crate::operation::MAX_OPERATIONS;
 use crate::sorted_map::SortedMap;
 use crate::varint::{self, Fault, Reader};
 
@@ -34,6 +39,14 @@ use crate::varint::{self, Fault, Reader};
 /// covers about eight seconds at 100 operations per second across three nodes. Each id adds eleven
 /// bytes to every write of the item.
 pub const MAX_NAMES: usize = 256;
+
+/// Marks a record's counter as qualified: it identifies one of several writes with the same dot, in a way
+/// that the data type defines.
+pub const QUALIFIED: u64 = 1 << 63;
+
+/// The maximum number of qualified records retained per actor in addition to [`MAX_NAMES`]. It fits the
+/// records of the longest array, at about twenty bytes each.
+pub const MAX_QUALIFIED: usize = MAX_OPERATIONS;
 
 /// The maximum number of actors whose operation ids are retained, as many as a causal context has by
 /// default. Each restart adds an actor, so a node that keeps restarting would otherwise retain every
@@ -62,6 +75,11 @@ pub struct Named {
 
 fn is_expired(applied_at: u64, now_us: u64) -> bool {
     applied_at.saturating_add(KEPT_US / TICK_US) < now_us / TICK_US
+}
+
+/// Returns how many records an actor retains if `qualified_count` of them are qualified.
+fn capacity(qualified_count: usize) -> usize {
+    MAX_NAMES + qualified_count.min(MAX_QUALIFIED)
 }
 
 /// Operations applied by more than one actor, keyed by operation id and sorted by actor.
@@ -148,11 +166,11 @@ impl<'a> DedupRecords<'a> {
         let Some(list) = self.0.get_mut(actor).filter(|_| may_yield) else {
             return yielded;
         };
-        let mut newer_count = list.ids().len();
+        let (mut newer_count, capacity) = (list.ids().len(), capacity(list.qualified_count()));
         list.evict(|record| {
             newer_count -= 1;
             let is_due = written_at.is_none_or(|now| {
-                newer_count + 1 >= MAX_NAMES || is_expired(record.applied_at, now)
+                newer_count + 1 >= capacity || is_expired(record.applied_at, now)
             });
             if !is_due {
                 return Eviction::Stop;
@@ -174,7 +192,19 @@ impl<'a> DedupRecords<'a> {
     pub fn note(
         &mut self,
         actor: &'a [u8],
-        (name, counter, amount): (u64, u64, i64),
+        record: (u64, u64, i64),
+        written_at: u64,
+        duplicates: &Duplicates<'a>,
+    ) {
+        self.note_all(actor, &[record], written_at, duplicates);
+    }
+
+    /// Like [`DedupRecords::note`], for an operation with one or more records, each of which is an id, a
+    /// counter and an amount.
+    pub fn note_all(
+        &mut self,
+        actor: &'a [u8],
+        records: &[(u64, u64, i64)],
         written_at: u64,
         duplicates: &Duplicates<'a>,
     ) {
@@ -195,7 +225,9 @@ impl<'a> DedupRecords<'a> {
         } else {
             list.records().filter(is_evictable).count()
         };
-        let mut excess = (evictable + 1).saturating_sub(MAX_NAMES);
+        let new_qualified = records.iter().filter(|(_, counter, _)| *counter >= QUALIFIED).count();
+        let capacity = capacity(list.qualified_count() + new_qualified);
+        let mut excess = (evictable + records.len()).saturating_sub(capacity);
         list.evict(|record| {
             if excess == 0 && !is_expired(record.applied_at, written_at) {
                 Eviction::Stop
@@ -207,7 +239,9 @@ impl<'a> DedupRecords<'a> {
             }
         });
         let applied_at = list.last_applied_at().max(written_at / TICK_US);
-        list.push(Named { name, counter, amount, applied_at });
+        for &(name, counter, amount) in records {
+            list.push(Named { name, counter, amount, applied_at });
+        }
     }
 
     /// Returns the time and actor of the oldest list that fits [`MAX_LISTS`] beside that of `actor`,
@@ -226,8 +260,15 @@ impl<'a> DedupRecords<'a> {
     /// Updates `actor`'s records after a write has moved from counter `from` to counter `to`.
     #[inline]
     pub fn moved(&mut self, actor: &[u8], from: u64, to: u64) {
+        self.moved_all(actor, |counter| (counter == from).then_some(to));
+    }
+
+    /// Updates `actor`'s records after several writes have moved. `target` returns a write's new counter,
+    /// or `None` if it has not moved.
+    #[inline]
+    pub fn moved_all(&mut self, actor: &[u8], target: impl Fn(u64) -> Option<u64>) {
         if let Some(list) = self.0.get_mut(actor) {
-            list.replace_counter(from, to);
+            list.replace_counters(target);
         }
     }
 
@@ -369,6 +410,25 @@ impl IdFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn qualified_records_extend_the_window_up_to_a_bound() {
+        let (mut records, no_duplicates) = (DedupRecords::default(), Duplicates::new());
+        let array = |first: u64| {
+            Vec::from_iter((first..).take(MAX_QUALIFIED).map(|id| (id, QUALIFIED | id, 1)))
+        };
+        records.note_all(b"a", &array(0), 0, &no_duplicates);
+        for id in (10_000..).take(MAX_NAMES) {
+            records.note(b"a", (id, 1, 1), 0, &no_duplicates);
+        }
+        assert!(records.contains(0));
+        records.note_all(b"a", &array(20_000), 0, &no_duplicates);
+        assert_eq!(records.of_actor(b"a").count(), MAX_NAMES + MAX_QUALIFIED);
+        for id in (30_000..).take(2 * MAX_NAMES) {
+            records.note(b"a", (id, 1, 1), 0, &no_duplicates);
+        }
+        assert_eq!(records.of_actor(b"a").count(), MAX_NAMES);
+    }
 
     #[test]
     fn unresolved_duplicates_do_not_use_up_the_window() {

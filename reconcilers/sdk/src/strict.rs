@@ -51,7 +51,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::json::{canonical, parse, parse_state, samples};
-use crate::{DataType, Event, Item, Outcome, SampleRng, Sibling, Strict, View};
+use crate::{DataType, Event, Item, Outcome, SampleRng, Sibling, Strict, View, operation};
 
 /// A data type for strict tables only, whose state and operations are JSON.
 pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
@@ -64,6 +64,9 @@ pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
     const SUMMARY: &'static str;
     /// Describes a valid operation, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
+    /// Whether clients may also send an [array of operations](crate::operation::for_each). They are
+    /// applied in order with the same [`Event`], and if one fails, none has an effect.
+    const ACCEPTS_ARRAYS: bool = false;
 
     /// Validates an operation. Returns an error if no state would allow it.
     fn check(operation: &Self::Operation) -> Result<(), String> {
@@ -83,6 +86,15 @@ pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
 
 /// Adapts a [`JsonStrictType`] to [`DataType`].
 pub struct Only<S>(PhantomData<S>);
+
+/// Parses each operation of a request, and passes it to `visit`.
+fn for_each_operation<S: JsonStrictType>(
+    body: &[u8],
+    mut visit: impl FnMut(S::Operation) -> Result<(), String>,
+) -> Result<(), String> {
+    let mut visit = |json| visit(parse_operation::<S>(json)?);
+    if S::ACCEPTS_ARRAYS { operation::for_each(body, visit) } else { visit(body) }
+}
 
 fn parse_operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
     // Reject arrays, which serde would accept as a struct's fields in order.
@@ -117,9 +129,8 @@ impl<S: JsonStrictType> DataType for Only<S> {
         json: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let operation = parse_operation::<S>(json)?;
         let mut after = before.map_or_else(|| Ok(S::default()), parse_state::<S>)?;
-        after.apply(operation, event)?;
+        for_each_operation::<S>(json, |operation| after.apply(operation, event))?;
         canonical(&after)
     }
 
@@ -139,6 +150,6 @@ impl<S: JsonStrictType> Strict for Only<S> {
     const IS_ONLY: bool = true;
 
     fn check(json: &[u8]) -> Result<(), String> {
-        parse_operation::<S>(json).map(drop)
+        for_each_operation::<S>(json, |_| Ok(()))
     }
 }

@@ -9,7 +9,8 @@
 //! | `{"set":10,"min":null}` | also removes the lower bound |
 //!
 //! The view is the value after the operation. An operation that would violate the bound or overflow
-//! 64 bits is rejected with an error that includes the current value.
+//! 64 bits is rejected with an error that includes the current value. An array of operations is applied
+//! atomically, in order, and each of them must keep the bound.
 
 use kinfold_reconciler::{Event, JsonStrictType, SampleRng};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -52,6 +53,7 @@ impl JsonStrictType for Counter {
         "A counter for strict tables: each change gives the new number, and none goes below min";
     const EXPECTED: &str =
         r#"an operation on a counter is {"add":-1} or {"set":10,"min":0}, with integers"#;
+    const ACCEPTS_ARRAYS: bool = true;
 
     fn check(operation: &Operation) -> Result<(), String> {
         let reason = match *operation {
@@ -160,7 +162,6 @@ mod tests {
             "",
             "{}",
             "3",
-            "[3]",
             "null",
             r#"{"add":"3"}"#,
             r#"{"add":1.5}"#,
@@ -182,6 +183,19 @@ mod tests {
         let full = apply(None, r#"{"set":9223372036854775807}"#).unwrap();
         assert!(apply(Some(&full), r#"{"add":1}"#).unwrap_err().contains("64 bits"));
         assert_eq!(StrictCounter::check(br#"{"add":1}"#), Ok(()));
+    }
+
+    #[test]
+    fn each_operation_of_an_array_keeps_the_bound() {
+        assert_eq!(view_after(&[r#"[{"set":2,"min":0},{"add":-2},{"add":5}]"#]), "5");
+        let overdrawn = r#"[{"set":2,"min":0},{"add":-3},{"add":5}]"#;
+        let error = apply(None, overdrawn).unwrap_err();
+        assert!(error.starts_with("operation at index 1: the counter is 2"), "{error}");
+        assert_eq!(StrictCounter::check(overdrawn.as_bytes()), Ok(()));
+        for invalid in [r#"[{"add":1},3]"#, r#"[{"add":1},[3]]"#, r#"[{"add":1},{"min":0}]"#] {
+            let error = StrictCounter::check(invalid.as_bytes()).unwrap_err();
+            assert!(error.starts_with("operation at index 1: an operation on a"), "{error}");
+        }
     }
 
     #[test]

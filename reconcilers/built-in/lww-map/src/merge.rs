@@ -9,7 +9,8 @@
 //! | `{"unset":["name"]}` | removes the observed writes to the fields |
 //! | `{"clear":true}` | removes all observed writes |
 //!
-//! With a [`ClearScope`], a removal observes only the writes in it.
+//! An array of operations is applied atomically, in order. With a [scope](Request::scope), a removal
+//! observes only the writes in it, and the earlier ones of its array.
 //!
 //! `null` is an ordinary value. A field is replaced entirely; nested objects are not merged.
 //! Unsetting a missing field is not an error, since another client may have unset it first.
@@ -47,7 +48,7 @@ use std::ops::ControlFlow;
 
 use kinfold_reconciler::bytes::append;
 use kinfold_reconciler::causal::Content;
-use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::causal::clear::{Request, Step};
 use kinfold_reconciler::causal::encoded::{self, Schema};
 use kinfold_reconciler::json::text::{self, Canonical};
 use kinfold_reconciler::operation::Operation;
@@ -128,21 +129,13 @@ impl DataType for LwwMap {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        if let Some(scope) = ClearScope::decode(operation) {
-            return encoded::clear::<Fields>(state, &event.dot, &scope);
-        }
-        let (scope, operation) = ClearScope::split(operation);
-        let operation = Operation::parse(operation, EXPECTED)?;
-        if operation.name == "clear" && operation.value == "true" {
-            return encoded::clear::<Fields>(state, &event.dot, &ClearScope::default());
-        }
-        let fields = parse_fields(operation)?;
+        let request = Request::parse(operation, parse_step)?;
         let written_at = event.written_at;
-        let updates = fields.iter().map(|(field, value)| {
+        let updates = request.changes.iter().flatten().map(|(field, value)| {
             let value = value.as_ref().map(String::as_bytes);
             (&field[..], value.map(|value| TimestampedValue { written_at, value }))
         });
-        encoded::apply_in_scope::<Fields>(state, &event.dot, updates.collect(), scope.as_ref())
+        encoded::apply_request::<Fields, _>(state, &event.dot, &request, updates.collect())
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
@@ -197,10 +190,12 @@ impl Strict for LwwMap {}
 /// Operations are idempotent, so retries need no deduplication records.
 impl Deduplicating for LwwMap {}
 
-/// Parses an operation into fields and their new values. `None` unsets the field.
-fn parse_fields(operation: Operation) -> Result<Vec<(String, Option<String>)>, String> {
+/// Fields and their new values. `None` unsets the field.
+type Change = Vec<(String, Option<String>)>;
+
+fn parse_step(json: &[u8]) -> Result<Step<Change>, String> {
     let reject = |reason: &str| Err(format!("{EXPECTED}: {reason}"));
-    let Operation { name, value } = operation;
+    let Operation { name, value } = Operation::parse(json, EXPECTED)?;
     let fields: Vec<_> = match &name[..] {
         "set" if !value.starts_with('{') => {
             return reject("set takes an object of fields and their values");
@@ -220,13 +215,14 @@ fn parse_fields(operation: Operation) -> Result<Vec<(String, Option<String>)>, S
             }
             text::items(&value).map(|field| (text::unquoted(field), None)).collect()
         }
+        "clear" if value == "true" => return Ok(Step::Clear),
         "clear" => return reject("clear must be true"),
         _ => return reject(&format!("unknown key {:?}", text::clipped(&name))),
     };
     if fields.is_empty() {
         return reject(&format!("{name} requires at least one field"));
     }
-    Ok(fields)
+    Ok(Step::Change(fields))
 }
 
 #[cfg(test)]

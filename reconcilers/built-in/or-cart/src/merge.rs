@@ -9,8 +9,11 @@
 //! | `{"remove":"apple"}` | removes the observed quantity |
 //! | `{"clear":true}` | removes all observed quantities |
 //!
-//! With a [`ClearScope`], an operation observes only the quantities in it. It is rejected if one of those
-//! may have been summed with later additions.
+//! An array of operations is applied atomically, in order. Its additions after a `set` of the same item
+//! raise the quantity of that `set`.
+//!
+//! With a [scope](Request::scope), an operation observes only the quantities in it, and the earlier ones
+//! of its array. It is rejected if one of those may have been summed with later additions.
 //!
 //! The view maps items to quantities, with keys sorted by UTF-8 bytes: `{"apple":5,"pear":1}`.
 //!
@@ -32,15 +35,16 @@
 //! The merge laws hold because states form a join semilattice and operations only move a state
 //! upwards in it. The siblings' own timestamps and dots are not used.
 
-use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::causal::clear::{Request, Step};
 use kinfold_reconciler::json::text;
+use kinfold_reconciler::operation::MAX_OPERATIONS;
 use kinfold_reconciler::{
     DataType, Deduplicating, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, SampleRng, Sibling,
     Strict, View, fold_values,
 };
 use serde::Deserialize;
 
-use crate::state::State;
+use crate::state::{Change, Changes, State};
 
 /// The built-in `or-cart` data type.
 pub struct OrCart;
@@ -122,86 +126,73 @@ fn apply_operation(
     event: &Event,
     operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
-    let (scope, operation) = ClearScope::split(operation);
-    let (scope, operation) = (scope.unwrap_or_default(), Operation::parse(operation)?);
-    let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
-    let (actor, counter) = (&event.dot.actor, event.dot.counter);
-    let amount = match operation {
-        Operation::Add(_, quantity) => quantity,
-        _ => 0,
-    };
-    if !state.record_operation(event, operation_id, amount)? {
-        return Ok(state.encode());
+    let request = Request::parse(operation, parse_step)?;
+    let mut changes = Changes::new();
+    for (item, next) in &request.changes {
+        changes.entry(item).and_modify(|change| *change = change.then(*next)).or_insert(*next);
     }
-    match &operation {
-        Operation::Add(item, quantity) => state.add(item, *quantity, actor, counter)?,
-        Operation::Set(item, 0) | Operation::Remove(item) => state.remove(item, &scope)?,
-        Operation::Set(item, quantity) => {
-            state.remove(item, &scope)?;
-            state.set(item, *quantity, actor, counter)?;
+    let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
+    if state.record_request(event, operation_id, &changes)? {
+        let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
+        if let Some(scope) = &request.clear {
+            state.clear(scope, actor)?;
         }
-        Operation::Clear(scope) => state.clear(scope, actor)?,
+        state.apply(&changes, &request.scope.unwrap_or_default(), (actor, counter))?;
     }
     Ok(state.encode())
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum Operation<'a> {
-    Add(String, u64),
-    Set(String, u64),
-    Remove(String),
-    Clear(ClearScope<'a>),
-}
+// The sum of an array's quantities must fit the amount of a record.
+const _: () = assert!(MAX_EXACT_JSON_INTEGER * MAX_OPERATIONS as u64 <= i64::MAX as u64);
 
-impl<'a> Operation<'a> {
-    fn parse(json: &'a [u8]) -> Result<Self, String> {
-        #[derive(Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct RawOperation {
-            add: Option<String>,
-            set: Option<String>,
-            remove: Option<String>,
-            quantity: Option<u64>,
-            clear: Option<bool>,
-        }
-
-        if let Some(scope) = ClearScope::decode(json) {
-            return Ok(Operation::Clear(scope));
-        }
-        let expected = |reason: &str| {
-            format!(
-                "an operation on a cart is {{\"add\":\"apple\",\"quantity\":2}}, \
-                 {{\"set\":\"apple\",\"quantity\":5}}, {{\"remove\":\"apple\"}} or \
-                 {{\"clear\":true}}: {reason}"
-            )
-        };
-        // Reject arrays, which serde would accept as a struct's fields in order.
-        if json.trim_ascii_start().first() != Some(&b'{') {
-            return Err(expected("expected a JSON object"));
-        }
-        let fields: RawOperation =
-            serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
-        match fields.clear {
-            // A comma means a second key, even if its value is null.
-            Some(_) if json.contains(&b',') => return Err(expected("clear accepts no other key")),
-            Some(true) => return Ok(Operation::Clear(ClearScope::default())),
-            Some(false) => return Err(expected("clear must be true")),
-            None => {}
-        }
-        let quantity = fields.quantity;
-        if quantity.is_some_and(|quantity| quantity > MAX_EXACT_JSON_INTEGER) {
-            return Err(expected("quantity must be at most 9007199254740991"));
-        }
-        match (fields.add, fields.set, fields.remove, quantity) {
-            (Some(_), None, None, Some(0)) => Err(expected("the quantity to add must be positive")),
-            (Some(item), None, None, quantity) => Ok(Operation::Add(item, quantity.unwrap_or(1))),
-            (None, Some(item), None, Some(quantity)) => Ok(Operation::Set(item, quantity)),
-            (None, Some(_), None, None) => Err(expected("set requires a quantity")),
-            (None, None, Some(item), None) => Ok(Operation::Remove(item)),
-            (None, None, Some(_), Some(_)) => Err(expected("remove does not accept a quantity")),
-            _ => Err(expected("expected exactly one of add, set, remove and clear")),
-        }
+/// Parses one operation. A change comes with its item.
+fn parse_step(json: &[u8]) -> Result<Step<(String, Change)>, String> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct RawOperation {
+        add: Option<String>,
+        set: Option<String>,
+        remove: Option<String>,
+        quantity: Option<u64>,
+        clear: Option<bool>,
     }
+
+    let expected = |reason: &str| {
+        format!(
+            "an operation on a cart is {{\"add\":\"apple\",\"quantity\":2}}, \
+             {{\"set\":\"apple\",\"quantity\":5}}, {{\"remove\":\"apple\"}} or \
+             {{\"clear\":true}}: {reason}"
+        )
+    };
+    // Reject arrays, which serde would accept as a struct's fields in order.
+    if json.trim_ascii_start().first() != Some(&b'{') {
+        return Err(expected("expected a JSON object"));
+    }
+    let fields: RawOperation =
+        serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
+    match fields.clear {
+        // A comma means a second key, even if its value is null.
+        Some(_) if json.contains(&b',') => return Err(expected("clear accepts no other key")),
+        Some(true) => return Ok(Step::Clear),
+        Some(false) => return Err(expected("clear must be true")),
+        None => {}
+    }
+    let quantity = fields.quantity;
+    if quantity.is_some_and(|quantity| quantity > MAX_EXACT_JSON_INTEGER) {
+        return Err(expected("quantity must be at most 9007199254740991"));
+    }
+    let change = match (fields.add, fields.set, fields.remove, quantity) {
+        (Some(_), None, None, Some(0)) => Err("the quantity to add must be positive"),
+        (Some(item), None, None, quantity) => Ok((item, Change::Add(quantity.unwrap_or(1)))),
+        (None, Some(item), None, Some(0)) | (None, None, Some(item), None) => {
+            Ok((item, Change::RemoveAndAdd(0)))
+        }
+        (None, Some(item), None, Some(quantity)) => Ok((item, Change::Set(quantity))),
+        (None, Some(_), None, None) => Err("set requires a quantity"),
+        (None, None, Some(_), Some(_)) => Err("remove does not accept a quantity"),
+        _ => Err("expected exactly one of add, set, remove and clear"),
+    };
+    change.map(Step::Change).map_err(expected)
 }
 
 #[cfg(test)]

@@ -43,6 +43,14 @@
 //! its addition; the others subtract theirs when they evict the record. Removing one duplicate also
 //! removes the other, if that is still stored separately.
 //!
+//! # Arrays
+//!
+//! The operations of an array share one dot, so they are [combined](Change) into at most one
+//! contribution per item. Each of these has its own record, and is deduplicated like a single operation.
+//! If several items have contributions with the same dot, a record identifies one by its
+//! [`qualified_counter`]. Release 0.8 preserves such records but does not resolve their duplicates, so
+//! nodes accept arrays only once all are upgraded.
+//!
 //! # Layout
 //!
 //! ```text
@@ -63,7 +71,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_reconciler::Event;
 use kinfold_reconciler::causal::clear::{ClearScope, inseparable};
-use kinfold_reconciler::names::{DedupRecords, Duplicates};
+use kinfold_reconciler::names::{DedupRecords, Duplicates, Named, QUALIFIED};
 use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
@@ -102,10 +110,55 @@ struct Contribution {
     quantity: u64,
 }
 
+/// What a request does to one item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Adds a nonzero quantity.
+    Add(u64),
+    /// Removes the observed quantity, and then adds this one, which may be zero.
+    RemoveAndAdd(u64),
+    /// Replaces the observed quantity with a nonzero one.
+    Set(u64),
+}
+
+impl Change {
+    /// Returns the change that has the effect of this one followed by `next`.
+    pub fn then(self, next: Change) -> Change {
+        match (self, next) {
+            (Change::Add(first), Change::Add(more)) => Change::Add(first + more),
+            (Change::RemoveAndAdd(first), Change::Add(more)) => Change::RemoveAndAdd(first + more),
+            (Change::Set(first), Change::Add(more)) => Change::Set(first + more),
+            (_, Change::RemoveAndAdd(_) | Change::Set(_)) => next,
+        }
+    }
+
+    /// Returns the amount in the record of its contribution, or `None` if it leaves none.
+    fn recorded_amount(self) -> Option<u64> {
+        match self {
+            Change::RemoveAndAdd(0) => None,
+            Change::Add(quantity) | Change::RemoveAndAdd(quantity) => Some(quantity),
+            Change::Set(_) => Some(0),
+        }
+    }
+}
+
+/// The changes of a request, by item.
+pub type Changes<'a> = BTreeMap<&'a str, Change>;
+
+/// An addition that compaction has summed with the next one of its actor and item.
+struct Move<'a> {
+    item: &'a str,
+    from: u64,
+    to: u64,
+}
+
+/// An actor and the counter in one of its records, which together identify a contribution.
+type Address<'a> = (&'a [u8], u64);
+
 impl<'a> State<'a> {
     /// Adds an operation's dot to the causal context. Fails if the dot is already covered, because
     /// other replicas would treat its writes as removed.
-    pub fn record_dot(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
+    fn record_dot(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
         let newest = self.seen.get_or_default(actor);
         if counter <= *newest {
             return Err(format!(
@@ -117,13 +170,13 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    /// Records the dot and, if given, the id of an operation that adds `amount`. Returns false if
-    /// the operation is a duplicate and must be skipped.
-    pub fn record_operation(
+    /// Records the dot and, if given, the id of a request. Returns false if the request is a duplicate
+    /// and must be skipped.
+    pub fn record_request(
         &mut self,
         event: &'a Event,
         operation_id: Option<u64>,
-        amount: u64,
+        changes: &Changes,
     ) -> Result<bool, String> {
         if operation_id.is_some_and(|operation_id| self.dedup_log.contains(operation_id)) {
             return Ok(false);
@@ -133,24 +186,28 @@ impl<'a> State<'a> {
         let duplicates = self.dedup_log.duplicates();
         // Subtract an addition that another actor also applied only when its deduplication record
         // is evicted. Until then, the record lets a removal of one duplicate find the other.
-        for record in self.dedup_log.yielded(actor, &duplicates, Some(event.written_at)) {
-            self.revert_addition(actor, record.counter, record.amount.unsigned_abs());
-        }
+        let yielded = self.dedup_log.yielded(actor, &duplicates, Some(event.written_at));
+        self.revert_additions(actor, &yielded);
         if let Some(operation_id) = operation_id {
-            let operation = (operation_id, counter, amount.cast_signed());
-            self.dedup_log.note(actor, operation, event.written_at, &duplicates);
+            let records = new_records(operation_id, counter, changes);
+            self.dedup_log.note_all(actor, &records, event.written_at, &duplicates);
         }
         Ok(true)
     }
 
-    /// Subtracts `amount` from the addition with the given dot.
-    fn revert_addition(&mut self, actor: &[u8], counter: u64, amount: u64) {
-        self.items.retain(|_, entries| {
+    /// Subtracts the amounts of `actor`'s `records` from its additions.
+    fn revert_additions(&mut self, actor: &'a [u8], records: &[Named]) {
+        if records.is_empty() {
+            return;
+        }
+        let mut amounts = Amounts::default();
+        for record in records {
+            amounts.add((actor, record.counter), record.amount);
+        }
+        self.items.retain(|item, entries| {
             if let Some(entry) = entries.get_mut(actor) {
                 entry.added.retain_mut(|contribution| {
-                    if contribution.counter == counter {
-                        contribution.quantity = contribution.quantity.saturating_sub(amount);
-                    }
+                    contribution.quantity = amounts.subtract_from(item, actor, contribution);
                     contribution.quantity > 0
                 });
                 if entry.is_empty() {
@@ -161,29 +218,82 @@ impl<'a> State<'a> {
         });
     }
 
-    /// Adds a nonzero `quantity` of `item`. The dot must already be in the causal context.
-    pub fn add(
+    /// Applies the changes of a request, which remove only contributions in `scope`. The dot must
+    /// already be in the causal context.
+    pub fn apply(
+        &mut self,
+        changes: &Changes<'a>,
+        scope: &ClearScope,
+        (actor, counter): (&'a [u8], u64),
+    ) -> Result<(), String> {
+        let mut moves = Vec::new();
+        for (&item, &change) in changes {
+            if !matches!(change, Change::Add(_)) {
+                self.remove(item, scope)?;
+            }
+            match change {
+                Change::RemoveAndAdd(0) => {}
+                Change::Add(quantity) | Change::RemoveAndAdd(quantity) => {
+                    moves.extend(self.add(item, quantity, actor, counter)?);
+                }
+                Change::Set(quantity) => self.set(item, quantity, actor, counter)?,
+            }
+        }
+        self.move_records(actor, &moves);
+        Ok(())
+    }
+
+    /// Adds a nonzero `quantity` of `item`. Returns the addition that was compacted to make room, if any.
+    fn add(
         &mut self,
         item: &'a str,
         quantity: u64,
         actor: &'a [u8],
         counter: u64,
-    ) -> Result<(), String> {
+    ) -> Result<Option<Move<'a>>, String> {
         let added = &mut self.items.get_or_default(item).get_or_default(actor).added;
         added.push(Contribution { counter, quantity });
-        if added.len() > MAX_ADDITIONS {
-            let oldest = added.remove(0);
-            added[0].quantity = added[0]
-                .quantity
-                .checked_add(oldest.quantity)
-                .ok_or_else(|| format!("the quantity of {item} would overflow"))?;
-            self.dedup_log.moved(actor, oldest.counter, added[0].counter);
+        if added.len() <= MAX_ADDITIONS {
+            return Ok(None);
         }
-        Ok(())
+        let oldest = added.remove(0);
+        added[0].quantity = added[0]
+            .quantity
+            .checked_add(oldest.quantity)
+            .ok_or_else(|| format!("the quantity of {item} would overflow"))?;
+        Ok(Some(Move { item, from: oldest.counter, to: added[0].counter }))
+    }
+
+    /// Points `actor`'s records of compacted additions at the contributions that now hold them.
+    fn move_records(&mut self, actor: &[u8], moves: &[Move]) {
+        match *moves {
+            [] => {}
+            // A cart that has never received an array keeps the records that release 0.8 understands.
+            [Move { item, from, to }] if !self.is_shared(actor, to) => {
+                let qualified = qualified_counter(item, from);
+                let target = |counter| (counter == from || counter == qualified).then_some(to);
+                self.dedup_log.moved_all(actor, target);
+            }
+            _ => {
+                let mut targets = BTreeMap::new();
+                for &Move { item, from, to } in moves {
+                    targets
+                        .extend(counters(item, from).map(|it| (it, qualified_counter(item, to))));
+                }
+                self.dedup_log.moved_all(actor, |counter| targets.get(&counter).copied());
+            }
+        }
+    }
+
+    /// Returns whether several items have a contribution with this dot.
+    fn is_shared(&self, actor: &[u8], counter: u64) -> bool {
+        let entries = self.items.values().filter_map(|entries| entries.get(actor));
+        let contributions = entries.flat_map(Entry::contributions);
+        contributions.filter(|contribution| contribution.counter == counter).count() > 1
     }
 
     /// Sets a nonzero `quantity` of `item`. Fails unless the actor's contributions to it were removed.
-    pub fn set(
+    fn set(
         &mut self,
         item: &'a str,
         quantity: u64,
@@ -201,7 +311,7 @@ impl<'a> State<'a> {
     }
 
     /// Removes the contributions to `item` that are in `scope`.
-    pub fn remove(&mut self, item: &str, scope: &ClearScope) -> Result<(), String> {
+    fn remove(&mut self, item: &str, scope: &ClearScope) -> Result<(), String> {
         let Some(entries) = self.items.get_mut(item.as_bytes()) else { return Ok(()) };
         remove_entries(item, entries, scope)?;
         if entries.is_empty() {
@@ -225,7 +335,7 @@ impl<'a> State<'a> {
     /// Returns each item's quantity: the largest concurrent `set` plus all deduplicated additions.
     pub fn quantities(&self) -> impl Iterator<Item = (&'a str, u128)> {
         let duplicated = self.duplicated_amounts();
-        let quantity = move |entries: &Entries| {
+        let quantity = move |item: &str, entries: &Entries<'a>| {
             let set = entries
                 .values()
                 .filter_map(|entry| entry.set)
@@ -233,45 +343,44 @@ impl<'a> State<'a> {
             let mut quantity = u128::from(set.max().unwrap_or(0));
             for (actor, entry) in entries.iter() {
                 for contribution in &entry.added {
-                    let duplicated =
-                        duplicated.get(&(*actor, contribution.counter)).copied().unwrap_or(0);
-                    quantity += u128::from(contribution.quantity.saturating_sub(duplicated));
+                    quantity += u128::from(duplicated.subtract_from(item, actor, contribution));
                 }
             }
             quantity
         };
-        self.items.iter().map(move |(item, entries)| (*item, quantity(entries)))
+        self.items.iter().map(move |(item, entries)| (*item, quantity(item, entries)))
     }
 
-    /// Returns, per dot, the amount that another actor has also counted.
-    fn duplicated_amounts(&self) -> BTreeMap<(&'a [u8], u64), u64> {
-        let mut duplicated = BTreeMap::new();
+    /// Returns, per contribution, the amount that another actor has also counted.
+    fn duplicated_amounts(&self) -> Amounts<'a> {
+        let mut duplicated = Amounts::default();
         let duplicates = self.dedup_log.duplicates();
         if duplicates.is_empty() {
             return duplicated;
         }
-        let live_dots = self.live_dots(&duplicates);
+        let live = self.live_addresses(&duplicates);
         for group in duplicates.values() {
-            let dots =
+            let records =
                 group.iter().map(|(actor, record)| ((*actor, record.counter), record.amount));
-            for (dot, amount) in dots.filter(|(dot, _)| live_dots.contains(dot)).skip(1) {
-                *duplicated.entry(dot).or_default() += amount.unsigned_abs();
+            for (address, amount) in records.filter(|(address, _)| live.contains(address)).skip(1) {
+                duplicated.add(address, amount);
             }
         }
         duplicated
     }
 
-    /// Returns the dots of the live contributions that have the counter of one of `duplicates`.
-    fn live_dots(&self, duplicates: &Duplicates) -> BTreeSet<(&'a [u8], u64)> {
-        let mut counters = BTreeSet::new();
-        counters.extend(duplicates.values().flatten().map(|(_, record)| record.counter));
-        let mut dots = BTreeSet::new();
-        for (actor, entry) in self.items.values().flat_map(Entries::iter) {
-            let contributions = entry.set.iter().chain(&entry.added);
-            let live = contributions.map(|contribution| (*actor, contribution.counter));
-            dots.extend(live.filter(|(_, counter)| counters.contains(counter)));
+    /// Returns the addresses of the live contributions that have the counter of one of `duplicates`.
+    fn live_addresses(&self, duplicates: &Duplicates) -> BTreeSet<Address<'a>> {
+        let mut recorded = BTreeSet::new();
+        recorded.extend(duplicates.values().flatten().map(|(_, record)| record.counter));
+        let mut addresses = BTreeSet::new();
+        for (item, entries) in self.items.iter() {
+            for (actor, entry) in entries.iter() {
+                let live = entry.contributions().flat_map(|it| counters(item, it.counter));
+                addresses.extend(live.filter(|it| recorded.contains(it)).map(|it| (*actor, it)));
+            }
         }
-        dots
+        addresses
     }
 
     /// Removes the remaining duplicates of a retried operation if one of them was removed or
@@ -281,23 +390,27 @@ impl<'a> State<'a> {
         if duplicates.is_empty() {
             return;
         }
-        let live_dots = self.live_dots(&duplicates);
+        let live = self.live_addresses(&duplicates);
         let mut removed = BTreeMap::new();
         for group in duplicates.values() {
-            let dots = || group.iter().map(|(actor, record)| (*actor, record.counter));
-            if dots().any(|dot| !live_dots.contains(&dot)) {
+            let addresses = || group.iter().map(|(actor, record)| (*actor, record.counter));
+            if addresses().any(|address| !live.contains(&address)) {
                 let amounts = group.iter().map(|(_, record)| record.amount.unsigned_abs());
-                removed.extend(dots().zip(amounts));
+                removed.extend(addresses().zip(amounts));
             }
         }
-        self.items.retain(|_, entries| {
+        if removed.is_empty() {
+            return;
+        }
+        self.items.retain(|item, entries| {
             entries.retain(|actor, entry| {
-                let removed_amount =
-                    |contribution: &Contribution| removed.get(&(*actor, contribution.counter));
-                entry.set = entry.set.filter(|contribution| removed_amount(contribution).is_none());
-                entry.added.retain(|contribution| {
-                    removed_amount(contribution) != Some(&contribution.quantity)
-                });
+                let removed_amounts = |contribution: &Contribution| {
+                    counters(item, contribution.counter).map(|it| removed.get(&(*actor, it)))
+                };
+                entry.set = entry.set.filter(|set| removed_amounts(set) == [None; 2]);
+                entry
+                    .added
+                    .retain(|added| !removed_amounts(added).contains(&Some(&added.quantity)));
                 !entry.is_empty()
             });
             !entries.is_empty()
@@ -365,6 +478,64 @@ impl<'a> State<'a> {
     }
 }
 
+/// Returns the records of a request: one for each contribution, or a single one if it has none.
+fn new_records(operation_id: u64, counter: u64, changes: &Changes) -> Vec<(u64, u64, i64)> {
+    let amounts = Vec::from_iter(changes.iter().filter_map(|(item, change)| {
+        change.recorded_amount().map(|amount| (*item, amount.cast_signed()))
+    }));
+    match amounts[..] {
+        [] => vec![(operation_id, counter, 0)],
+        [(_, amount)] => vec![(operation_id, counter, amount)],
+        [ref others @ .., (last, last_amount)] => {
+            let record = |id, item, amount| (id, qualified_counter(item, counter), amount);
+            let others =
+                others.iter().map(|&(item, amount)| record(hash(operation_id, item), item, amount));
+            // The record that identifies a retry is evicted last.
+            others.chain([record(operation_id, last, last_amount)]).collect()
+        }
+    }
+}
+
+/// Returns the counters by which a record can refer to the contribution to `item` with this dot counter.
+fn counters(item: &str, counter: u64) -> [u64; 2] {
+    [counter, qualified_counter(item, counter)]
+}
+
+/// Returns what identifies the contribution to `item` among those with the same dot.
+fn qualified_counter(item: &str, counter: u64) -> u64 {
+    QUALIFIED | hash(counter, item)
+}
+
+/// Returns the 64-bit FNV-1a hash of a number and an item. States store it, so it must not change.
+fn hash(number: u64, item: &str) -> u64 {
+    number.to_le_bytes().iter().chain(item.as_bytes()).fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}
+
+/// Amounts to subtract from contributions.
+#[derive(Default)]
+struct Amounts<'a>(BTreeMap<Address<'a>, u64>);
+
+impl<'a> Amounts<'a> {
+    fn add(&mut self, address: Address<'a>, amount: i64) {
+        let sum = self.0.entry(address).or_default();
+        *sum = sum.saturating_add(amount.unsigned_abs());
+    }
+
+    /// Returns the quantity that remains of `actor`'s `contribution` to `item`.
+    fn subtract_from(&self, item: &str, actor: &'a [u8], contribution: &Contribution) -> u64 {
+        if self.0.is_empty() {
+            return contribution.quantity;
+        }
+        let amounts = counters(item, contribution.counter).map(|it| self.0.get(&(actor, it)));
+        amounts
+            .into_iter()
+            .flatten()
+            .fold(contribution.quantity, |left, it| left.saturating_sub(*it))
+    }
+}
+
 /// Removes the contributions to one item that are in `scope`. Fails if one of them may be part of a sum
 /// that remains.
 fn remove_entries(item: &str, entries: &mut Entries, scope: &ClearScope) -> Result<(), String> {
@@ -391,6 +562,11 @@ fn remove_entries(item: &str, entries: &mut Entries, scope: &ClearScope) -> Resu
 impl Entry {
     fn is_empty(&self) -> bool {
         self.set.is_none() && self.added.is_empty()
+    }
+
+    /// Iterates over the contributions, oldest first.
+    fn contributions(&self) -> impl Iterator<Item = &Contribution> {
+        self.set.iter().chain(&self.added)
     }
 
     /// Joins with an `older` entry of the same actor. `seen` and `newest` are the actor's highest
@@ -423,7 +599,7 @@ impl Entry {
     fn encode(&self, out: &mut Vec<u8>) {
         varint::put(out, (self.added.len() as u64) << 1 | u64::from(self.set.is_some()));
         let mut previous = 0;
-        for contribution in self.set.iter().chain(&self.added) {
+        for contribution in self.contributions() {
             varint::put(out, contribution.counter - previous);
             varint::put(out, contribution.quantity);
             previous = contribution.counter;
@@ -493,4 +669,18 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     reader.end()?;
     state.drop_removed_duplicates();
     Ok(state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_an_array_keep_their_encoding() {
+        let changes = Changes::from([("a", Change::Add(2)), ("b", Change::Set(3))]);
+        assert_eq!(
+            new_records(7, 1, &changes),
+            [(0x2bc5232166bea619, 0xd29a4ddc8ff56bbf, 2), (7, 0xd29a4edc8ff56d72, 0)]
+        );
+    }
 }

@@ -10,7 +10,8 @@
 //! | `{"remove_all":["apple","pear"]}` | removes the observed additions of several values |
 //! | `{"clear":true}` | removes all observed additions |
 //!
-//! With a [`ClearScope`], a removal observes only the additions in it.
+//! An array of operations is applied atomically, in order. With a [scope](Request::scope), a removal
+//! observes only the additions in it, and the earlier ones of its array.
 //!
 //! `{"add":["apple","pear"]}` adds a single value, the array. Removing a missing value is not an
 //! error, since another client may have removed it first.
@@ -37,7 +38,7 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use kinfold_reconciler::bytes::append;
-use kinfold_reconciler::causal::clear::ClearScope;
+use kinfold_reconciler::causal::clear::{Request, Step};
 use kinfold_reconciler::causal::encoded::{self, Schema};
 use kinfold_reconciler::json::text::{self, Canonical, Sorter};
 use kinfold_reconciler::operation::Operation;
@@ -68,26 +69,17 @@ impl DataType for OrSet {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        if let Some(scope) = ClearScope::decode(operation) {
-            return encoded::clear::<Self>(state, &event.dot, &scope);
+        let request = Request::parse(operation, Change::parse)?;
+        let mut updates = Vec::new();
+        for Change { is_addition, is_list, value } in &request.changes {
+            let content = is_addition.then_some(());
+            if *is_list {
+                updates.extend(text::items(value).map(|element| (element, content)));
+            } else {
+                updates.push((&value[..], content));
+            }
         }
-        let (scope, operation) = ClearScope::split(operation);
-        let Operation { name, value } = Operation::parse(operation, EXPECTED)?;
-        let updates = match &name[..] {
-            "add" => vec![(&value[..], Some(()))],
-            "remove" => vec![(&value[..], None)],
-            "add_all" => elements(&name, &value)?.map(|element| (element, Some(()))).collect(),
-            "remove_all" => elements(&name, &value)?.map(|element| (element, None)).collect(),
-            "clear" if value == "true" => {
-                return encoded::clear::<Self>(state, &event.dot, &ClearScope::default());
-            }
-            "clear" => return Err(format!("{EXPECTED}: clear must be true")),
-            _ => {
-                let name = text::clipped(&name);
-                return Err(format!("{EXPECTED}: unknown key {name:?}"));
-            }
-        };
-        encoded::apply_in_scope::<Self>(state, &event.dot, updates, scope.as_ref())
+        encoded::apply_request::<Self, _>(state, &event.dot, &request, updates)
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
@@ -166,12 +158,32 @@ impl Strict for OrSet {}
 /// Operations are idempotent, so retries need no deduplication records.
 impl Deduplicating for OrSet {}
 
-/// Parses the non-empty array argument of `add_all` or `remove_all`.
-fn elements<'a>(name: &str, value: &'a str) -> Result<impl Iterator<Item = &'a str>, String> {
-    if !value.starts_with('[') || value == "[]" {
-        return Err(format!("{EXPECTED}: {name} takes an array of at least one value"));
+/// An addition or a removal.
+struct Change {
+    is_addition: bool,
+    /// Whether `value` is a non-empty array of elements, instead of one element.
+    is_list: bool,
+    /// Canonical JSON.
+    value: String,
+}
+
+impl Change {
+    fn parse(json: &[u8]) -> Result<Step<Change>, String> {
+        let Operation { name, value } = Operation::parse(json, EXPECTED)?;
+        let (is_addition, is_list) = match &name[..] {
+            "add" => (true, false),
+            "remove" => (false, false),
+            "add_all" => (true, true),
+            "remove_all" => (false, true),
+            "clear" if value == "true" => return Ok(Step::Clear),
+            "clear" => return Err(format!("{EXPECTED}: clear must be true")),
+            _ => return Err(format!("{EXPECTED}: unknown key {:?}", text::clipped(&name))),
+        };
+        if is_list && (!value.starts_with('[') || value == "[]") {
+            return Err(format!("{EXPECTED}: {name} takes an array of at least one value"));
+        }
+        Ok(Step::Change(Change { is_addition, is_list, value }))
     }
-    Ok(text::items(value))
 }
 
 #[inline(always)]
@@ -182,6 +194,7 @@ fn put_element(body: &mut Vec<u8>, element: &[u8]) {
 
 impl Schema for OrSet {
     const NAME: &str = "or-set";
+    const OVERWRITES: bool = false;
     type Key<'a> = Canonical<'a>;
     type Content<'a> = ();
 

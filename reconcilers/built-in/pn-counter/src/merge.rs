@@ -1,7 +1,8 @@
 //! A PN-counter: any replica can increment or decrement it without losing updates.
 //!
 //! An operation is `{"add":3}` or `{"add":-3}`, with a 64-bit integer, or `{"clear":true}`. The
-//! view is the total as JSON: `-3`.
+//! view is the total as JSON: `-3`. An array of operations counts as one addition of their sum, which
+//! must fit 64 bits, after its last `clear`.
 //!
 //! The total counts each operation once, in any merge order, even if several nodes applied a
 //! retried operation. An operation that overflows its actor's 64-bit sum is rejected; the total
@@ -57,7 +58,7 @@
 use std::mem;
 
 use kinfold_reconciler::bytes::compare;
-use kinfold_reconciler::causal::clear::{ClearScope, inseparable};
+use kinfold_reconciler::causal::clear::{ClearScope, Request, Step, inseparable};
 use kinfold_reconciler::names::{DedupRecords, Named};
 use kinfold_reconciler::sorted_map::SortedMap;
 use kinfold_reconciler::varint::{self, Fault, Reader};
@@ -136,13 +137,15 @@ fn add(
     event: &Event,
     operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
-    let (delta, scope) = parse(operation)?;
+    let Request { clear, changes, .. } = Request::parse(operation, parse_step)?;
+    let delta = i64::try_from(changes.into_iter().map(i128::from).sum::<i128>())
+        .map_err(|_| "the sum of the array's additions would overflow 64 bits")?;
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
     if operation_id.is_some_and(|operation_id| state.dedup_log.contains(operation_id)) {
         return Ok(state.encode());
     }
     let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
-    let mut offsets = scope.map_or(Ok(Vec::new()), |scope| state.offsets(&scope))?;
+    let mut offsets = clear.map_or(Ok(Vec::new()), |scope| state.offsets(&scope))?;
     if counter > 1 && state.sums.get(actor).is_none() {
         offsets.push(([OFFSET_PREFIX, actor].concat(), ActorSum { counter: counter - 1, sum: 0 }));
     }
@@ -184,8 +187,8 @@ fn tag(counter: u64) -> u64 {
     counter % 127 + 1
 }
 
-/// Returns the amount to add, and the scope if the operation is a clear.
-fn parse(json: &[u8]) -> Result<(i64, Option<ClearScope<'_>>), String> {
+/// Parses one operation. A change is the amount to add.
+fn parse_step(json: &[u8]) -> Result<Step<i64>, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct RawOperation {
@@ -193,9 +196,6 @@ fn parse(json: &[u8]) -> Result<(i64, Option<ClearScope<'_>>), String> {
         clear: Option<bool>,
     }
 
-    if let Some(scope) = ClearScope::decode(json) {
-        return Ok((0, Some(scope)));
-    }
     let expected = |reason: &str| {
         format!(
             "an operation on a counter is {{\"add\":-3}}, with a 64-bit integer, or \
@@ -210,8 +210,8 @@ fn parse(json: &[u8]) -> Result<(i64, Option<ClearScope<'_>>), String> {
         serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
     match (fields.add, fields.clear) {
         // A comma means a second key, even if its value is null.
-        (Some(delta), None) if !json.contains(&b',') => Ok((delta, None)),
-        (None, Some(true)) if !json.contains(&b',') => Ok((0, Some(ClearScope::default()))),
+        (Some(delta), None) if !json.contains(&b',') => Ok(Step::Change(delta)),
+        (None, Some(true)) if !json.contains(&b',') => Ok(Step::Clear),
         _ => Err(expected("expected exactly one of them")),
     }
 }
@@ -346,10 +346,10 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use kinfold_histories::{Histories, Model, run_workload};
+    use kinfold_histories::{Histories, Model, run_workload, scoped};
     use kinfold_reconciler::Dot;
     use kinfold_reconciler::names::{KEPT_US, MAX_NAMES};
-    use kinfold_reconciler::testing::{Replica, event, item, join, view};
+    use kinfold_reconciler::testing::{Replica, event, item, join, meet, view};
     use proptest::prelude::*;
 
     use super::*;
@@ -422,7 +422,6 @@ mod tests {
             "",
             "{}",
             "3",
-            "[3]",
             "{\"add\":\"3\"}",
             "{\"add\":1.0}",
             "{\"add\":1e3}",
@@ -542,7 +541,11 @@ mod tests {
                 Step::Retryable(operation_id) => {
                     // Powers of two give every subset of operations a distinct sum.
                     let step = 100 << operation_id;
-                    replica.does_once(&format!("{{\"add\":{step}}}"), operation_id);
+                    let operation = match operation_id % 2 {
+                        0 => format!(r#"{{"add":{step}}}"#),
+                        _ => format!(r#"[{{"add":{}}},{{"add":-7}}]"#, step + 7),
+                    };
+                    replica.does_once(&operation, operation_id);
                     self.by_operation_id.insert(operation_id, step);
                 }
             }
@@ -564,6 +567,37 @@ mod tests {
     }
 
     kinfold_histories::tests!(PnCounter, histories(), r#"{"add":1}"#);
+
+    #[test]
+    fn array_applies_its_operations_in_order() {
+        histories().check_arrays();
+    }
+
+    #[test]
+    fn retried_array_with_a_clear_counts_once() {
+        let (mut a, mut b) = (Replica::<PnCounter>::new(1), Replica::new(2));
+        b.receive(a.does(r#"{"add":100}"#));
+        for replica in [&mut a, &mut b] {
+            replica.does_once(r#"[{"add":10},{"clear":true},{"add":1},{"add":2}]"#, 7);
+        }
+        assert_eq!(meet(&mut a, &mut b), "3");
+        b.does(r#"{"add":1}"#);
+        assert_eq!(meet(&mut a, &mut b), "4");
+    }
+
+    #[test]
+    fn rejects_an_array_that_overflows_or_clears_with_a_scope() {
+        let mut replica = Replica::<PnCounter>::new(1);
+        let read = replica.does(r#"[{"add":9223372036854775807}]"#).dot();
+        for (array, reason) in [
+            (r#"[{"add":-9223372036854775808},{"add":-1}]"#, "64 bits"),
+            (&scoped(&read, r#"[{"clear":true}]"#), "cannot contain clear"),
+            ("[3]", "operation at index 0: an operation on a counter is"),
+        ] {
+            let error = replica.apply(array).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
 
     #[test]
     fn retries_are_deduplicated_across_replicas() {

@@ -14,19 +14,72 @@
 //! removes the writes that the client had read but this replica had not received.
 //!
 //! Another removal with a context is `"\0scope"`, the length of such a scope (4 bytes, BE), the scope,
-//! and the client's operation. The replica has all writes in that scope.
+//! and the client's operation or array of operations. The replica has all writes in that scope.
 
+use crate::operation;
 use crate::sorted_map::SortedMap;
 use crate::varint::Reader;
 
 const PREFIX: &[u8] = b"\0clear";
 const SCOPED_PREFIX: &[u8] = b"\0scope";
 const ACTOR_BYTES: usize = 16;
+const SCOPED_CLEAR_IN_ARRAY: &str =
+    "an array with a Kinfold-Context cannot contain clear; send the clear in a request of its own";
 
 /// Returns the error of a removal whose scope cannot be separated from later writes. The node responds
 /// with 409 and `explanation`.
 pub fn inseparable(explanation: &str) -> String {
     ["inseparable: ", explanation].concat()
+}
+
+/// An operation of a data type that has `clear`.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Step<T> {
+    /// `{"clear":true}`.
+    Clear,
+    /// Any other operation.
+    Change(T),
+}
+
+/// One operation or an array of them, without those that a later `clear` undoes.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Request<'a, T> {
+    /// The writes that a `clear` removes before the changes, or `None` if there is no `clear`.
+    pub clear: Option<ClearScope<'a>>,
+    /// The operations after the last `clear`, in order.
+    pub changes: Vec<T>,
+    /// The writes that the changes may remove, or `None` for all.
+    pub scope: Option<ClearScope<'a>>,
+}
+
+impl<'a, T> Request<'a, T> {
+    /// Parses what a node passes to the module, with `parse` for each of the client's operations.
+    ///
+    /// Rejects an array that has both a `clear` and a scope, because a node checks the result of a
+    /// `clear` with a context only if that is the whole request.
+    #[inline]
+    pub fn parse(
+        body: &'a [u8],
+        parse: impl Fn(&[u8]) -> Result<Step<T>, String>,
+    ) -> Result<Self, String> {
+        if let Some(scope) = ClearScope::decode(body) {
+            return Ok(Request { clear: Some(scope), changes: Vec::new(), scope: None });
+        }
+        let (scope, body) = ClearScope::split(body);
+        let (mut clear, mut changes) = (None, Vec::new());
+        operation::for_each(body, |json| {
+            match parse(json)? {
+                Step::Change(change) => changes.push(change),
+                Step::Clear if scope.is_some() => return Err(SCOPED_CLEAR_IN_ARRAY.to_owned()),
+                Step::Clear => {
+                    clear = Some(ClearScope::default());
+                    changes.clear();
+                }
+            }
+            Ok(())
+        })?;
+        Ok(Request { clear, changes, scope })
+    }
 }
 
 /// The writes to remove. The default is all writes in the state.

@@ -3,11 +3,12 @@
 //! Each function validates its whole input, because a table can hold values that another module
 //! wrote. The results are those of [`Causal`](super::Causal), byte for byte.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 
-use super::clear::ClearScope;
+use super::clear::{ClearScope, Request};
 use super::{Content, VERSION, advance};
 use crate::bytes::{append, compare};
 use crate::sorted_map::SortedMap;
@@ -21,6 +22,8 @@ const KEYS_NOT_IN_ORDER: Fault = "keys are not in order";
 pub trait Schema {
     /// The name of the data type, for error messages.
     const NAME: &'static str;
+    /// Whether a write overwrites what its key held, as in a map. In a set, it adds to it.
+    const OVERWRITES: bool = true;
     /// A validated key.
     type Key<'a>;
     /// The payload of a write.
@@ -68,12 +71,71 @@ pub fn for_each<'a, S: Schema>(
 /// Applies the updates of the operation with this dot, and returns the new state. Each update
 /// replaces all observed writes to its key; of several for one key, the greatest applies. Fails if
 /// the state is malformed or already covers the dot.
-pub fn apply<'a, S: Schema>(
-    state: Option<&'a [u8]>,
-    dot: &'a Dot,
-    updates: Vec<Update<'a, S>>,
+pub fn apply<S: Schema>(
+    state: Option<&[u8]>,
+    dot: &Dot,
+    updates: Vec<Update<'_, S>>,
 ) -> Result<Vec<u8>, String> {
-    let state = state.unwrap_or(EMPTY_STATE);
+    let updates = SortedMap::from_entries(updates, |kept, other| *kept = (*kept).max(*other));
+    apply_sorted::<S>(state.unwrap_or(EMPTY_STATE), dot, updates.iter().as_slice())
+}
+
+/// Applies a request with this dot, and returns the new state. `updates` are those of its changes, in
+/// order, so the last one of a key applies. Fails if the state is malformed or already covers the dot.
+pub fn apply_request<S: Schema, T>(
+    state: Option<&[u8]>,
+    dot: &Dot,
+    request: &Request<'_, T>,
+    updates: Vec<Update<'_, S>>,
+) -> Result<Vec<u8>, String> {
+    let mut effects = net_effects::<S>(updates);
+    let mut state = Cow::Borrowed(state.unwrap_or(EMPTY_STATE));
+    if let Some(scope) = &request.clear {
+        state = remove::<S>(&state, &dot.actor, scope, None)?.into();
+    }
+    if let Some(scope) = &request.scope {
+        let mut removed_keys = Vec::new();
+        effects.retain(|key, effect| {
+            let replaces_all = effect.content.is_some() || S::OVERWRITES && effect.has_write;
+            removed_keys.extend((!replaces_all).then_some(*key));
+            replaces_all
+        });
+        state = remove::<S>(&state, &dot.actor, scope, Some(&removed_keys))?.into();
+    }
+    let updates = Vec::from_iter(effects.iter().map(|(key, effect)| (*key, effect.content)));
+    apply_sorted::<S>(&state, dot, &updates)
+}
+
+/// What the updates of one request do to a key.
+#[derive(Clone, Copy)]
+struct Effect<C> {
+    /// The position of the last update.
+    index: usize,
+    /// The payload of the last update, or `None` if that is a removal.
+    content: Option<C>,
+    /// Whether any of the updates is a write.
+    has_write: bool,
+}
+
+/// Combines the updates of each key, because a key has at most one write with the request's dot.
+fn net_effects<'a, S: Schema>(
+    updates: Vec<Update<'a, S>>,
+) -> SortedMap<&'a str, Effect<S::Content<'a>>> {
+    let effects = updates.into_iter().enumerate().map(|(index, (key, content))| {
+        (key, Effect { index, content, has_write: content.is_some() })
+    });
+    SortedMap::from_entries(effects.collect(), |kept, other| {
+        let last = if other.index > kept.index { *other } else { *kept };
+        *kept = Effect { has_write: kept.has_write || other.has_write, ..last };
+    })
+}
+
+/// Like [`apply`], for updates with strictly ascending keys.
+fn apply_sorted<S: Schema>(
+    state: &[u8],
+    dot: &Dot,
+    updates: &[Update<'_, S>],
+) -> Result<Vec<u8>, String> {
     let (seen, cursor) = Cursor::<S>::open(state).map_err(invalid_state::<S>)?;
     let mut new_seen = seen.clone();
     let writer = find_actor(&seen, &dot.actor).unwrap_or_else(|index| {
@@ -81,17 +143,16 @@ pub fn apply<'a, S: Schema>(
         index
     });
     advance(&mut new_seen[writer].1, dot.counter)?;
-    let updates = SortedMap::from_entries(updates, |kept, other| *kept = (*kept).max(*other));
-    rewrite(cursor, &seen, &new_seen, writer, updates.iter().as_slice()).map_err(invalid_state::<S>)
+    rewrite(cursor, &seen, &new_seen, writer, updates).map_err(invalid_state::<S>)
 }
 
 /// Copies a state with the sorted `updates` of the actor at index `writer` of `new_seen`.
-fn rewrite<'a, S: Schema>(
-    mut cursor: Cursor<'a, S>,
+fn rewrite<S: Schema>(
+    mut cursor: Cursor<'_, S>,
     seen: &[(&[u8], u64)],
     new_seen: &[(&[u8], u64)],
     writer: usize,
-    mut updates: &[Update<'a, S>],
+    mut updates: &[Update<'_, S>],
 ) -> Result<Vec<u8>, Fault> {
     let is_new_actor = new_seen.len() > seen.len();
     let mut key_count = cursor.keys_left;
@@ -144,50 +205,21 @@ fn rewrite<'a, S: Schema>(
     Ok(out)
 }
 
-/// Removes the writes in `scope`, and returns the new state. Fails if the state is malformed or
-/// already covers the dot.
-pub fn clear<'a, S: Schema>(
-    state: Option<&'a [u8]>,
-    dot: &'a Dot,
-    scope: &ClearScope<'a>,
+/// Removes the writes in `scope` from the sorted `keys`, or from all keys, for an operation of `writer`.
+/// Leaves that operation's dot unused.
+fn remove<S: Schema>(
+    state: &[u8],
+    writer: &[u8],
+    scope: &ClearScope,
+    keys: Option<&[&str]>,
 ) -> Result<Vec<u8>, String> {
-    remove::<S>(state, dot, scope, None)
-}
-
-/// Like [`apply`], but updates that only remove keys keep the writes outside `scope`, if there is one.
-pub fn apply_in_scope<'a, S: Schema>(
-    state: Option<&'a [u8]>,
-    dot: &'a Dot,
-    updates: Vec<Update<'a, S>>,
-    scope: Option<&ClearScope<'a>>,
-) -> Result<Vec<u8>, String> {
-    match scope.filter(|_| updates.iter().all(|(_, content)| content.is_none())) {
-        Some(scope) => {
-            remove::<S>(state, dot, scope, Some(&SortedMap::from_entries(updates, |_, _| ())))
-        }
-        None => apply::<S>(state, dot, updates),
-    }
-}
-
-/// The keys of a removal, or `None` for all.
-type RemovedKeys<'k, 'a, S> = Option<&'k SortedMap<&'a str, Option<<S as Schema>::Content<'a>>>>;
-
-/// Removes the writes in `scope` from `keys`.
-fn remove<'a, S: Schema>(
-    state: Option<&'a [u8]>,
-    dot: &'a Dot,
-    scope: &ClearScope<'a>,
-    keys: RemovedKeys<'_, 'a, S>,
-) -> Result<Vec<u8>, String> {
-    let state = state.unwrap_or(EMPTY_STATE);
     let (seen, cursor) = Cursor::<S>::open(state).map_err(invalid_state::<S>)?;
     let mut new_seen = SortedMap::default();
     for &(actor, newest) in &seen {
         *new_seen.get_or_default(actor) = newest;
     }
-    advance(new_seen.get_or_default(&dot.actor), dot.counter)?;
     if keys.is_none() {
-        scope.advance(&mut new_seen, &dot.actor);
+        scope.advance(&mut new_seen, writer);
     }
     copy_remaining(cursor, &seen, new_seen.iter().as_slice(), (scope, keys))
         .map_err(invalid_state::<S>)
@@ -198,7 +230,7 @@ fn copy_remaining<S: Schema>(
     mut cursor: Cursor<'_, S>,
     seen: &[(&[u8], u64)],
     new_seen: &[(&[u8], u64)],
-    (scope, keys): (&ClearScope, RemovedKeys<'_, '_, S>),
+    (scope, keys): (&ClearScope, Option<&[&str]>),
 ) -> Result<Vec<u8>, Fault> {
     let actors = Vec::from_iter(seen.iter().map(|(actor, _)| {
         (find_actor(new_seen, actor).expect("no actor is dropped"), scope.last_removed(actor))
@@ -207,7 +239,8 @@ fn copy_remaining<S: Schema>(
     let (mut key_count, mut previous, mut remaining) = (0, None, Vec::new());
     while let Some(key) = cursor.next_key()? {
         check_key::<S>(&mut previous, key)?;
-        let is_kept = keys.is_some_and(|keys| keys.get(key).is_none());
+        let is_kept = keys
+            .is_some_and(|keys| keys.binary_search_by(|it| compare(it.as_bytes(), key)).is_err());
         cursor.read_writes(seen, |write| {
             let (actor, last_removed) = actors[write.actor];
             if is_kept || write.counter > last_removed {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::Named;
+use super::{Named, QUALIFIED};
 use crate::bytes::{compare, word_at};
 use crate::varint::{self, Fault, Reader};
 
@@ -18,6 +18,7 @@ pub(super) struct RecordList<'a> {
     /// The operation id of each record. Most calls need no other field.
     ids: Vec<u64>,
     last_applied_at: u64,
+    qualified_count: usize,
 }
 
 impl<'a> RecordList<'a> {
@@ -25,7 +26,7 @@ impl<'a> RecordList<'a> {
     #[inline]
     pub fn decode(bytes: &'a [u8]) -> Result<Self, Fault> {
         let mut ids = Vec::with_capacity(bytes.len() / MIN_RECORD_BYTES + 1);
-        let (mut rest, mut last_applied_at) = (bytes, 0);
+        let (mut rest, mut last_applied_at, mut qualified_count) = (bytes, 0, 0);
         while !rest.is_empty() {
             // A busy counter has long runs of minimal records with a time delta of zero.
             let records = rest.as_chunks::<MIN_RECORD_BYTES>().0;
@@ -36,11 +37,13 @@ impl<'a> RecordList<'a> {
                 rest = &rest[run * MIN_RECORD_BYTES..];
             } else {
                 let mut reader = Reader::new(rest);
-                ids.push(read_record(&mut reader, &mut last_applied_at)?.name);
+                let record = read_record(&mut reader, &mut last_applied_at)?;
+                ids.push(record.name);
+                qualified_count += usize::from(record.counter >= QUALIFIED);
                 rest = reader.rest();
             }
         }
-        Ok(RecordList { bytes: Cow::Borrowed(bytes), ids, last_applied_at })
+        Ok(RecordList { bytes: Cow::Borrowed(bytes), ids, last_applied_at, qualified_count })
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -56,6 +59,11 @@ impl<'a> RecordList<'a> {
         self.last_applied_at
     }
 
+    /// Returns the number of records with a [`QUALIFIED`] counter.
+    pub fn qualified_count(&self) -> usize {
+        self.qualified_count
+    }
+
     pub fn records(&self) -> Records<'_> {
         Records { reader: Reader::new(&self.bytes), applied_at: 0 }
     }
@@ -69,6 +77,7 @@ impl<'a> RecordList<'a> {
         varint::put(out, record.applied_at - self.last_applied_at);
         self.ids.push(record.name);
         self.last_applied_at = record.applied_at;
+        self.qualified_count += usize::from(record.counter >= QUALIFIED);
     }
 
     /// Visits the oldest records until `decide` returns [`Eviction::Stop`], and copies the rest
@@ -76,10 +85,12 @@ impl<'a> RecordList<'a> {
     pub fn evict(&mut self, mut decide: impl FnMut(&Named) -> Eviction) {
         let bytes = Cow::Owned(Vec::with_capacity(self.bytes.len() + MAX_RECORD_BYTES));
         let ids = Vec::with_capacity(self.ids.len() + 1);
-        let mut kept = RecordList { bytes, ids, last_applied_at: 0 };
+        let mut kept = RecordList { bytes, ids, ..RecordList::default() };
         let (mut records, mut visited) = (self.records(), 0);
+        let mut unvisited_qualified = self.qualified_count;
         while let Some(record) = records.next() {
             visited += 1;
+            unvisited_qualified -= usize::from(record.counter >= QUALIFIED);
             match decide(&record) {
                 Eviction::Evict => {}
                 Eviction::Keep => kept.push(record),
@@ -88,6 +99,7 @@ impl<'a> RecordList<'a> {
                     kept.bytes.to_mut().extend_from_slice(records.reader.rest());
                     kept.ids.extend_from_slice(&self.ids[visited..]);
                     kept.last_applied_at = self.last_applied_at;
+                    kept.qualified_count += unvisited_qualified;
                     break;
                 }
             }
@@ -95,24 +107,27 @@ impl<'a> RecordList<'a> {
         *self = kept;
     }
 
-    /// Changes the counter of every record that has the counter `from`.
+    /// Changes each counter for which `target` returns another.
     #[inline]
-    pub fn replace_counter(&mut self, from: u64, to: u64) {
-        let (mut old, mut new) = (Vec::new(), Vec::new());
-        varint::put(&mut old, from);
-        varint::put(&mut new, to);
+    pub fn replace_counters(&mut self, target: impl Fn(u64) -> Option<u64>) {
         let bytes = self.bytes.to_mut();
-        let (mut at, mut applied_at) = (0, 0);
+        let (mut at, mut applied_at, mut encoded) = (0, 0, Vec::new());
         while at < bytes.len() {
             let mut reader = Reader::new(&bytes[at..]);
             let record = read_record(&mut reader, &mut applied_at).expect("the list is valid");
             let remaining = reader.rest().len();
-            if record.counter == from {
-                let counter = at + 8..at + 8 + old.len();
-                if old.len() == new.len() {
-                    bytes[counter].copy_from_slice(&new);
+            if let Some(to) = target(record.counter) {
+                self.qualified_count -= usize::from(record.counter >= QUALIFIED);
+                self.qualified_count += usize::from(to >= QUALIFIED);
+                encoded.clear();
+                varint::put(&mut encoded, record.counter);
+                let counter = at + 8..at + 8 + encoded.len();
+                encoded.clear();
+                varint::put(&mut encoded, to);
+                if counter.len() == encoded.len() {
+                    bytes[counter].copy_from_slice(&encoded);
                 } else {
-                    *bytes = [&bytes[..counter.start], &new, &bytes[counter.end..]].concat();
+                    bytes.splice(counter, encoded.iter().copied());
                 }
             }
             at = bytes.len() - remaining;

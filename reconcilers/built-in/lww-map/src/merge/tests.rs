@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_histories::{Histories, Model, run_workload};
+use kinfold_histories::{Histories, Model, run_workload, scoped};
 use kinfold_reconciler::testing::{Replica, event, item, meet, view};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -108,7 +108,6 @@ fn rejects_invalid_operation_with_expected_format() {
     for (invalid, message) in [
         ("", "unexpected end of input, expected a JSON value"),
         ("null", "expected a JSON object"),
-        ("[\"set\",{}]", "expected a JSON object"),
         ("{}", "this object is empty"),
         ("{\"clear\":false}", "clear must be true"),
         ("{\"set\":{\"a\":1}", "expected a comma or }"),
@@ -287,3 +286,22 @@ fn histories() -> Histories<LwwMap, MapModel> {
 }
 
 kinfold_histories::tests!(LwwMap, histories(), r#"{"set":{"a":1}}"#);
+
+#[test]
+fn array_applies_its_operations_in_order() {
+    histories().check_arrays();
+}
+
+#[test]
+fn array_with_a_scope_unsets_what_was_read_and_what_it_has_set() {
+    let (mut a, mut b) = two_replicas();
+    let read = a.does(r#"{"set":{"read":1,"set again":1}}"#).dot();
+    a.receive(b.does(r#"{"set":{"unread":2,"overwritten":2}}"#));
+    let operations = r#"[
+        {"set":{"own":9,"kept":9,"overwritten":9}},
+        {"unset":["read","set again","unread","own","overwritten"]},
+        {"set":{"set again":3,"kept":3}}
+    ]"#;
+    a.does(&scoped(&read, operations));
+    assert_eq!(meet(&mut a, &mut b), r#"{"kept":3,"set again":3,"unread":2}"#);
+}

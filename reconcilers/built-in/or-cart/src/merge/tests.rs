@@ -3,13 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_histories::{Histories, Model, run_workload};
+use kinfold_histories::{Histories, Model, array, run_workload};
 use kinfold_reconciler::testing::{Replica, event, item, meet, view};
+use proptest::collection::vec;
 use proptest::prelude::*;
 
+use self::Operation::{Add, Remove, Set};
 use super::*;
 use crate::state::MAX_ADDITIONS;
 
+mod arrays;
 mod validation;
 
 fn two_replicas() -> (Replica<OrCart>, Replica<OrCart>) {
@@ -148,18 +151,42 @@ struct QuantityWrite {
 }
 
 /// An operation on one item of the cart.
-#[derive(Clone, Debug)]
-enum Step {
+#[derive(Clone, Copy, Debug)]
+enum Operation {
     Add(u8, u64),
     Set(u8, u64),
     Remove(u8),
-    /// The operation with this index in [`RETRYABLE_STEPS`].
+}
+
+impl Operation {
+    fn json(&self) -> String {
+        match self {
+            Add(item, quantity) => format!(r#"{{"add":"i{item}","quantity":{quantity}}}"#),
+            Set(item, quantity) => format!(r#"{{"set":"i{item}","quantity":{quantity}}}"#),
+            Remove(item) => format!(r#"{{"remove":"i{item}"}}"#),
+        }
+    }
+}
+
+/// A request. Several operations are sent as an array.
+#[derive(Clone, Debug)]
+enum Step {
+    Once(Vec<Operation>),
+    /// The request with this index in [`RETRYABLE_REQUESTS`].
     Retryable(u64),
 }
 
-/// Operations that clients retry. The index is the operation id.
-const RETRYABLE_STEPS: [Step; 5] =
-    [Step::Add(0, 10), Step::Add(1, 20), Step::Add(0, 40), Step::Set(1, 80), Step::Remove(0)];
+/// Requests that clients retry. The index is the operation id.
+const RETRYABLE_REQUESTS: [&[Operation]; 8] = [
+    &[Add(0, 10)],
+    &[Add(1, 20)],
+    &[Add(0, 40)],
+    &[Set(1, 80)],
+    &[Remove(0)],
+    &[Add(0, 100), Add(1, 200), Add(2, 400)],
+    &[Add(1, 1_000), Remove(0), Add(0, 2_000), Add(1, 4_000)],
+    &[Set(2, 10_000), Add(2, 20_000), Add(0, 40_000), Remove(1)],
+];
 
 impl CartModel {
     fn remove(&mut self, item: u8) {
@@ -197,37 +224,38 @@ impl Model<OrCart> for CartModel {
     type Step = Step;
 
     fn step(&mut self, replica: &mut Replica<OrCart>, step: &Step) {
-        let (step, operation_id) = match step {
-            Step::Retryable(operation_id) => {
-                (&RETRYABLE_STEPS[*operation_id as usize], Some(*operation_id))
-            }
-            step => (step, None),
+        let (operations, operation_id) = match step {
+            Step::Once(operations) => (&operations[..], None),
+            Step::Retryable(id) => (RETRYABLE_REQUESTS[*id as usize], Some(*id)),
         };
-        let operation = match step {
-            Step::Add(item, quantity) => format!(r#"{{"add":"i{item}","quantity":{quantity}}}"#),
-            Step::Set(item, quantity) => format!(r#"{{"set":"i{item}","quantity":{quantity}}}"#),
-            Step::Remove(item) => format!(r#"{{"remove":"i{item}"}}"#),
-            Step::Retryable(_) => unreachable!("resolved above"),
+        let body = match operations {
+            [operation] => operation.json(),
+            _ => array(&Vec::from_iter(operations.iter().map(Operation::json))),
         };
         match operation_id {
-            Some(operation_id) => replica.does_once(&operation, operation_id),
-            None => replica.does(&operation),
+            Some(operation_id) => replica.does_once(&body, operation_id),
+            None => replica.does(&body),
         };
         if operation_id.is_some_and(|operation_id| !self.operation_ids.insert(operation_id)) {
             return;
         }
-        match *step {
-            Step::Add(item, quantity) => {
-                self.record_write((item, false, quantity), replica, operation_id)
-            }
-            Step::Set(item, quantity) => {
-                self.remove(item);
-                if quantity > 0 {
-                    self.record_write((item, true, quantity), replica, operation_id);
+        // For each item, whether the request has set it, and the quantity that it has written.
+        let mut writes = BTreeMap::<u8, (bool, u64)>::new();
+        for operation in operations {
+            match *operation {
+                Add(item, quantity) => writes.entry(item).or_default().1 += quantity,
+                Set(item, 0) | Remove(item) => {
+                    self.remove(item);
+                    writes.remove(&item);
+                }
+                Set(item, quantity) => {
+                    self.remove(item);
+                    writes.insert(item, (true, quantity));
                 }
             }
-            Step::Remove(item) => self.remove(item),
-            Step::Retryable(_) => {}
+        }
+        for (item, (is_set, quantity)) in writes {
+            self.record_write((item, is_set, quantity), replica, operation_id);
         }
     }
 
@@ -263,25 +291,27 @@ impl Model<OrCart> for CartModel {
     }
 }
 
+/// Generates requests without an operation id, a quarter of which are arrays.
+fn requests() -> impl Strategy<Value = Step> {
+    let item = 0..3u8;
+    let operation = prop_oneof![
+        3 => (item.clone(), 1..4u64).prop_map(|(item, quantity)| Add(item, quantity)),
+        1 => (item.clone(), 0..4u64).prop_map(|(item, quantity)| Set(item, quantity)),
+        2 => item.prop_map(Remove),
+    ];
+    prop_oneof![3 => vec(operation.clone(), 1), 1 => vec(operation, 2..5)].prop_map(Step::Once)
+}
+
 fn histories() -> Histories<OrCart, CartModel> {
-    let item = 0..2u8;
-    Histories::new(prop_oneof![
-        3 => (item.clone(), 1..4u64).prop_map(|(item, quantity)| Step::Add(item, quantity)),
-        1 => (item.clone(), 0..4u64).prop_map(|(item, quantity)| Step::Set(item, quantity)),
-        2 => item.prop_map(Step::Remove),
-    ])
+    Histories::new(requests())
 }
 
 kinfold_histories::tests!(OrCart, histories(), r#"{"add":"a"}"#);
 
 #[test]
 fn retries_are_deduplicated_across_replicas() {
-    let item = 0..2u8;
-    let histories = Histories::<OrCart, CartModel>::new(prop_oneof![
-        2 => (item.clone(), 1..4u64).prop_map(|(item, quantity)| Step::Add(item, quantity)),
-        1 => item.prop_map(Step::Remove),
-        3 => (0..RETRYABLE_STEPS.len() as u64).prop_map(Step::Retryable),
-    ]);
+    let retries = (0..RETRYABLE_REQUESTS.len() as u64).prop_map(Step::Retryable);
+    let histories = Histories::<OrCart, CartModel>::new(prop_oneof![requests(), retries]);
     histories.check_against_model();
     histories.check_data_type_law();
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_histories::{Histories, Model, run_workload};
+use kinfold_histories::{Histories, Model, run_workload, scoped};
 use kinfold_reconciler::testing::{Replica, event, item, meet, view};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -98,7 +98,6 @@ fn rejects_invalid_operation_with_expected_format() {
     for (invalid, message) in [
         ("", "unexpected end of input, expected a JSON value"),
         ("null", "expected a JSON object"),
-        ("[\"add\",1]", "expected a JSON object"),
         ("{}", "this object is empty"),
         ("{\"clear\":false}", "clear must be true"),
         ("{\"add\":}", "invalid character, expected a JSON value"),
@@ -248,3 +247,24 @@ fn histories() -> Histories<OrSet, SetModel> {
 }
 
 kinfold_histories::tests!(OrSet, histories(), r#"{"add":"a"}"#);
+
+#[test]
+fn array_applies_its_operations_in_order() {
+    histories().check_arrays();
+}
+
+#[test]
+fn array_with_a_scope_removes_what_was_read_and_its_own_additions() {
+    let (mut a, mut b) = two_replicas();
+    let read = a.does(r#"{"add_all":["read","read again","both"]}"#).dot();
+    a.receive(b.does(r#"{"add_all":["unread","both","added twice"]}"#));
+    let operations = r#"[
+        {"add_all":["own","kept","added twice"]},
+        {"remove_all":["read","read again","both","unread","own","added twice"]},
+        {"add":"read again"}
+    ]"#;
+    a.does(&scoped(&read, operations));
+    assert_eq!(meet(&mut a, &mut b), r#"["added twice","both","kept","read again","unread"]"#);
+    let error = a.apply(&scoped(&read, r#"[{"add":1},{"clear":true}]"#)).unwrap_err();
+    assert!(error.starts_with("operation at index 1: an array with a Kinfold-Context"), "{error}");
+}

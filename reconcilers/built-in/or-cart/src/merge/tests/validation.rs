@@ -23,7 +23,6 @@ fn rejects_invalid_operation_with_expected_format() {
         "{\"add\":\"a\",\"add\":\"b\"}",
         "{\"add\":\"a\",\"note\":1}",
         "{\"add\":\"a\"} x",
-        "[\"a\",null,null,2]",
     ] {
         let error =
             OrCart::apply(&item(), None, invalid.as_bytes(), &event(1, 1)).expect_err(invalid);
