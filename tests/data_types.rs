@@ -1,6 +1,7 @@
 //! Tests that concurrent `or-set` and `lww-map` operations converge on all nodes, and that a module
 //! written in C can be uploaded and used.
 
+mod arrays;
 mod clear;
 
 use std::sync::Barrier;

@@ -20,6 +20,7 @@ Examples:
   kinfold op carts alice '{\"add\":\"apple\",\"quantity\":2}'
   kinfold op carts alice '{\"remove\":\"apple\"}'
   kinfold op carts alice '{\"clear\":true}'
+  kinfold op carts alice '[{\"add\":\"fig\"},{\"remove\":\"pear\"}]'
   kinfold op counters visits '{\"add\":1}'";
 
 pub const PATCH_EXAMPLES: &str = "\

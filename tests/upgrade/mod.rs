@@ -8,6 +8,7 @@ mod clients;
 mod history;
 mod linked_sites;
 mod older_members;
+mod operation_arrays;
 mod peer_tls;
 mod provisional_clusters;
 mod release;

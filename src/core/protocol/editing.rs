@@ -14,6 +14,7 @@
 pub mod decimals;
 pub mod deletion;
 pub mod documents;
+pub mod operation_arrays;
 pub mod preconditions;
 pub mod removal_scope;
 

@@ -14,7 +14,7 @@ use kinfold_causality::context::Context;
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::planted_bugs::is_planted;
 use kinfold_cluster::catalog::Table;
-use kinfold_protocol::editing::{DocumentEdit, REPLACEMENT_FORMAT_VERSION};
+use kinfold_protocol::editing::{DocumentEdit, REPLACEMENT_FORMAT_VERSION, operation_arrays};
 
 use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 use kinfold_protocol::planted_bugs::PlantedBug;
@@ -127,6 +127,7 @@ pub fn build_operation(
     client_context: Option<Context>,
     omit_view: bool,
 ) -> Result<ItemOperation, Problem> {
+    operation_arrays::check_supported(table, &operation)?;
     let removal = client_context.as_ref().and_then(|_| removals::recognize(table, &operation));
     removals::check_context(table, client_context.as_ref())?;
     let only_removes = matches!(removal, Some(Removal::Everything | Removal::Elements));

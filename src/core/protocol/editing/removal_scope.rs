@@ -21,25 +21,50 @@ use crate::message::Rejection;
 pub enum Removal {
     /// `clear`.
     Everything,
-    /// `remove`, `remove_all` or `unset`.
+    /// `remove`, `remove_all` or `unset`, or an array of only these.
     Elements,
-    /// A cart's `set`, which also adds a quantity.
+    /// A cart's `set`, which also adds a quantity, or an array that has one.
     Quantity,
+    /// Any other array that has a removal. The module rejects it if that is a `clear`.
+    Mixed,
 }
 
+/// The keys of an operation, and whether each has a value other than `null`.
+type Members = BTreeMap<String, Option<IgnoredAny>>;
+
 impl Removal {
-    /// Classifies an operation by its keys. Returns `None` if it is no removal.
+    /// Classifies an operation, or an array of them, by its keys. Returns `None` if it has no removal.
     pub fn of(operation: &[u8]) -> Option<Self> {
-        let members: BTreeMap<String, Option<IgnoredAny>> =
-            serde_json::from_slice(operation).ok()?;
+        if let Ok(operations) = serde_json::from_slice::<Vec<Members>>(operation) {
+            return Self::of_array(&operations);
+        }
+        let clear = BTreeMap::from([("clear".to_owned(), true)]);
+        if serde_json::from_slice(operation).ok() == Some(clear) {
+            return Some(Removal::Everything);
+        }
+        Self::of_members(&serde_json::from_slice(operation).ok()?)
+    }
+
+    fn of_array(operations: &[Members]) -> Option<Self> {
+        let kinds = || operations.iter().map(Self::of_members);
+        let has_clear = operations.iter().any(|members| members.contains_key("clear"));
+        if !has_clear && kinds().all(|kind| kind.is_none()) {
+            None
+        } else if kinds().all(|kind| kind == Some(Removal::Elements)) {
+            Some(Removal::Elements)
+        } else if kinds().any(|kind| kind == Some(Removal::Quantity)) {
+            Some(Removal::Quantity)
+        } else {
+            Some(Removal::Mixed)
+        }
+    }
+
+    /// Classifies one operation other than `clear`.
+    fn of_members(members: &Members) -> Option<Self> {
         let has = |name: &str| members.get(name).is_some_and(Option::is_some);
         // A set can remove `null`, whereas a cart takes a member with that value for a missing one.
         let removes_null = members.keys().eq(["remove"]);
-        if serde_json::from_slice(operation).ok()
-            == Some(BTreeMap::from([("clear".to_owned(), true)]))
-        {
-            Some(Removal::Everything)
-        } else if removes_null || has("remove") || has("remove_all") || has("unset") {
+        if removes_null || has("remove") || has("remove_all") || has("unset") {
             Some(Removal::Elements)
         } else {
             (has("set") && has("quantity")).then_some(Removal::Quantity)
@@ -163,6 +188,12 @@ mod tests {
             (r#"{"set":{"quantity":2}}"#, None),
             (r#"{"add":"a","remove":null}"#, None),
             ("[true]", None),
+            ("[]", None),
+            (r#"[{"add":"a"},{"set":{"quantity":2}}]"#, None),
+            (r#" [{"remove":null},{"remove_all":[1]}]"#, Some(Removal::Elements)),
+            (r#"[{"remove":"a"},{"set":"a","quantity":2}]"#, Some(Removal::Quantity)),
+            (r#"[{"remove":"a"},{"add":"b"}]"#, Some(Removal::Mixed)),
+            (r#"[{"clear":true}]"#, Some(Removal::Mixed)),
         ];
         for (operation, expected) in cases {
             assert_eq!(Removal::of(operation.as_bytes()), expected, "{operation}");

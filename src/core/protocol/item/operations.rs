@@ -21,7 +21,7 @@ use super::{deletes, validation};
 use crate::editing::documents::{self, WriteWarning};
 use crate::editing::preconditions::{WriteFacts, WriteKind};
 use crate::editing::removal_scope::Removal;
-use crate::editing::{self, DocumentEdit, EditBase, decimals};
+use crate::editing::{self, DocumentEdit, EditBase, decimals, operation_arrays};
 use crate::effect::{self, ModuleRequest, ModuleResponse, OperationFault};
 use crate::format::operation_body::{VERSION_TOO_OLD, inseparable_writes};
 use crate::io::Io;
@@ -231,7 +231,10 @@ impl<'a> Operation<'a> {
             OperationKind::Edit(edit) if table.has_documents() => {
                 (edit.body.clone(), document_base(Some(edit))?)
             }
-            OperationKind::Apply { body, .. } => (body.clone(), None),
+            OperationKind::Apply { body, .. } => {
+                operation_arrays::check_supported(table, body)?;
+                (body.clone(), None)
+            }
             OperationKind::Edit(edit) => (edit.body.clone(), Some(resolve(edit)?)),
             OperationKind::Remove(removal)
                 if Removal::of(&removal.body) == Some(Removal::Everything) =>
