@@ -310,6 +310,21 @@ impl ConformanceRunner<'_> {
         Ok(Value::Null)
     }
 
+    /// Applies an array of operations with the handle for the table's data type.
+    async fn apply(&self, args: &Value) -> Result<Value, ClientError> {
+        let (client, table, key) = (&self.client, text(&args["table"]), parse_key(args));
+        let array = args["operation"].as_array().expect("an array").clone();
+        let view = match &*table {
+            "carts" => json!(self.configure(client.carts(table).apply(key, array), args).await?),
+            "settings" => json!(self.configure(client.maps(table).apply(key, array), args).await?),
+            "tags" => {
+                Value::Array(self.configure(client.sets(table).apply(key, array), args).await?)
+            }
+            _ => json!(self.configure(client.counters(table).apply(key, array), args).await?),
+        };
+        Ok(json!({"json": view}))
+    }
+
     async fn history(&self, args: &Value) -> Result<Value, ClientError> {
         let table = self.client.table(text(&args["table"]));
         let (mut cursor, mut records) = ("start".to_owned(), Vec::new());
@@ -395,6 +410,7 @@ impl ConformanceRunner<'_> {
                 let change = |versions| union_with_entry(versions, &entry);
                 json!({"json": table.update(parse_key(args), change).await?})
             }
+            "apply" => self.apply(args).await?,
             "edit" => self.edit(args).await?,
             "clear" => {
                 let carts = self.client.carts(text(&args["table"]));

@@ -26,6 +26,9 @@ class SyncCaller:
     async def clear(self, table: str, key: Any, **options: Any) -> dict[str, int]:
         return await asyncio.to_thread(self.client.cart(table).clear, key, **options)
 
+    async def apply(self, handle: Any, *values: Any, **options: Any) -> Any:
+        return await asyncio.to_thread(handle.apply, *values, **options)
+
     async def all(self, table: str, name: str, *values: Any, **options: Any) -> list[Any]:
         """Calls a method that returns an iterator, and collects its elements."""
         iterator = getattr(self.client.table(table), name)(*values, **options)
@@ -69,6 +72,9 @@ class AsyncCaller:
 
     async def clear(self, table: str, key: Any, **options: Any) -> dict[str, int]:
         return await self.client.cart(table).clear(key, **options)
+
+    async def apply(self, handle: Any, *values: Any, **options: Any) -> Any:
+        return await handle.apply(*values, **options)
 
     async def all(self, table: str, name: str, *values: Any, **options: Any) -> list[Any]:
         iterator = getattr(self.client.table(table), name)(*values, **options)

@@ -33,6 +33,14 @@ STEP_MODIFIERS = ("gives", "fails", "times", "done", "within", "eventually")
 """Keys of a step that do not name its action."""
 POSITIONAL = ("table", "key", "sort", "json", "text", "base64", "operation", "keep", "return_item")
 """Arguments of an action that are not keyword options of the client."""
+HANDLES = {
+    "or-cart": "cart",
+    "pn-counter": "counter",
+    "counter": "counter",
+    "or-set": "set",
+    "lww-map": "map",
+}
+"""The client's method that returns the handle for each data type."""
 WAIT_TIMEOUT = 60.0
 """Seconds to poll for a result that may be delayed."""
 
@@ -203,6 +211,14 @@ class CaseRunner:
 
     async def _operate(self, params: dict[str, Any]) -> Any:
         return await self._call("operate", params, params["operation"])
+
+    async def _apply(self, params: dict[str, Any]) -> Any:
+        table = params["table"]
+        handle = getattr(self._caller.client, HANDLES[SUITE["tables"][table]["reconciler"]])(table)
+        view = await self._caller.apply(
+            handle, key(params), params["operation"], **self._options(params)
+        )
+        return {"versions": [view]}
 
     async def _patch(self, params: dict[str, Any]) -> Any:
         return await self._call("patch", params, params["operation"])

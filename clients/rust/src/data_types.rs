@@ -1,6 +1,6 @@
 //! Typed wrappers for the built-in data types.
 //!
-//! Each mutating call is one operation that is deduplicated on retry and returns the item's new
+//! Each mutating call is one request that is deduplicated on retry and returns the item's new
 //! value. A missing item is treated as empty. If you do not need the value, use
 //! [`Table::operate`] with [`Call::minimal`](crate::Call::minimal).
 
@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::{Client, ClientError, Context, Found, Item, Key, Problem, Table};
+use crate::{Call, Client, ClientError, Context, Found, Item, Key, Problem, Table};
 
 /// The contents of a shopping cart: quantity by product.
 pub type Quantities = BTreeMap<String, u64>;
@@ -81,6 +81,15 @@ async fn operate<T: DeserializeOwned + Default>(
     value_or_default(&table.operate(key, operation.to_string()).await?)
 }
 
+fn apply<T: DeserializeOwned + Default>(
+    table: &Table,
+    key: impl Into<Key>,
+    operations: impl IntoIterator<Item = Value>,
+) -> Call<T> {
+    let call = table.operate(key, Value::from_iter(operations).to_string());
+    call.parse_with(|reply| value_or_default(&Item::from_reply(reply)?))
+}
+
 async fn clear<T: DeserializeOwned + Default>(
     table: &Table,
     key: impl Into<Key>,
@@ -136,6 +145,16 @@ impl Carts {
         operate(&self.0, key, json!({"remove": product})).await
     }
 
+    /// Applies up to 1,000 operations, such as `json!({"add": "fig"})`, atomically and in order.
+    /// One [idempotency key](Call::idempotency_key) covers them all.
+    pub fn apply(
+        &self,
+        key: impl Into<Key>,
+        operations: impl IntoIterator<Item = Value>,
+    ) -> Call<Quantities> {
+        apply(&self.0, key, operations)
+    }
+
     /// Removes all products, or with a `context` only those that its read returned. Returns what
     /// remains. Fails with the code `not_deleted` if the cart may have kept a quantity that was read.
     pub async fn clear(
@@ -156,6 +175,16 @@ impl Counters {
     /// Adds an amount to a counter.
     pub async fn add(&self, key: impl Into<Key>, amount: i64) -> Result<i64, ClientError> {
         operate(&self.0, key, json!({"add": amount})).await
+    }
+
+    /// Applies up to 1,000 operations, such as `json!({"add": 1})`, atomically and in order.
+    /// One [idempotency key](Call::idempotency_key) covers them all.
+    pub fn apply(
+        &self,
+        key: impl Into<Key>,
+        operations: impl IntoIterator<Item = Value>,
+    ) -> Call<i64> {
+        apply(&self.0, key, operations)
     }
 
     /// Resets a `pn-counter` to 0, or with a `context` subtracts only what its read returned. Returns
@@ -211,6 +240,16 @@ impl Sets {
         operate(&self.0, key, json!({"remove_all": values})).await
     }
 
+    /// Applies up to 1,000 operations, such as `json!({"add": "red"})`, atomically and in order.
+    /// One [idempotency key](Call::idempotency_key) covers them all.
+    pub fn apply<T: DeserializeOwned>(
+        &self,
+        key: impl Into<Key>,
+        operations: impl IntoIterator<Item = Value>,
+    ) -> Call<Vec<T>> {
+        apply(&self.0, key, operations)
+    }
+
     /// Removes all values, or with a `context` only those that its read returned. Returns what
     /// remains.
     pub async fn clear<T: DeserializeOwned>(
@@ -244,6 +283,16 @@ impl Maps {
         fields: &[&str],
     ) -> Result<Map<String, Value>, ClientError> {
         operate(&self.0, key, json!({"unset": fields})).await
+    }
+
+    /// Applies up to 1,000 operations, such as `json!({"unset": ["age"]})`, atomically and in order.
+    /// One [idempotency key](Call::idempotency_key) covers them all.
+    pub fn apply(
+        &self,
+        key: impl Into<Key>,
+        operations: impl IntoIterator<Item = Value>,
+    ) -> Call<Map<String, Value>> {
+        apply(&self.0, key, operations)
     }
 
     /// Removes all fields, or with a `context` only those that its read returned. Returns what

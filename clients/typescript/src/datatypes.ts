@@ -55,7 +55,40 @@ class DataType<T> {
   }
 }
 
-class Collection<T> extends DataType<T> {
+/** An operation on a cart. */
+export type CartOperation =
+  | { add: string; quantity?: number }
+  | { set: string; quantity: number }
+  | { remove: string }
+  | { clear: true };
+
+/** An operation on a counter. `set` and `min` need a strict `counter`, and `clear` a `pn-counter`. */
+export type CounterOperation =
+  { add: number; min?: number | null } | { set: number; min?: number | null } | { clear: true };
+
+/** An operation on a set of `T`. */
+export type SetOperation<T = unknown> =
+  | { add: T }
+  | { remove: T }
+  | { add_all: readonly T[] }
+  | { remove_all: readonly T[] }
+  | { clear: true };
+
+/** An operation on a map with the fields of `T`. */
+export type MapOperation<T extends object = Record<string, unknown>> =
+  { set: Partial<T> } | { unset: readonly (keyof T & string)[] } | { clear: true };
+
+class Collection<T, Operation> extends DataType<T> {
+  /** Applies up to 1,000 operations atomically and in order, and returns the new value. One
+   * `idempotencyKey` covers them all. */
+  apply(
+    key: Key,
+    operations: readonly Operation[],
+    options?: ConditionalOperateOptions,
+  ): Promise<T> {
+    return this.operate(key, operations, options);
+  }
+
   /** Removes all contents, or with a `context` only those that its read returned. Returns what
    * remains.
    * @throws Rejected with the code `not_deleted` if a cart may have kept a quantity that was read. */
@@ -68,7 +101,7 @@ class Collection<T> extends DataType<T> {
 }
 
 /** Shopping carts that map products to quantities. Requires the `or-cart` reconciler. */
-export class Cart extends Collection<Record<string, number>> {
+export class Cart extends Collection<Record<string, number>, CartOperation> {
   /** @internal */
   constructor(table: Table<Record<string, number>>) {
     super(table, () => ({}));
@@ -91,7 +124,7 @@ export class Cart extends Collection<Record<string, number>> {
 }
 
 /** Integer counters. Requires the `pn-counter` reconciler, or `counter` in a strict table. */
-export class Counter extends Collection<number> {
+export class Counter extends Collection<number, CounterOperation> {
   /** @internal */
   constructor(table: Table<number>) {
     super(table, () => 0);
@@ -114,7 +147,7 @@ export class Counter extends Collection<number> {
 }
 
 /** Sets of JSON values, returned in sorted order. Requires the `or-set` reconciler. */
-export class OrSet<T = unknown> extends Collection<T[]> {
+export class OrSet<T = unknown> extends Collection<T[], SetOperation<T>> {
   /** @internal */
   constructor(table: Table<T[]>) {
     super(table, () => []);
@@ -141,7 +174,10 @@ export class OrSet<T = unknown> extends Collection<T[]> {
 
 /** Maps from field names to JSON values. Requires the `lww-map` reconciler, which resolves
  * concurrent writes per field by last-write-wins. */
-export class LwwMap<T extends object = Record<string, unknown>> extends Collection<Partial<T>> {
+export class LwwMap<T extends object = Record<string, unknown>> extends Collection<
+  Partial<T>,
+  MapOperation<T>
+> {
   /** @internal */
   constructor(table: Table<Partial<T>>) {
     super(table, () => ({}));

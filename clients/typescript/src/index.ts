@@ -9,7 +9,16 @@ export type {
 } from "./batch.js";
 export type { ChangesOptions } from "./changes.js";
 export { Client, type ClientOptions } from "./client.js";
-export type { Cart, Counter, LwwMap, OrSet } from "./datatypes.js";
+export type {
+  Cart,
+  CartOperation,
+  Counter,
+  CounterOperation,
+  LwwMap,
+  MapOperation,
+  OrSet,
+  SetOperation,
+} from "./datatypes.js";
 export type { FieldConflict, MergePatch, PatchOperation } from "./documents.js";
 export {
   Conflict,

@@ -84,6 +84,7 @@ type Verb =
   | "update"
   | "edit"
   | "clear"
+  | "apply"
   | "operate"
   | "count"
   | "list"
@@ -132,6 +133,14 @@ const saved = new Map<string, Written | Item<unknown>>();
 const POSITIONAL = "table key sort json text base64 operation keep return_item index value".split(
   " ",
 );
+/** The client's method that returns the handle for each data type. */
+const HANDLES = {
+  "or-cart": "cart",
+  "pn-counter": "counter",
+  counter: "counter",
+  "or-set": "set",
+  "lww-map": "map",
+} as const;
 
 before(async () => {
   cluster = await startCluster(3, tables(definitions));
@@ -320,6 +329,11 @@ async function run(step: Step, suffix: string): Promise<unknown> {
       return edit(call);
     case "clear":
       return client.cart(call.table).clear(keyIn(call), optionsIn(call));
+    case "apply": {
+      const method = HANDLES[definitions[call.table]?.reconciler as keyof typeof HANDLES];
+      const operations = call.operation as never[];
+      return client[method](call.table).apply(keyIn(call), operations, optionsIn(call));
+    }
     case "conflicts":
       return table.conflicts(keyIn(call));
     case "patch":

@@ -6,7 +6,7 @@ Concurrent operations are merged. Every operation accepts the options `expires`,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from .async_table import AsyncTable
@@ -53,6 +53,13 @@ class AsyncDataType(Generic[View]):
 
 class AsyncCollection(AsyncDataType[View]):
     """Base class of carts, counters, sets and maps."""
+
+    async def apply(
+        self, key: Key, operations: Iterable[Mapping[str, Any]], **options: Unpack[OperateOptions]
+    ) -> View:
+        """Applies up to 1,000 operations, such as `{"add": "apple", "quantity": 2}`, atomically
+        and in order. Returns the new value. One `idempotency_key` covers them all."""
+        return await self._operate(key, [dict(operation) for operation in operations], **options)
 
     async def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
         """Removes all contents, or with a `context` only those that its read returned. Returns what

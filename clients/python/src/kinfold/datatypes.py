@@ -6,7 +6,7 @@ except `content_type`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from .calls import context_token
@@ -51,6 +51,13 @@ class DataType(Generic[View]):
 
 class Collection(DataType[View]):
     """Base class of carts, counters, sets and maps."""
+
+    def apply(
+        self, key: Key, operations: Iterable[Mapping[str, Any]], **options: Unpack[OperateOptions]
+    ) -> View:
+        """Applies up to 1,000 operations, such as `{"add": "apple", "quantity": 2}`, atomically
+        and in order. Returns the new value. One `idempotency_key` covers them all."""
+        return self._operate(key, [dict(operation) for operation in operations], **options)
 
     def clear(self, key: Key, **options: Unpack[OperateOptions]) -> View:
         """Removes all contents, or with a `context` only those that its read returned. Returns what
