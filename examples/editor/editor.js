@@ -38,12 +38,16 @@ async function save() {
     // The returned context covers this window's text, but not concurrent edits.
     base = { text, context: await notes.put(name, text, { context: base.context, idempotencyKey }) };
   } catch (error) {
-    if (error.code === "bad_operation") {
-      // Nothing was stored, so the next save may send newer text, or recreate a deleted note.
+    if (error.code === "version_too_old") {
+      // Nothing was stored. Move the edits to the current version, or recreate a deleted note.
+      const item = await notes.get(name);
+      if (item.value) show(item, base.text);
+      else base = { text: "", context: item.context };
       pendingSave = undefined;
-      const { value, context } = await notes.get(name);
-      if (!value) base = { text: "", context };
+      return;
     }
+    // Nothing was stored, so the next save may send newer text.
+    if (error.code === "bad_operation") pendingSave = undefined;
     if (error.code !== "stored_before") throw error;
     // The text is stored, but there is no context for it: the save was a retry, or the context had
     // grown too long. Continue from a new read.

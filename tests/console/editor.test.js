@@ -104,6 +104,30 @@ test('typing during a save that returns no context is merged with concurrent edi
   await (await openEditor('grown')).expectText(merged);
 });
 
+test('a save of a version that is too old is repeated on the current text', async () => {
+  const ann = await openEditor('stale');
+  const path = 'v1/tables/texts/items/stale';
+  await ann.type('End', 'buy tea');
+  await ann.expectText('buy tea');
+  let staleContext;
+  await ann.page.route(`**/${path}*`, async (route) => {
+    const request = route.request();
+    if (request.method() !== 'PUT') return route.continue();
+    const context = request.headers()['kinfold-context'];
+    if (staleContext === undefined) {
+      staleContext = context;
+      const node = { url: new URL(request.url()).origin };
+      await send(node, 'POST', `${path}/operations`, { at: 0, insert: '1. ' }, { 'Idempotency-Key': 'k' });
+    }
+    if (context !== staleContext) return route.continue();
+    const headers = { 'access-control-allow-origin': origin };
+    return route.fulfill({ status: 409, headers, json: { code: 'version_too_old', stored: 'no' } });
+  });
+  await ann.type('End', '!');
+  await ann.expectText('1. buy tea!');
+  await (await openEditor('stale')).expectText('1. buy tea!');
+});
+
 test('concurrent edits merge, including offline edits during a node failure', async () => {
   const [ann, bob] = [await openEditor('shopping'), await openEditor('shopping')];
   await ann.type('End', 'buy tea');
