@@ -22,6 +22,7 @@ Examples:
   date | kinfold put raw now -
   kinfold put sessions 8f3a '{\"user\":\"alice\"}' --expires 30min
   kinfold put raw now later --context \"$(kinfold get raw now --json | jq -r .context)\"
+  kinfold put documents ada '{\"name\":\"Ada\"}' --replace
   kinfold put locks report me --if-absent --json | jq .version
   kinfold put locks report me --if-match \"$(kinfold get locks report --json | jq -r .etag)\"";
 
@@ -54,6 +55,10 @@ pub struct PutArgs {
     /// Write only if the item does not exist. Strict tables only
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
+    /// Replace the JSON document, text or list that the node reads, instead of the version of a
+    /// context
+    #[arg(long, conflicts_with_all = ["context", "context_file"])]
+    replace: bool,
     /// Print the item after the write, as `get` would, including merged concurrent writes
     #[arg(long)]
     return_value: bool,
@@ -96,6 +101,7 @@ pub async fn run(global_args: &GlobalArgs, mut args: PutArgs) -> Result<(), CliE
     };
     let request = Request::put(name.path(), value.clone()).content_type(content_type)?;
     let request = item::with_expiry(request, args.expires.as_deref());
+    let request = if args.replace { request.query("replace", "true") } else { request };
     let request = args.context.apply_if_exists(args.quorum.apply(request))?;
     let request = if args.return_value { item::with_representation(request)? } else { request };
     let client = global_args.client_with_timeout(args.quorum.timeout_ms)?;

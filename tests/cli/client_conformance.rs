@@ -249,6 +249,7 @@ impl ConformanceRunner<'_> {
             match &**name {
                 "expires" => request.expires(text(value)),
                 "if_absent" => request.if_absent(),
+                "replace" => request.replace(),
                 "if_match" => request.if_match(self.saved_context(value).etag()),
                 "context" => request.context(&self.saved_context(value)),
                 _ => request,
@@ -391,6 +392,7 @@ impl ConformanceRunner<'_> {
                 let media_type = args["content_type"].as_str().unwrap_or(media_type);
                 let put = self
                     .configure(table.put(parse_key(args), bytes).content_type(media_type), args);
+                let put = if args["replace"] == true { put.replace() } else { put };
                 if args["return_item"] == true {
                     return Ok(item_to_json(&put.return_item().await?, expected));
                 }

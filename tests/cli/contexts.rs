@@ -4,6 +4,7 @@
 use std::fs;
 
 use super::{run_cli, run_ok, shared_cluster};
+use crate::common::{Cluster, ClusterConfig};
 
 #[test]
 fn conflict_is_reported_and_resolved_with_context_file() {
@@ -29,6 +30,17 @@ fn conflict_is_reported_and_resolved_with_context_file() {
     assert_eq!(run_ok(&cluster, 2, &["get", "raw", "torn"]).text(), "on and on");
     run_cli(&cluster, 2, &["put", "raw", "torn", "v", "--context", "x"])
         .assert_fails(1, "invalid_context");
+}
+
+#[test]
+fn put_overwrites_a_text_without_a_context_only_with_replace() {
+    let config = ClusterConfig::from_toml("[tables.notes]\nreconciler = \"text\"\nn = 1\n");
+    let cluster = Cluster::start(1, config);
+    run_ok(&cluster, 0, &["put", "notes", "day", "Meet at 9."]);
+    run_cli(&cluster, 0, &["put", "notes", "day", "Meet at 10."])
+        .assert_fails(1, "precondition_required");
+    run_ok(&cluster, 0, &["put", "notes", "day", "Meet at 10.", "--replace"]);
+    assert_eq!(run_ok(&cluster, 0, &["get", "notes", "day"]).text(), "Meet at 10.");
 }
 
 #[test]

@@ -352,10 +352,12 @@ def differences(expected: dict[str, Any], result: Any) -> str:
     return ""
 
 
-def summarize(result: Item | Written | Rejected) -> Any:
+def summarize(result: Item | str | Rejected) -> Any:
     """Converts the result of one request to an element of `results`."""
     if isinstance(result, Written):
         return result.warning.split(":")[0] or "written"
+    if isinstance(result, str):
+        return "written"
     return result.code if isinstance(result, Rejected) else result.value
 
 

@@ -109,7 +109,7 @@ def test_invalid_date_header_is_ignored() -> None:
     assert set(sent_times(simulation)) == {""}
 
 
-@pytest.mark.parametrize("status", [404, 409, 412])
+@pytest.mark.parametrize("status", [404, 409, 412, 428])
 def test_rejection_of_superseded_attempt_is_ignored(status: int) -> None:
     late = DelayedReply(response(status), 0.15)
     simulation = Simulation("a", "b")
@@ -186,9 +186,7 @@ def test_resend_on_closed_pooled_connection_counts_as_attempt(caller: type[Calle
         assert server.attempts == ["1", "1", "2", None]
 
 
-@pytest.mark.parametrize(
-    "code", ["not_indexed", "not_changed", "not_idempotent", "not_yet_defined"]
-)
+@pytest.mark.parametrize("code", ["not_indexed", "not_changed", "not_yet_defined"])
 def test_write_warning_is_returned_and_logged_and_keeps_attempt_headers(
     code: str, caplog: pytest.LogCaptureFixture
 ) -> None:

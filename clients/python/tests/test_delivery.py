@@ -34,7 +34,9 @@ from kinfold.hedging import HEDGE_BURST, HEDGE_RATIO, INITIAL_HEDGE_DELAY, MIN_H
 from kinfold.messages import Request, RequestKind
 
 
-@pytest.mark.parametrize("status", [200, 204, 300, 400, 401, 403, 404, 409, 413, 422, 500, 507])
+@pytest.mark.parametrize(
+    "status", [200, 204, 300, 400, 401, 403, 404, 409, 413, 422, 428, 500, 507]
+)
 @pytest.mark.parametrize("request_", [GET, PUT])
 def test_final_response_is_not_retried(status: int, request_: Request) -> None:
     simulation = Simulation("a", "b")

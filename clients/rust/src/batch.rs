@@ -70,6 +70,8 @@ pub(crate) struct RequestFields {
     pub(crate) if_match: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) if_none_match: Option<&'static str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    replace: bool,
     #[serde(flatten)]
     parameters: BTreeMap<String, String>,
 }
@@ -193,6 +195,12 @@ impl BatchRequest {
         self
     }
 
+    /// Makes a put replace the document, text or list that the node reads. See [`Call::replace`].
+    pub fn replace(mut self) -> Self {
+        self.fields.replace = true;
+        self
+    }
+
     /// Sets `r`, `w` or `quorum`, such as `("w", "all")`.
     pub fn parameter(mut self, name: &str, value: impl Display) -> Self {
         self.fields.parameters.insert(name.to_owned(), value.to_string());
@@ -213,6 +221,9 @@ impl BatchRequest {
         }
         if fields.if_none_match.is_some() {
             call = call.if_absent();
+        }
+        if fields.replace {
+            call = call.parameter("replace", true);
         }
         for (name, value) in &fields.parameters {
             call = call.parameter(name, value);

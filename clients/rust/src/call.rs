@@ -187,6 +187,13 @@ impl Call<Context> {
         self.header(PREFER, "return=representation").parse_with(Item::from_reply)
     }
 
+    /// Replaces the document, text or list that the node reads. Excludes a [context](Call::context).
+    /// With neither, a put to an existing text or list, or one that omits a field of a JSON document,
+    /// fails with the code `precondition_required`.
+    pub fn replace(self) -> Self {
+        self.parameter("replace", true)
+    }
+
     /// Sets the value's media type, which is returned to readers.
     pub fn content_type(mut self, media_type: &str) -> Self {
         self.request = self.request.and_then(|request| request.content_type(media_type));

@@ -55,7 +55,6 @@ impl Context {
     /// - `not_deleted`: a concurrent operation may have limited a delete or a clear.
     /// - `not_current`: the write has seen only what the reachable nodes had, during an outage.
     /// - `not_changed`: a field of a JSON document kept its value because of its policy.
-    /// - `not_idempotent`: a PUT without an idempotency key has changed a `sum` field.
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }

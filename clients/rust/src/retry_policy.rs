@@ -39,7 +39,13 @@ pub(crate) const WRITE_PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Returns true if the status depends on the item's current state. Such a response to an earlier
 /// attempt does not predict the outcome of a later one.
 fn is_state_dependent(status: StatusCode) -> bool {
-    matches!(status, StatusCode::NOT_FOUND | StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED)
+    matches!(
+        status,
+        StatusCode::NOT_FOUND
+            | StatusCode::CONFLICT
+            | StatusCode::PRECONDITION_FAILED
+            | StatusCode::PRECONDITION_REQUIRED
+    )
 }
 
 /// An attempt that got no response.

@@ -288,6 +288,7 @@ function writeFields(write: PutOptions & Conditions) {
     if_match: conditions["if-match"],
     if_none_match: conditions["if-none-match"],
     idempotency_key: write.idempotencyKey,
+    replace: write.replace || undefined,
   };
 }
 

@@ -8,7 +8,7 @@ export type MergePatch<T> = T extends readonly unknown[]
     : T;
 
 /** One operation of a JSON Patch. Its paths are JSON Pointers. `incr` is an extension that adds to
- * a number. In an eventual table, it requires the policy `sum`. */
+ * a number. In an eventual table, it requires the policy `sum`, and `test` is rejected. */
 export type PatchOperation =
   | { op: "add" | "replace" | "test"; path: string; value: unknown }
   | { op: "move" | "copy"; path: string; from: string }

@@ -53,6 +53,8 @@ export interface OperateOptions extends WriteOptions {
 export interface PutOptions extends DeleteOptions, OperateOptions {
   /** Defaults to text/plain for strings, application/octet-stream for bytes, and JSON otherwise. */
   contentType?: string | undefined;
+  /** Replaces the document, text or list that the node reads. Excludes `context`. */
+  replace?: boolean | undefined;
 }
 
 /** Preconditions of a write to a strict table. An unmet condition throws `PreconditionFailed`. */
@@ -97,7 +99,12 @@ export const OPERATE: OptionNames<ConditionalOperateOptions> = {
   ifMatch: true,
   ifAbsent: true,
 };
-export const PUT: OptionNames<PutOptions> = { ...DELETE, expires: true, contentType: true };
+export const PUT: OptionNames<PutOptions> = {
+  ...DELETE,
+  expires: true,
+  contentType: true,
+  replace: true,
+};
 
 export const CONDITIONS: OptionNames<Conditions> = { ifMatch: true, ifAbsent: true, version: true };
 

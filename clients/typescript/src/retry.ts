@@ -35,7 +35,7 @@ const RETRYABLE_STATUSES = [429, 502, 503, 504];
 
 /** Rejections that depend on the item's state. They are not final if a later attempt was sent,
  * because that attempt may see a different state. */
-const STATE_DEPENDENT_STATUSES = [404, 409, 412];
+const STATE_DEPENDENT_STATUSES = [404, 409, 412, 428];
 
 /** The properties of a request that affect the retry policy. */
 export interface RequestProfile {

@@ -54,7 +54,8 @@ const MAX_STRICT_UPDATE_ATTEMPTS = 100;
  * to more than the one second for which an expired item can remain visible. */
 export const MAX_UPDATE_BACKOFF_MS = 400;
 
-export interface UpdateOptions<T> extends Omit<PutOptions, "context" | "idempotencyKey"> {
+export interface UpdateOptions<T>
+  extends Omit<PutOptions, "context" | "idempotencyKey" | "replace"> {
   /** Merges the values of concurrent writes (siblings) into one. */
   fold?: ((versions: T[]) => T | Promise<T>) | undefined;
 }
@@ -138,6 +139,10 @@ export class Table<T = unknown> {
   /** Writes a value and returns the causal context for the next write. Without a `context`, the
    * write replaces nothing and becomes a sibling of existing values until they are merged.
    *
+   * Without a `context`, a write to an existing text or list, or one that omits a field of a JSON
+   * document, is rejected with the code `precondition_required`. `replace` overwrites the version
+   * that the node reads.
+   *
    * In a text or list, the error code `stored_before` means that the edit was stored but has no
    * context to continue from. Do not repeat the edit: read the item for a new context.
    *
@@ -165,12 +170,13 @@ export class Table<T = unknown> {
   ): Promise<Reply> {
     checkOptionNames(options, { ...PUT, ...CONDITIONS });
     const { expires, w, quorum, timeoutMs, signal } = options;
+    const replace = options.replace || undefined;
     if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
     const { body, contentType } = encode(value, options.contentType);
     const request: Request = {
       method: "PUT",
       kind: "write",
-      path: query({ expires: formatExpiry(expires), w, quorum, timeout_ms: timeoutMs }),
+      path: query({ expires: formatExpiry(expires), w, quorum, timeout_ms: timeoutMs, replace }),
       headers: {
         ...writeHeaders(options),
         ...conditionHeaders(options, body.length),

@@ -537,7 +537,7 @@ test("a data type handle requests the value that it returns", async () => {
   assert.equal(sent[0]?.headers.get("prefer"), null);
 });
 
-for (const code of ["not_indexed", "not_changed", "not_idempotent", "not_yet_defined"]) {
+for (const code of ["not_indexed", "not_changed", "not_yet_defined"]) {
   test(`${code} is returned and logged, and keeps the attempt headers`, async (context) => {
     const warn = context.mock.method(console, "warn", () => {});
     const warning = `${code}: the reason`;

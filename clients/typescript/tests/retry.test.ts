@@ -127,6 +127,7 @@ for (const [status, kind] of [
   [404, "write"],
   [409, "write"],
   [412, "write"],
+  [428, "write"],
   [409, "many"],
 ] as const) {
   test(`a ${status} response to a superseded attempt is ignored (${kind})`, () => {

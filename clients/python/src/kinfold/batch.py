@@ -64,6 +64,7 @@ class Put:
     if_absent: bool = False
     w: Quorum | None = None
     quorum: str | None = None
+    replace: bool = False
 
 
 @dataclass(frozen=True)
@@ -290,6 +291,8 @@ def request_fields(request: BatchRequest | Check) -> tuple[str, dict[str, Any]]:
         if contains_decimal(request.operation):
             fields["content_type"] = f"{JSON}; {DECIMAL}"
         return "operation", fields | {"body": request.operation}
+    if request.replace:
+        fields["replace"] = True
     return "put", fields | value_fields(request.value, request.content_type)
 
 

@@ -122,6 +122,7 @@ class TableCalls:
         if_match: str | Item | None = None,
         if_absent: bool = False,
         timeout_ms: int | None = None,
+        replace: bool = False,
     ) -> Steps[Reply]:
         body, content_type = encode(value, content_type)
         headers = {"content-type": content_type} | write_headers(
@@ -135,6 +136,7 @@ class TableCalls:
             "w": w,
             "quorum": quorum,
             "timeout_ms": timeout_ms,
+            "replace": replace or None,
         }
         has_generated_key = idempotency_key is None
         return self._send("PUT", key, query, headers, body, "", has_generated_key)

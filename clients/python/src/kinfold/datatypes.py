@@ -1,7 +1,7 @@
 """Synchronous handles to tables of the built-in data types.
 
 Concurrent operations are merged. Every operation accepts the options of `Table.put`,
-except `content_type`.
+except `content_type` and `replace`.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ PROBE = Request("GET", "/healthz")
 RETRYABLE_STATUSES = (429, 502, 503, 504)
 """Transient errors. A write that returned 504 may have been stored, but its idempotency key makes
 the retry safe."""
-STATE_DEPENDENT_STATUSES = (404, 409, 412)
+STATE_DEPENDENT_STATUSES = (404, 409, 412, 428)
 """Rejections that depend on the item's state. They are not final if a later attempt was sent,
 because that attempt may see a different state."""
 

@@ -82,7 +82,6 @@ class Written(str):
     - `not_deleted`: a concurrent operation may have limited a delete or a clear.
     - `not_current`: the write has seen only what the reachable nodes had, during an outage.
     - `not_changed`: a field of a JSON document kept its value because of its policy.
-    - `not_idempotent`: a PUT without an idempotency key has changed a `sum` field.
     """
 
     def __new__(

@@ -65,6 +65,8 @@ class OperateOptions(MatchOptions, total=False):
 class PutOptions(OperateOptions, total=False):
     content_type: str | None
     """The media type of a string or bytes value, returned to readers."""
+    replace: bool
+    """Replaces the document, text or list that the node reads. Excludes `context`."""
 
 
 class ScanOptions(CallOptions, total=False):

@@ -101,6 +101,10 @@ class Table:
         In an eventual table, the write replaces only the siblings that `context` covers. Without a
         context it replaces nothing, so a table without a reconciler gains a sibling.
 
+        Without a context, a write to an existing text or list, or one that omits a field of a JSON
+        document, is rejected with the code `precondition_required`. `replace=True` overwrites the
+        version that the node reads.
+
         In a text or list, the error code `stored_before` means that the edit was stored but has no
         context to continue from. Do not repeat the edit: read the item for a new context.
 
@@ -109,7 +113,7 @@ class Table:
         condition raises `PreconditionFailed`.
 
         Options: `context`, `expires` ("30d", "never", a timedelta or a datetime), `content_type`,
-        `if_match`, `if_absent`, `w`, `quorum`, `idempotency_key`.
+        `replace`, `if_match`, `if_absent`, `w`, `quorum`, `idempotency_key`.
         """
         return self._run(self._calls.put(key, value, **options))
 

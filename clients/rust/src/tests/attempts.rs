@@ -215,7 +215,7 @@ fn finality_after_two_attempts(results: &[(usize, u16)]) -> Vec<bool> {
 fn rejection_of_superseded_attempt_is_not_final() {
     // Attempt 1 is the health probe sent between the two write attempts.
     let (first_attempt, second_attempt) = (0, 2);
-    for status in [404, 409, 412] {
+    for status in [404, 409, 412, 428] {
         assert_eq!(
             finality_after_two_attempts(&[(first_attempt, status), (second_attempt, 204)]),
             [false, true]
@@ -239,7 +239,7 @@ async fn write_to_hung_node_has_unknown_outcome() {
 
 #[tokio::test]
 async fn write_warning_is_returned_and_keeps_retry_headers() {
-    for code in ["not_indexed", "not_changed", "not_idempotent", "not_yet_defined"] {
+    for code in ["not_indexed", "not_changed", "not_yet_defined"] {
         let warning = format!("{code}: the reason");
         let (client, server) = client_with_response(204, &[(WARNING, &warning)], "");
         for _ in 0..2 {
