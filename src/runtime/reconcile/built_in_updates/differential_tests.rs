@@ -283,6 +283,32 @@ fn released_builds_merge_cleared_states() {
 }
 
 #[test]
+fn released_builds_merge_the_states_of_arrays() {
+    let mut carts = Pair::with_first_release("or-cart");
+    carts.reference = Build::load(OR_CART_0_5);
+    for (pair, generate) in [
+        (Pair::with_first_release("or-set"), set_operation as Generator),
+        (Pair::with_first_release("lww-map"), map_operation),
+        (Pair::with_first_release("pn-counter"), counter_operation),
+        (carts, cart_operation),
+    ] {
+        let mut rng = SampleRng::new(1);
+        let (mut states, mut applied_count) = (<[Option<Bytes>; REPLICAS]>::default(), 0);
+        for counter in 1..60 {
+            let (at, array) = (rng.below(REPLICAS), format!("[{}]", list(&mut rng, 4, generate)));
+            let array = operation(&array, at as u64, counter, Some(counter));
+            let Ok(state) = pair.latest.apply(states[at].as_deref(), &array) else { continue };
+            let siblings = [Some(state), rng.pick(&states).clone()];
+            let view = |build: &Build| build.render(&build.fold(&siblings)?.expect("a state"));
+            pair.call(view).expect("the states are valid");
+            states[at] = pair.latest.fold(&siblings).expect("the states are valid");
+            applied_count += 1;
+        }
+        assert!(applied_count > 20, "only {applied_count} arrays were valid");
+    }
+}
+
+#[test]
 fn counter_matches_its_release() {
     let pair = Pair::with_first_release("counter");
     let (mut rng, mut state) = (SampleRng::new(1), None::<Bytes>);

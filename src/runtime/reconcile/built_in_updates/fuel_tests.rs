@@ -88,6 +88,21 @@ fn busy_cart() {
     assert_costs("or-cart", &busy_state("or-cart", add), add, max);
 }
 
+/// Three nodes have each applied an attempt of the longest array, so every product has duplicates.
+#[test]
+fn cart_with_a_duplicated_array() {
+    let build = Build::latest("or-cart");
+    let body = format!("[{}]", list(1_000, |product| format!(r#"{{"add":"product-{product}"}}"#)));
+    let siblings = [1, 2, 3].map(|node| {
+        let attempt = operation(&body, node, 1, Some(7));
+        Some(assert_fuel("apply", 13_000_000, || build.apply(None, &attempt)))
+    });
+    let merged = assert_fuel("fold", 110_000_000, || build.fold(&siblings)).expect("a state");
+    assert_fuel("render", 160_000_000, || build.render(&merged));
+    let next = operation(&body, 3, 2, Some(8));
+    assert_fuel("next apply", 85_000_000, || build.apply(Some(&merged), &next));
+}
+
 #[test]
 fn union_of_three_carts() {
     let build = Build::latest("cart-union");
