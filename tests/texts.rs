@@ -94,12 +94,12 @@ fn edit_positions_refer_to_version_in_context() {
     let out_of_range = operation_request(&path, json!({"at": 7, "delete": 1}), &old_context);
     let rejection = cluster.client(0).send(out_of_range).assert_error(400, "bad_operation");
     assert!(rejection.contains("there are 6 code points"), "{rejection}");
-    let rejection =
-        cluster.client(0).put(&path, &b"caf\xe9"[..]).assert_error(400, "bad_operation");
+    let rejection = cluster
+        .client(0)
+        .put(&format!("{path}?replace=true"), &b"caf\xe9"[..])
+        .assert_error(400, "bad_operation");
     assert!(rejection.contains("save it as UTF-8"), "{rejection}");
-    // A write without a context inserts its text and deletes nothing.
-    cluster.client(0).put(&path, "1. ").assert_status(204);
-    assert_eq!(read(&cluster, &path).text(), "1. Look: añ old fox");
+    assert_eq!(read(&cluster, &path).text(), "Look: añ old fox");
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn text_survives_context_truncation() {
     let rejection = cluster
         .client(0)
         .put_with_context(&path, "start!", &oldest_context)
-        .assert_error(400, "bad_operation");
+        .assert_error(409, "version_too_old");
     assert!(rejection.contains("read the item again"), "{rejection}");
     assert_eq!(read(&cluster, &path).text(), "start 1 2 0 1");
 }

@@ -58,8 +58,8 @@ type Outcome = Result<(), Failure>;
 /// Who else reads and merges the result of an edit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Audience {
-    /// Nobody, because the table is strict.
-    Nobody,
+    /// No other replica merges it, because the table is strict.
+    StrictTable,
     /// Among others, nodes of release 0.8, which know neither the spelling of numbers nor moved slots.
     PreviousRelease,
     CurrentRelease,

@@ -66,7 +66,7 @@ pub enum Intent<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Withdrawn<'a> {
     pub json: &'a str,
-    /// The index of the next element in the client's version, or `None` at its end.
+    /// The index of the next element in the client's version, or `None` if there is none.
     pub next: Option<usize>,
 }
 

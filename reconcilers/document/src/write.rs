@@ -61,7 +61,7 @@ pub fn apply(
 ) -> Result<Report, Failure> {
     let options = &Options::current().map_err(WriteError::Invalid)?;
     let audience = match details.format_version {
-        _ if write.is_strict => Audience::Nobody,
+        _ if write.is_strict => Audience::StrictTable,
         PREVIOUS_FORMAT_VERSION => Audience::PreviousRelease,
         _ => Audience::CurrentRelease,
     };

@@ -195,7 +195,7 @@ impl<'a> Editor<'a, '_> {
         }
         let pairs = pairing
             .infer(|index| view.enter(&ANY_ELEMENT, index, |it| *it.policy() != Policy::Latest));
-        if self.audience != Audience::Nobody && view.options.has_sum_below(&view.path) {
+        if self.audience != Audience::StrictTable && view.options.has_sum_below(&view.path) {
             reject_unidentified_sums(view, &pairs, [&before, &after])?;
         }
         Ok(pairs)

@@ -27,7 +27,7 @@ const MAX_LABELS: usize = 5;
 const OLD: usize = 0;
 const NEW: usize = 1;
 
-/// What tells an element apart from the others.
+/// What distinguishes an element from the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Identity {
     None,

@@ -41,10 +41,10 @@ pub(crate) enum WriteKind {
 
 fn precondition_required(table: &Table, reason: &str) -> Result<(), Rejection> {
     // The node that has received the request may not know the rejection.
-    Err(match table.cluster_format >= REPLACEMENT_FORMAT_VERSION {
-        true => Rejection::PreconditionRequired(reason.to_owned()),
-        false => Rejection::BadOperation(reason.to_owned()),
-    })
+    if table.cluster_format < REPLACEMENT_FORMAT_VERSION {
+        return Err(Rejection::BadOperation(reason.to_owned()));
+    }
+    Err(Rejection::PreconditionRequired(reason.to_owned()))
 }
 
 impl WriteFacts {

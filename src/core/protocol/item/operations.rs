@@ -400,12 +400,9 @@ impl<'a> Operation<'a> {
     fn write_kind(&self) -> WriteKind {
         match self.kind {
             OperationKind::Edit(edit) if edit.is_replacement => WriteKind::Replacement,
-            OperationKind::Edit(edit) if edit.is_full_document => {
-                match edit.client_context.is_empty() {
-                    true => WriteKind::BlindPut,
-                    false => WriteKind::Save,
-                }
-            }
+            OperationKind::Edit(edit) if !edit.is_full_document => WriteKind::Operation,
+            OperationKind::Edit(edit) if edit.client_context.is_empty() => WriteKind::BlindPut,
+            OperationKind::Edit(_) => WriteKind::Save,
             _ => WriteKind::Operation,
         }
     }

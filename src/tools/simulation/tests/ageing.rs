@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::format::{row, token};
@@ -393,11 +394,7 @@ fn context_of_a_put_without_one_works_at_any_age() {
     for restart in 0..RESTARTS_PER_CYCLE {
         item.restart_all();
         let node = item.sim.rng.choose(&item.sim.members());
-        let mut copy = json!({"revision": restart, "starting": true});
-        // A PUT with all fields, or one that must leave the other field alone.
-        if item.sim.rng.choose(&[true, false]) {
-            copy["other"] = json!(1);
-        }
+        let mut copy = json!({"other": 1, "revision": restart, "starting": true});
         let context = put(&mut item, node, copy.clone(), Context::new());
         copy.as_object_mut().unwrap().remove("starting");
         copy["revision"] = json!(restart + 100);
@@ -413,17 +410,20 @@ fn context_of_a_put_without_one_works_at_any_age() {
 fn saves_of_a_partial_copy_never_remove_a_field_that_it_lacks() {
     let mut item = AgedItem::new("json", 0);
     item.request(0, 1, save(&json!({"other": 1}), Context::new()));
-    let (mut context, mut ended_chains) = (Context::new(), 0);
+    // The client has read a 404, and then only the contexts of its own saves.
+    let mut context = ClientBase::Absent.to_context();
     for number in 2..2 + RESTARTS_PER_CYCLE {
         item.restart_all();
         match item.request(0, number, save(&json!({"n": number}), context)) {
             Response::Written { context: next } => context = next,
             other => panic!("save {number}: {other:?}"),
         }
-        ended_chains += u64::from(context.is_empty());
         assert_eq!(final_value(&mut item.sim, TABLE), json!({"n": number, "other": 1}).to_string());
+        if context.is_empty() {
+            return;
+        }
     }
-    assert_eq!(ended_chains, 1, "the actor of the other field is truncated once");
+    panic!("the client must read once the actor of the other field is truncated");
 }
 
 #[test]

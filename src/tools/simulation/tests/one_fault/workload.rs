@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::client_base::ClientBase;
 use kinfold_causality::context::Context;
 use kinfold_protocol::editing::DocumentEdit;
 use kinfold_protocol::editing::documents::BodyFormat;
@@ -32,7 +33,7 @@ pub enum Workload {
     Update,
     /// Appends unique elements to a document's array.
     Append,
-    /// Saves documents with one new field, without a context.
+    /// Saves documents with one new field, each as a creation.
     Fields,
     /// Sends a patch whose test fails, and then one after which it would succeed.
     Guarded,
@@ -68,12 +69,13 @@ fn apply(body: &Value) -> ItemOperation {
     operation(&body.to_string())
 }
 
+/// Returns the PUT of a client that has read a 404. It merges with all other creations.
 fn save(document: &Value) -> ItemOperation {
     ItemOperation::Edit(DocumentEdit {
         is_replacement: false,
         body: document.to_string().into(),
         is_full_document: true,
-        client_context: Context::new(),
+        client_context: ClientBase::Absent.to_context(),
         minimal_response: true,
     })
 }
@@ -122,7 +124,6 @@ impl Workload {
             (_, Some(client_context), 0..4) if is_collection => {
                 let body = r#"{"clear":true}"#.into();
                 ItemOperation::Edit(DocumentEdit {
-                    is_replacement: false,
                     body,
                     client_context,
                     ..DocumentEdit::default()
