@@ -28,7 +28,7 @@ PATH is a file or a directory: a DynamoDB S3 export, `aws dynamodb scan` output,
 requests, a JSON array, NDJSON or CSV. Files may be gzipped. A missing table is created from
 describe-table output or a CreateTable request, if the directory contains one. A native table
 stores each item as JSON, keyed by the --partition-key field. Existing items are replaced; in
-an eventual table they become siblings, or keep the other fields of a json document.
+an eventual table of plain values they become siblings.
 Rerun the command to resume an interrupted import.
 
 Examples:
