@@ -59,12 +59,12 @@ fn request_that_changed_nothing_leaves_no_trace_and_keeps_its_outcome() {
         let etag_before = etag().await;
 
         let delete = keyed("DELETE", SESSION, "logout");
-        let order = |stock: u64| {
-            let test = json!({"op": "test", "path": "/stock", "value": stock});
-            patch("order", &json!([test, {"op": "add", "path": "/sold", "value": true}]))
+        let order = |product: &str| {
+            let sell = json!({"op": "move", "from": format!("/{product}"), "path": "/sold"});
+            patch("order", &json!([sell]))
         };
         assert_eq!(send(&site, 0, &delete).await.status, 404);
-        let rejection = send(&site, 0, &order(1)).await;
+        let rejection = send(&site, 0, &order("lamp")).await;
         assert_eq!((rejection.status, &rejection.json()["stored"]), (409, &json!("no")));
         assert_eq!(etag().await, etag_before);
         for feed in &feeds {
@@ -73,7 +73,7 @@ fn request_that_changed_nothing_leaves_no_trace_and_keeps_its_outcome() {
 
         // Both requests would succeed now.
         site.expect_success(&Request::new("PUT", SESSION).json(json!("new"))).await;
-        site.expect_success(&Request::new("PATCH", DOCUMENT).json(json!({"stock": 1}))).await;
+        site.expect_success(&Request::new("PATCH", DOCUMENT).json(json!({"lamp": 1}))).await;
         for node in site.nodes() {
             cluster.stop(node).await;
             cluster.start(node);
@@ -81,14 +81,19 @@ fn request_that_changed_nothing_leaves_no_trace_and_keeps_its_outcome() {
         }
         for node in site.nodes() {
             assert_eq!(send(&site, node, &delete).await.status, 404);
-            assert_eq!(send(&site, node, &order(1)).await.json()["code"], rejection.json()["code"]);
+            assert_eq!(
+                send(&site, node, &order("lamp")).await.json()["code"],
+                rejection.json()["code"]
+            );
         }
         assert_eq!(site.expect_success(&Request::get(SESSION)).await, "new");
-        assert_eq!(site.expect_success(&Request::get(DOCUMENT)).await, json!({"stock": 1}));
+        assert_eq!(
+            site.expect_success(&Request::get(DOCUMENT)).await,
+            json!({"lamp": 1, "stock": 0})
+        );
 
         // A corrected request may use the key again.
-        site.expect_success(&Request::new("PATCH", DOCUMENT).json(json!({"stock": 2}))).await;
-        assert_eq!(send(&site, 1, &order(2)).await.json(), json!({"stock": 2, "sold": true}));
+        assert_eq!(send(&site, 1, &order("stock")).await.json(), json!({"lamp": 1, "sold": 0}));
     });
 }
 
@@ -98,7 +103,7 @@ fn retried_save_succeeds_and_only_the_next_use_of_its_context_is_rejected() {
         let site = start_cluster(cluster, 3).await;
         let save = keyed("PUT", DOCUMENT, "first").json(json!({"a": 1}));
         assert_eq!(send(&site, 0, &save).await.status, 204);
-        send(&site, 0, &keyed("PUT", DOCUMENT, "second").json(json!({"b": 1}))).await;
+        send(&site, 0, &keyed("PUT", DOCUMENT, "second").json(json!({"a": 1, "b": 1}))).await;
 
         let retry = send(&site, 1, &save).await;
         assert_eq!(retry.status, 204, "{retry}");

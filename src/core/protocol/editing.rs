@@ -46,8 +46,8 @@ pub struct DocumentEdit {
     pub minimal_response: bool,
     /// Whether a full document without a context is a save from the version that the coordinator reads.
     #[serde(
-        skip_serializing_if = "format::needs::<REPLACEMENT_FORMAT_VERSION, _>",
-        deserialize_with = "format::since::<REPLACEMENT_FORMAT_VERSION, _, _>"
+        skip_serializing_if = "format::needs::<11, _>",
+        deserialize_with = "format::since::<11, _, _>"
     )]
     pub is_replacement: bool,
 }

@@ -179,8 +179,8 @@ impl AgedItem {
     /// Sends a request, and repeats it while the node is not ready.
     fn request(&mut self, node: usize, number: u64, operation: ItemOperation) -> Response {
         // With an idempotency key, the first primary would coordinate all operations of some types.
-        let has_key =
-            !matches!(self.kind, "text" | "list" | "yjs" | "json") || number.is_multiple_of(8);
+        // A document needs one for its sum.
+        let has_key = !matches!(self.kind, "text" | "list" | "yjs") || number.is_multiple_of(8);
         let customize = |request: ItemRequest| ItemRequest {
             idempotency: request.idempotency.filter(|_| has_key),
             ..request
@@ -415,13 +415,14 @@ fn saves_of_a_partial_copy_never_remove_a_field_that_it_lacks() {
     for number in 2..2 + RESTARTS_PER_CYCLE {
         item.restart_all();
         match item.request(0, number, save(&json!({"n": number}), context)) {
-            Response::Written { context: next } => context = next,
+            Response::Written { context: next } if !next.is_empty() => context = next,
+            Response::Written { .. } | Response::Rejected(Rejection::VersionTooOld) => {
+                assert!(final_value(&mut item.sim, TABLE).contains(r#""other":1"#));
+                return assert!(number > 10, "save {number} has needed a read");
+            }
             other => panic!("save {number}: {other:?}"),
         }
         assert_eq!(final_value(&mut item.sim, TABLE), json!({"n": number, "other": 1}).to_string());
-        if context.is_empty() {
-            return;
-        }
     }
     panic!("the client must read once the actor of the other field is truncated");
 }
