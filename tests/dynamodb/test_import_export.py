@@ -248,7 +248,7 @@ def test_import_resumes_after_the_table_accepts_a_rejected_item(cluster, run, tm
     allow("new", "active")
     assert "was rejected" in run(*command, fails=True)
     allow("new", "active", "banned")
-    assert "keep the fields that their records lack" in json.loads(run(*command))["warnings"][0]
+    assert json.loads(run(*command))["warnings"] == []
     items = f"{cluster.endpoints[0]}/v1/tables/members/items"
     for key, line in zip(["ada", "bob"], lines, strict=True):
         assert json.loads(http(f"{items}/{key}")[2]) == json.loads(line)
