@@ -33,6 +33,7 @@ mod replication;
 mod request_memory;
 mod scans_and_batches;
 mod strict;
+mod table_changes;
 mod texts;
 mod threads;
 mod upgrade;

@@ -24,7 +24,7 @@ a run completes; an interrupted run resumes. Nodes give client requests priority
 
 Examples:
   kinfold backup all.backup                 all tables
-  kinfold backup all.backup --keep 30d      retain earlier backups for restore --at
+  kinfold backup all.backup --keep 90d      retain earlier backups for restore --at
   kinfold backup verify all.backup --max-age 26h
   sqlite3 all.backup \"select value from items where partition_key = 'alice'\"";
 
@@ -53,8 +53,8 @@ pub struct BackupArgs {
     /// Back up only this table; can be repeated
     #[arg(long, value_name = "NAME")]
     table: Vec<String>,
-    /// Keep overwritten and deleted items restorable for this duration, such as 30d; the setting is
-    /// saved in the backup file
+    /// Keep overwritten and deleted items restorable for this duration; the setting is saved in the
+    /// backup file, and is 30d at first
     #[arg(long, value_name = "SPAN")]
     keep: Option<String>,
     /// Read all items, including those that appear unchanged
@@ -154,6 +154,12 @@ pub async fn run(global_args: &GlobalArgs, args: BackupArgs) -> Result<(), CliEr
         run_blocking(move || kinfold_backup::run::run_backup(&plan, &sources, &mut on_progress))
             .await?;
     let elapsed_ms = stopwatch.elapsed_ns() / 1_000_000;
+    if report.has_data_loss {
+        kinfold_base::logging::print_to_stderr(
+            "kinfold: warning: the cluster has lost data, so no earlier backup expires until you run \
+             `kinfold cluster acknowledge-loss`; see `kinfold cluster status`",
+        );
+    }
     if report.items_unreadable > 0 {
         let items = pluralize(report.items_unreadable, "item");
         return Err(CliError::BackupIncomplete { file: file.display().to_string(), items });

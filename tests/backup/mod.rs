@@ -1,6 +1,8 @@
 //! Integration tests that run the backup and restore commands against real clusters.
 
+mod consistency;
 mod doc_examples;
+mod erasure;
 mod failures;
 mod modules;
 mod point_in_time;

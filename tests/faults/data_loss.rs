@@ -1,10 +1,12 @@
-//! Tests single nodes with a bad page: they keep what is intact, and report the rest.
+//! Tests nodes with a bad page: they keep what is intact, and report the rest.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::common::{Cluster, ClusterConfig, Node, ResponseExt, item_url, retry_server_errors};
+use crate::common::{
+    Cluster, ClusterConfig, Node, ResponseExt, item_url, retry_server_errors, wait_until,
+};
 
 const ITEMS: usize = 200;
 const PAGE_BYTES: usize = 4096;
@@ -100,4 +102,56 @@ fn bad_page_of_an_eventual_table_costs_a_single_node_only_its_rows() {
 fn bad_page_of_a_strict_table_costs_a_single_node_only_its_rows() {
     let files = |node: &Node| vec![node.data_dir().join("strict/items-00.db")];
     check_bad_page_on_a_single_node("consistency = \"strict\"", files);
+}
+
+#[test]
+fn loss_is_reported_and_stays_restorable_until_it_is_acknowledged() {
+    let toml = "exchange_interval = \"200ms\"\n[tables.t]\nn = 1\n";
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(toml).with_partitions(8));
+    cluster.expect_errors(&["corrupt", "malformed", "fails its checksum", "data loss"]);
+    let owner = cluster.preference_list("t", "k70")[0];
+    let (node, peer) = (&cluster.nodes[owner], &cluster.nodes[(owner + 1) % 3]);
+    (0..ITEMS).for_each(|number| drop(peer.http().write(&url("t", number), value(number))));
+    let path = cluster.dir().join("all.backup");
+    let copies_after_backups = |options: &[&str]| -> i64 {
+        for _ in 0..2 {
+            peer.cli(&[&["backup", path.to_str().expect("UTF-8")], options].concat())
+                .assert_code_only(0);
+        }
+        let sql = "SELECT count(*) FROM (SELECT partition_key FROM items UNION ALL
+                   SELECT partition_key FROM earlier_items) WHERE partition_key = 'k70'";
+        let file = rusqlite::Connection::open(&path).expect("a backup");
+        file.query_row(sql, [], |row| row.get(0)).expect("a count")
+    };
+    assert_eq!(copies_after_backups(&[]), 1);
+
+    node.stop();
+    zero_pages(&node.database_files(), TABLE_LEAF, "value 070 ");
+    cluster.restart(owner);
+    retry_server_errors(|| peer.http().get(&url("t", 70))).assert_status(404);
+    // Wait until a peer has a copy of the report: it shows it while the node is down.
+    wait_until("a peer has the report", || {
+        node.stop();
+        let has_report = reported_items(peer).contains(&70);
+        cluster.restart(owner);
+        has_report
+    });
+    node.stop();
+    node.wipe_data();
+    cluster.restart(owner);
+    cluster.wait_healthy();
+    wait_until("the new disk has the report", || reported_items(node).contains(&70));
+    assert!(reported_items(peer).contains(&70));
+    assert_eq!(node.metric("kinfold_data_loss"), 1.0);
+    assert_eq!(copies_after_backups(&["--keep", "0s"]), 1);
+
+    // A node that is down during the acknowledgement learns of it later.
+    node.stop();
+    assert!(peer.cli(&["cluster", "acknowledge-loss"]).text().contains("k70"));
+    cluster.restart(owner);
+    wait_until("the report is gone", || reported_items(node).is_empty());
+    cluster.wait_healthy();
+    peer.cli(&["cluster", "acknowledge-loss"]).assert_code_only(0);
+    assert_eq!(copies_after_backups(&["--keep", "30d"]), 1);
+    assert_eq!(copies_after_backups(&["--keep", "0s"]), 0);
 }

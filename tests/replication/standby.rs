@@ -225,3 +225,52 @@ fn standby_has_indexes_and_a_stream_and_fails_at_a_gap() {
     assert_eq!(put(standby, "3", "new"), json!({}));
     assert_eq!(ttl_status(), "DISABLED");
 }
+
+#[test]
+fn promoted_standby_rejects_the_retries_that_it_cannot_deduplicate() {
+    let (east, west) = (start_site(1, 4, ""), start_site(1, 4, ""));
+    let (to_east, primary, standby) = (Link::to(&east), east.client(0), west.client(0));
+    let settings = json!({"consistency": "strict", "history": "1h", "reconciler": "counter"});
+    set_table(primary, Method::PUT, TABLES[0], settings.clone());
+    set_table(standby, Method::PUT, "local", settings);
+    let sent = primary.get("/v1/tables").header("date").expect("a date").to_owned();
+    let add_one = |table: &str, is_transaction: bool, headers: &[(&'static str, &str)]| {
+        let operation = json!({"table": table, "partition_key": "0", "body": {"add": 1}});
+        let request = if is_transaction {
+            Request::post(
+                "/v1/transaction",
+                json!({"requests": [{"operation": operation}]}).to_string(),
+            )
+        } else {
+            Request::post(format!("{}/operations", item_url(table, "0")), r#"{"add":1}"#)
+        };
+        headers.iter().fold(request, |request, (name, value)| with_header(request, name, value))
+    };
+    let key = ("idempotency-key", "k");
+    for is_transaction in [false, true] {
+        primary
+            .send(add_one(
+                TABLES[0],
+                is_transaction,
+                &[("idempotency-key", &format!("k{is_transaction}"))],
+            ))
+            .assert_status(200);
+    }
+    add(standby, "dr", &to_east, &TABLES[..1]).assert_status(201);
+    wait_caught_up(standby, "dr");
+    promote(standby, "dr", false).assert_status(200);
+
+    for is_transaction in [false, true] {
+        let key = ("idempotency-key", &*format!("k{is_transaction}"));
+        let (attempt, sent) = (("kinfold-attempt", "2"), ("kinfold-sent", &*sent));
+        for headers in [&[key][..], &[key, attempt], &[key, sent], &[key, attempt, sent]] {
+            let reply = standby.send(add_one(TABLES[0], is_transaction, headers));
+            reply.assert_error(409, "outcome_forgotten");
+        }
+    }
+    // New writes work at once, and other tables are not affected.
+    standby.send(add_one(TABLES[0], false, &[])).assert_status(200);
+    let first = add_one(TABLES[0], false, &[key, ("kinfold-attempt", "1")]);
+    assert_eq!(standby.send(first).assert_status(200).text(), "4");
+    standby.send(add_one("local", false, &[key])).assert_status(200);
+}

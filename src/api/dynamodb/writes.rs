@@ -18,6 +18,7 @@ use kinfold_cluster::catalog::Table;
 use kinfold_node::KeyAccess;
 use kinfold_protocol::effect::{ModuleResponse, SchemaCheck};
 use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_protocol::strict_tables::promotion::may_predate_promotion;
 use kinfold_strict::request::{
     self as strict, ExpiryPolicy, Item, Rejection, RequestKind, Response, Version, WriteOutcome,
 };
@@ -299,8 +300,14 @@ impl PreparedWrite {
         invocation: Option<&SdkInvocation>,
     ) -> StrictItemRequest {
         let now_us = context.node.cluster.cluster_time_us();
-        let attempt =
-            invocation.map(|invocation| invocation.write_attempt(&self.location.key, now_us));
+        let key = &self.location.key;
+        let attempt = invocation.map(|invocation| {
+            if may_predate_promotion(&self.location.table, 0, now_us) {
+                invocation.attempt(key)
+            } else {
+                invocation.write_attempt(key, now_us)
+            }
+        });
         StrictItemRequest { attempt, ..self.location.request(self.request_kind(now_us)) }
     }
 

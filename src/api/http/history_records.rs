@@ -52,7 +52,7 @@ impl Endpoint {
 async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
     let (node, permit) = (&api.node, api.background_limiter.try_acquire()?);
     let table = items::resolve_table(node, name)?;
-    let history = derivations::history_definition(&table);
+    let history = derivations::recorded_history(&table);
     let history = history
         .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, "the table keeps no history"))?;
     let (key_prefix, body) =

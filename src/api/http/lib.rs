@@ -52,6 +52,7 @@ mod explain;
 pub mod headers;
 pub mod health;
 pub mod held_bytes;
+pub mod history_holds;
 pub mod history_records;
 mod hot_keys;
 pub mod idempotency;
@@ -132,6 +133,7 @@ impl Endpoint {
         Self::BATCH,
         Self::TRANSACTION,
         Self::BACKUP_ITEMS,
+        Self::HISTORY_HOLDS,
         Self::HISTORY_RECORDS,
         Self::SETTINGS_LOG,
         Self::STANDBY_BARRIER,

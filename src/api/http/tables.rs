@@ -5,7 +5,7 @@
 //! only the given settings, and `null` resets one. A table with deletion protection keeps whatever
 //! a PUT omits.
 //!
-//! Guarantees: concurrent PATCH requests through one node do not overwrite each other. A change
+//! Guarantees: concurrent requests take effect one after the other, through any nodes. A change
 //! that would make stored items unreadable or invalid requires confirmation.
 
 mod omitted;
@@ -19,13 +19,15 @@ use kinfold_cluster::access::{Action, Scope};
 use kinfold_cluster::catalog::settings::DELETION_PROTECTION_SETTING;
 use kinfold_cluster::catalog::table_spec;
 use kinfold_cluster::catalog::{
-    CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
+    CatalogChange, CatalogChangeError, ChangeOutcome, Table, TableDefinition, consistency,
+    table_changes,
 };
 use kinfold_cluster::config_file::TableSection;
 use kinfold_node::{AdminError, Node, cluster_events};
 use kinfold_replication::successor;
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 
 use crate::access::{RequiredPermission, audit};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
@@ -313,6 +315,26 @@ async fn create_or_update(
         node.admin.wait_for_missed_table(&name, timeout_ms).await?;
     }
     let _guard = lock_table_changes(node, timeout_ms).await?;
+    let started = Instant::now();
+    while let remaining_ms @ 1.. = timeout_ms.saturating_sub(started.elapsed().as_millis() as u64) {
+        let attempt = try_change(node, request, &query, name.clone(), body.clone(), remaining_ms);
+        if let Some(response) = attempt.await? {
+            return Ok(response);
+        }
+    }
+    Err(AdminError::Catalog(CatalogChangeError::Conflict { name: name.into() }).into())
+}
+
+/// Computes a change from the table's current definition, and publishes it. Returns `None` if
+/// another change of the table came first.
+async fn try_change(
+    node: &Node,
+    request: &ApiRequest<'_>,
+    query: &Query,
+    name: String,
+    mut body: Map<String, Value>,
+    timeout_ms: u64,
+) -> Result<Option<hyper::Response<crate::Body>>, Problem> {
     let read_only = body.get("read_only").and_then(Value::as_bool);
     let existing_table = node.tables().get(name.as_str()).cloned();
     let current = existing_table.as_ref().map(|table| &table.definition);
@@ -329,12 +351,6 @@ async fn create_or_update(
         return Err(invalid_name());
     }
 
-    // This node may learn of the table, or of newer settings, before it applies the change. The base
-    // keeps the change from resetting them. A new DynamoDB table has none, and replaces nothing.
-    let base = match current {
-        Some(current) => Some(current.clone()),
-        None => definition.schema.is_none().then(|| omitted::defaults_for(&definition)),
-    };
     let file_edit = omitted::config_file_deployment(&request.parts.headers).map(|deployment| {
         let section = TableSection::new(definition.clone(), &specified);
         deployment.file_edit(&node.cluster.catalog(), &name, section.settings())
@@ -344,7 +360,7 @@ async fn create_or_update(
     let change = CatalogChange::SetTable {
         name: name.as_str().into(),
         definition: definition.clone(),
-        base: base.map(Box::new),
+        base: current.cloned().map(Box::new),
         file_edit,
     };
     let is_confirmed = query.get("confirm") == Some(name.as_str());
@@ -358,14 +374,19 @@ async fn create_or_update(
     if query.flag("check_only")? {
         node.admin.check_publishable(&change)?;
         let outcome = ChangeOutcome::default();
-        return Ok(change_response(&name, &definition, &outcome, &warnings, None));
+        return Ok(Some(change_response(&name, &definition, &outcome, &warnings, None)));
     }
     let promotion =
         match read_only.map(|is_set| promotion_change(request.parts, is_set)).transpose()? {
             Some(Some(change)) => Some(successor::prepare(node, &name, &change).await?),
             _ => None,
         };
-    let change_outcome = publish(node, request, change, timeout_ms).await?;
+    let change_outcome = match publish_and_log(node, request, change, timeout_ms).await {
+        Err(error) if error.is_conflict() => return Ok(None),
+        // Another request has created the same table.
+        Ok(outcome) if current.is_none() && !outcome.was_created => return Ok(None),
+        result => result?,
+    };
     if let Some(promotion) = promotion {
         promotion.finish(node).await?;
     } else if read_only == Some(false)
@@ -376,7 +397,7 @@ async fn create_or_update(
             .push(format!("standbys may not follow the table yet; repeat the request: {error}"));
     }
     let coverage = dry_run::coverage_to_json(request.caller, &coverage);
-    Ok(change_response(&name, &definition, &change_outcome, &warnings, coverage))
+    Ok(Some(change_response(&name, &definition, &change_outcome, &warnings, coverage)))
 }
 
 /// Returns whether the request has `If-None-Match: *`.
@@ -506,10 +527,19 @@ pub async fn publish(
     change: CatalogChange,
     timeout_ms: u64,
 ) -> Result<ChangeOutcome, Problem> {
+    Ok(publish_and_log(node, request, change, timeout_ms).await?)
+}
+
+async fn publish_and_log(
+    node: &Node,
+    request: &ApiRequest<'_>,
+    change: CatalogChange,
+    timeout_ms: u64,
+) -> Result<ChangeOutcome, AdminError> {
     let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
     let publish_result = node.admin.publish_catalog_change(change, timeout_ms).await;
     log_change(node, request, &description, &publish_result);
-    Ok(publish_result?)
+    publish_result
 }
 
 /// Logs the result of a catalog change, and records an effective one in the audit log.
@@ -527,6 +557,7 @@ pub fn log_change(
         Ok(_) => {
             tracing::debug!(by, "requested catalog change is already in effect: {description}")
         }
+        Err(error) if error.is_conflict() => tracing::debug!(by, "{error}"),
         Err(error) => tracing::warn!(by, %error, "catalog change failed: {description}"),
     }
 }

@@ -10,13 +10,9 @@
 //!   a new generation with a new table id.
 //! - Concurrent changes to different settings of a table both survive; see [`CatalogEntry`].
 //!
-//! Not guaranteed:
-//!
-//! - Concurrent uploads to one reconciler do not both survive. On every node, the one with the
-//!   higher version, then the greater digest, becomes current.
-//! - A table can be assigned a reconciler that another node deletes concurrently. It then returns
-//!   its siblings with an explanation and rejects values, until the table or the reconciler is set
-//!   again.
+//! Operators' changes [take turns](Catalog::check_base), so merging has to decide only between an
+//! acknowledged change and one that timed out, or during a rolling upgrade. The later change wins. A
+//! table whose reconciler is gone returns its siblings with an explanation, and rejects values.
 //!
 //! The catalog also records which releases may be members: [`Catalog::min_format_version`].
 //! [`settings`] defines the table settings, [`CatalogChange`] the changes that operators can
@@ -44,6 +40,7 @@ mod entry_digests;
 pub(crate) mod file_edits;
 mod formats;
 mod history;
+mod history_holds;
 mod indexes;
 mod json_schema;
 mod keys;
@@ -69,6 +66,7 @@ pub use entry::{CatalogEntry, Setting, Settings};
 pub use entry_digests::EntryDigest;
 pub use file_edits::FileEdit;
 pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHistory};
+pub use history_holds::{HELD_RETENTION_MS, HOLD_TTL_MS, HoldAction, HolderId};
 pub use indexes::{
     CreationVersions, IndexDefinition, IndexError, Indexes, IndexesError, MAX_INDEXES,
 };
@@ -201,6 +199,10 @@ pub struct Table {
     /// The versions of the table definition at which each index was created and change history was
     /// enabled. `None` if the table never had indexes or history.
     pub creation_versions: Option<CreationVersions>,
+    /// The version at which a backup began to [hold](HoldAction) the table's history, if one does.
+    pub history_hold: Option<u64>,
+    /// When the table was last promoted from a standby, in microseconds since the Unix epoch.
+    pub promoted_us: Option<u64>,
 }
 
 impl Table {
@@ -219,6 +221,8 @@ impl Table {
             linked_format: None,
             cluster_format: format::FIRST_VERSION,
             creation_versions: None,
+            history_hold: None,
+            promoted_us: None,
         }
     }
 
@@ -634,7 +638,9 @@ impl Catalog {
                     .is_some_and(|name| self.is_reconciler_deleted(name)),
                 linked_format: entry.linked_format(),
                 cluster_format: self.min_format_version,
-                creation_versions: CreationVersions::from_entry(entry.entry(), definition),
+                creation_versions: CreationVersions::from_entry(entry, definition),
+                history_hold: entry.hold_version(),
+                promoted_us: entry.promoted_us(),
                 definition: definition.clone(),
                 replicas,
                 module,

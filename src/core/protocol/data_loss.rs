@@ -1,8 +1,10 @@
 //! A node's record of the data that no replica has any more, or that may have had no other copy.
 //!
-//! Guarantees: the record survives restarts, and only an operator's acknowledgement clears it. Its
-//! size is bounded, and the log names every lost item. A lost row is deleted only after its record is
-//! durable.
+//! Guarantees: the record survives restarts and, through its [copies](shared), the loss of the disk. Only
+//! an operator's acknowledgement clears it. Its size is bounded, and the log names every lost item. A
+//! lost row is deleted only after its record is durable.
+
+pub mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +12,21 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_cluster::membership::{MemberStatus, Membership};
 use serde::{Deserialize, Serialize};
 
+use self::shared::{LossMessage, SharedReports};
 use crate::cluster::{ClusterView, primaries, write_quorum};
 use crate::effect::{Effect, StoreRequest};
 use crate::format;
 use crate::io::{Io, Job};
+use crate::message::{Message, MessageId};
 
 /// Name of the node's metadata record that holds its [`DataLoss`].
 pub const DATA_LOSS_RECORD: &str = "data-loss";
+/// Name of the metadata record that holds the node's copies of all reports.
+pub const LOSS_REPORTS_RECORD: &str = "loss-reports";
+/// The format version that introduced those copies.
+const SHARING_FORMAT_VERSION: u32 = 11;
+/// Interval between comparisons with the peers while a report is unacknowledged.
+const SHARING_INTERVAL_MS: u64 = 2_000;
 /// Maximum number of keys in the record: 300 kB with the longest.
 pub const MAX_LISTED_ITEMS: usize = 100;
 /// Delay after the record could not be written.
@@ -46,6 +56,24 @@ impl DataLoss {
     /// Returns whether nothing was lost.
     pub fn is_empty(&self) -> bool {
         *self == DataLoss::default()
+    }
+
+    /// Adds another report of the same node, which may overlap this one.
+    pub fn include(&mut self, other: &DataLoss) {
+        let certain_tables = [&*self, other].map(|loss| &loss.tables - &loss.possible_tables);
+        self.tables.extend(&other.tables);
+        self.possible_tables = &(&self.tables - &certain_tables[0]) - &certain_tables[1];
+        self.is_extent_unknown |= other.is_extent_unknown;
+
+        let new_items = other.items.iter().filter(|key| !self.items.contains(key));
+        let new_items: Vec<ItemKey> = new_items.cloned().collect();
+        self.item_count = if new_items.len() == other.items.len() {
+            self.item_count + other.item_count
+        } else {
+            other.item_count.max(self.item_count + new_items.len() as u64)
+        };
+        self.items.extend(new_items);
+        self.items.truncate(MAX_LISTED_ITEMS);
     }
 }
 
@@ -81,9 +109,14 @@ pub(crate) fn tables_at_risk(
 #[derive(Default)]
 pub(crate) struct DataLossLog {
     loss: DataLoss,
+    shared: SharedReports,
+    /// Whether `loss` has changed since its last write began.
     has_unsaved_changes: bool,
-    is_writing: bool,
+    /// The same for `shared`.
+    has_unsaved_reports: bool,
+    writes_in_progress: u8,
     not_before_ms: u64,
+    next_comparison_ms: u64,
 }
 
 impl DataLossLog {
@@ -103,14 +136,24 @@ impl DataLossLog {
         self.loss = loss;
     }
 
-    /// Returns the unacknowledged loss.
+    /// Decodes the copies of the reports at startup. If they are unreadable, the peers supply them.
+    pub fn load_reports(&mut self, record: &[u8]) {
+        self.shared = format::decode(record, SHARING_FORMAT_VERSION).unwrap_or_default();
+    }
+
+    /// Returns the unacknowledged losses of all nodes and their earlier disks.
+    pub fn shared_losses(&self) -> impl Iterator<Item = (NodeId, &DataLoss)> {
+        self.shared.losses()
+    }
+
+    /// Returns the unacknowledged loss that this node has found on this disk.
     pub fn loss(&self) -> &DataLoss {
         &self.loss
     }
 
     /// Returns whether that is durable.
     pub fn is_saved(&self) -> bool {
-        !self.has_unsaved_changes && !self.is_writing
+        !self.has_unsaved_changes && self.writes_in_progress == 0
     }
 }
 
@@ -161,10 +204,11 @@ impl Io<'_> {
         self.report_loss(text, |loss| loss.is_extent_unknown = true);
     }
 
-    /// Clears the record, and returns its contents.
+    /// Clears the record and the copies of all reports, and returns the record's contents.
     pub(crate) fn acknowledge_data_loss(&mut self) -> DataLoss {
         let loss = std::mem::take(&mut self.data_loss.loss);
         self.data_loss.has_unsaved_changes |= !loss.is_empty();
+        self.data_loss.has_unsaved_reports |= self.data_loss.shared.acknowledge();
         self.save_data_loss();
         loss
     }
@@ -184,24 +228,80 @@ impl Io<'_> {
         self.effects.push(Effect::ReportFault { text });
     }
 
-    /// Writes the record if it has changed.
+    /// Writes the records that have changed.
     pub(crate) fn save_data_loss(&mut self) {
-        let now_ms = self.now.monotonic_ms;
+        let (me, now) = (self.me, self.now);
         let log = &mut self.data_loss;
-        if log.has_unsaved_changes && !log.is_writing && now_ms >= log.not_before_ms {
-            (log.has_unsaved_changes, log.is_writing) = (false, true);
-            let bytes =
-                format::encode(&log.loss, format::OLDEST_PEER).expect("no field is newer").into();
-            self.store(Job::SaveDataLoss, StoreRequest::PutMeta { name: DATA_LOSS_RECORD, bytes });
+        if now.monotonic_ms < log.not_before_ms {
+            return;
+        }
+        if log.shared.set_own(me, now.wall_us, &log.loss) {
+            (log.has_unsaved_reports, log.next_comparison_ms) = (true, 0);
+        }
+        if log.writes_in_progress > 0 {
+            return;
+        }
+        let loss = std::mem::take(&mut log.has_unsaved_changes)
+            .then(|| (DATA_LOSS_RECORD, format::encode(&log.loss, format::OLDEST_PEER)));
+        let reports = std::mem::take(&mut log.has_unsaved_reports)
+            .then(|| (LOSS_REPORTS_RECORD, format::encode(&log.shared, SHARING_FORMAT_VERSION)));
+        for (name, bytes) in loss.into_iter().chain(reports) {
+            self.data_loss.writes_in_progress += 1;
+            let bytes = bytes.expect("no field is newer").into();
+            self.store(Job::SaveDataLoss, StoreRequest::PutMeta { name, bytes });
         }
     }
 
-    /// Handles the end of that write.
+    /// Handles the end of such a write.
     pub(crate) fn on_data_loss_written(&mut self, is_durable: bool) {
-        self.data_loss.is_writing = false;
+        let not_before_ms = self.now.monotonic_ms + RETRY_DELAY_MS;
+        let log = &mut self.data_loss;
+        log.writes_in_progress -= 1;
         if !is_durable {
-            self.data_loss.has_unsaved_changes = true;
-            self.data_loss.not_before_ms = self.now.monotonic_ms + RETRY_DELAY_MS;
+            (log.has_unsaved_changes, log.has_unsaved_reports) = (true, true);
+            log.not_before_ms = not_before_ms;
         }
+    }
+
+    /// Starts a comparison with every live member, if one is due.
+    pub(crate) fn share_loss_reports(&mut self) {
+        let (now_ms, membership) = (self.now.monotonic_ms, &self.cluster.membership);
+        let is_due = now_ms >= self.data_loss.next_comparison_ms
+            && self.data_loss.shared_losses().next().is_some()
+            && membership.catalog().min_format_version() >= SHARING_FORMAT_VERSION;
+        if is_due {
+            self.data_loss.next_comparison_ms = now_ms + SHARING_INTERVAL_MS;
+            let peers = membership.members().map(|member| member.node);
+            for peer in Vec::from_iter(peers.filter(|it| *it != self.me && membership.is_up(*it))) {
+                self.send_loss_message(peer, self.data_loss.shared.versions(false));
+            }
+        }
+    }
+
+    /// Handles a peer's part of a comparison.
+    pub(crate) fn on_loss_message(&mut self, from: NodeId, message: LossMessage) {
+        let (me, now_us) = (self.me, self.now.wall_us);
+        let log = &mut self.data_loss;
+        // An acknowledgement must not clear a loss that the node's report lacks so far.
+        log.has_unsaved_reports |= log.shared.set_own(me, now_us, &log.loss);
+        match message {
+            LossMessage::Versions { versions, is_reply } => {
+                for answer in log.shared.compare(&versions, is_reply) {
+                    self.send_loss_message(from, answer);
+                }
+            }
+            LossMessage::Report(id, report) => {
+                log.has_unsaved_reports |= log.shared.merge(id, *report);
+                if log.shared.take_own_acknowledgement() {
+                    (log.loss, log.has_unsaved_changes) = (DataLoss::default(), true);
+                }
+                self.save_data_loss();
+            }
+        }
+    }
+
+    fn send_loss_message(&mut self, to: NodeId, message: LossMessage) {
+        let id = MessageId(self.next_id());
+        self.send(to, Message::LossReports { id, message });
     }
 }

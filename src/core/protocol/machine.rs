@@ -349,6 +349,7 @@ impl Machine {
         self.scrubber.tick(io!(self), &self.tree_loader.trees);
         self.corrupt_rows.tick(io!(self));
         io!(self).save_data_loss();
+        io!(self).share_loss_reports();
         self.dropped_tables.tick(io!(self));
         self.ingest.tick(io!(self));
         self.peer_requests.tick(io!(self));

@@ -23,6 +23,8 @@ use kinfold_cluster::membership::{GossipDelta, GossipDigest, GossipMessage};
 use kinfold_strict::groups;
 use serde::{Deserialize, Serialize, Serializer};
 
+pub use crate::cluster::turns::{GrantToken, TurnMessage, TurnRequest};
+use crate::data_loss::shared::LossMessage;
 use crate::editing::DocumentEdit;
 use crate::editing::documents::WriteWarning;
 use crate::effect::{Address, ModuleCost, StoreError};
@@ -554,6 +556,18 @@ pub enum Message {
         response: Box<ReadResponse>,
         key_hashes: Vec<u64>,
     },
+    /// Sent between the coordinator of a catalog change and the members, to order the changes.
+    CatalogTurn {
+        #[serde(serialize_with = "kinfold_causality::format::only_since::<11, _, _>")]
+        id: MessageId,
+        message: TurnMessage,
+    },
+    /// Sent between the members to replicate their reports of lost data.
+    LossReports {
+        #[serde(serialize_with = "kinfold_causality::format::only_since::<11, _, _>")]
+        id: MessageId,
+        message: LossMessage,
+    },
 }
 
 impl Message {
@@ -584,6 +598,8 @@ impl Message {
             | Message::OfferModules { .. }
             | Message::CatalogUpdate { .. }
             | Message::CatalogAck { .. }
+            | Message::CatalogTurn { .. }
+            | Message::LossReports { .. }
             | Message::UnsupportedMessage { .. }
             | Message::RateLimitUsage { .. }
             | Message::Strict { .. } => None,

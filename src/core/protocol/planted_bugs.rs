@@ -68,6 +68,12 @@ pub enum PlantedBug {
     MissingModuleAcknowledged,
     /// A node acknowledges a catalog update before persisting it.
     CatalogAckBeforePersist,
+    /// A table change is applied although the table has changed since it was read.
+    CatalogBaseIgnored,
+    /// A member grants the turn for a catalog change without sending its catalog.
+    GrantOmitsCatalog,
+    /// A member acknowledges a catalog change after it has granted the turn to another one.
+    StaleCommitAcknowledged,
     /// A wiped node counts its replica towards read quorums before the rebuild finishes.
     RebuildingReplicaCounts,
     /// A node gossips the heartbeats of a lease that has not reached its disk.

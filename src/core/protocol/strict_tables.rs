@@ -10,6 +10,7 @@ pub mod conversions;
 pub mod derivations;
 mod operations;
 mod page_reads;
+pub mod promotion;
 pub mod system_tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -427,6 +428,10 @@ impl StrictTables {
         }
         self.start_groups(io);
         let attempt = item_request.attempt.unwrap_or_else(|| generate_attempt(io));
+        let target = (&item_request.key, &item_request.kind);
+        if promotion::is_forgotten(io.cluster, target, &attempt, io.cluster_time_us()) {
+            return respond(io, request_id, Response::Rejected(Rejection::DedupRecordExpired));
+        }
         let is_write = !item_request.kind.is_read();
         self.pending_requests.insert(request_id.0, is_write);
         let table = item_request.key.table();

@@ -27,7 +27,7 @@ pub const DEDUP_RETENTION_US: u64 = 10 * 60 * 1_000_000;
 
 /// How far timestamps from synchronized clocks may differ, in microseconds. Generous, because
 /// clients estimate the time from `Date` headers.
-pub(crate) const MAX_TIMESTAMP_SKEW_US: u64 = 10_000_000;
+pub const MAX_TIMESTAMP_SKEW_US: u64 = 10_000_000;
 
 /// How far the version of a restored item may be ahead of the wall clock, in microseconds. The two
 /// are comparable because item versions start at the cluster's bootstrap timestamp. The margin

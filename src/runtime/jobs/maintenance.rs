@@ -1,6 +1,7 @@
 //! The maintenance jobs that every cluster runs.
 
 mod catalog_correction;
+mod hold_expiry;
 mod index_backfill;
 mod index_cleanup;
 mod index_verification;
@@ -27,6 +28,7 @@ pub fn start(node: &Arc<Node>, secrets: Option<SharedSecrets>) -> Runner {
     runner.add_per_table::<index_verification::IndexVerification>();
     runner.add_per_table::<module_migration::ModuleMigration>();
     runner.add_per_table::<ttl_backfill::TtlBackfill>();
+    runner.add(hold_expiry::HoldExpiry(cluster.clone()));
     runner.add(stream_cleanup::StreamCleanup(cluster.clone()));
     runner.add(table_name_sync::TableNameSync(cluster.clone()));
     runner.add(catalog_correction::CatalogCorrections(node.clone()));

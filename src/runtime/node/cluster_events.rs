@@ -31,6 +31,9 @@ pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> Str
             format!("table {name}: {}", describe_table_change(current, Some(definition)))
         }
         CatalogChange::SetTables(changes) => format!("{} tables", changes.len()),
+        CatalogChange::HoldHistories { tables, action } => {
+            format!("the history of {} tables: {action:?}", tables.len())
+        }
         CatalogChange::DeleteTable { name } => format!("table {name}: deleted"),
         CatalogChange::SetReconciler { name, module }
         | CatalogChange::InitReconciler { name, module } => {

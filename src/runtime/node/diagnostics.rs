@@ -202,7 +202,9 @@ impl Diagnostics {
         request: StorageReportRequest,
         timeout: Duration,
     ) -> (BTreeMap<Arc<str>, StorageReport>, MissingNodes) {
-        let mut reports = BTreeMap::new();
+        let shared_losses =
+            self.driver.update_machine(|machine, _| (machine.shared_losses(), Vec::new()));
+        let mut reports: BTreeMap<Arc<str>, StorageReport> = BTreeMap::new();
         let query = DiagnosticsRequest::StorageReport(request);
         let missing = self.collect_diagnostics(query, timeout, |node, response| {
             if let DiagnosticsResponse::StorageReport(report) = response {
@@ -210,6 +212,10 @@ impl Diagnostics {
             }
         });
         let missing = missing.await;
+        // Add what the members have found on earlier disks, or cannot report now.
+        for (name, loss) in shared_losses {
+            reports.entry(name).or_default().loss.include(&loss);
+        }
         (reports, missing)
     }
 

@@ -56,11 +56,6 @@ pub enum TableNameError {
     )]
     QuorumUnmet { may_be_applied: bool },
     #[error(
-        "a table with this name and different settings was created concurrently, so this request \
-         failed; inspect that table before you retry"
-    )]
-    AlreadyTaken,
-    #[error(
         "the table is deleted, but {0} partitions of strict tables have no majority to record \
          the deletion; they do so automatically when their nodes are back, and the name is free \
          then"

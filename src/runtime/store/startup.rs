@@ -2,7 +2,7 @@
 
 use kinfold_base::clock::{Now, SeededRng};
 use kinfold_cluster::membership::{BootstrapOptions, GossipTiming, MembershipRecord, NodeIdentity};
-use kinfold_protocol::data_loss::DATA_LOSS_RECORD;
+use kinfold_protocol::data_loss::{DATA_LOSS_RECORD, LOSS_REPORTS_RECORD};
 use kinfold_protocol::effect::{Effect, StoreError, StoreResult};
 use kinfold_protocol::machine::{CURSORS_RECORD, Machine, RepairSettings};
 use kinfold_strict::storage::StoredNode;
@@ -95,6 +95,9 @@ impl Startup {
         if let Some(record) = data_loss {
             machine.load_data_loss(&record);
         }
+        machine.load_loss_reports(
+            &store.record(LOSS_REPORTS_RECORD).ok().flatten().unwrap_or_default(),
+        );
         effects.extend(machine.load_raft_state(raft_state));
         Ok((machine, effects))
     }

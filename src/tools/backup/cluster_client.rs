@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_api::history_holds::HoldRequest;
 use kinfold_api::history_records::{HistoryWatermark, RECORDS_FORMAT_VERSION};
 use kinfold_base::clock::Stopwatch;
 use kinfold_base::logging;
@@ -18,7 +19,7 @@ use kinfold_client::http::HeaderName;
 use kinfold_client::path::segment;
 use kinfold_client::{Call, Client, ClientError, Reply, Request};
 use kinfold_cluster::catalog::settings::DELETION_PROTECTION_SETTING;
-use kinfold_cluster::catalog::{Digest, SettingsLog, TableDefinition};
+use kinfold_cluster::catalog::{Digest, HoldAction, SettingsLog, TableDefinition};
 use kinfold_protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE, PartitionHashes};
 use kinfold_reconcile::registry::is_built_in;
 use kinfold_strict::request::{ChangeBatch, Version};
@@ -363,6 +364,20 @@ impl ClusterClient {
         self.request_history(table, serde_json::json!(cursors).to_string(), |bytes| {
             format::decode(bytes, RECORDS_FORMAT_VERSION).ok()
         })
+    }
+
+    /// Starts, renews or releases the history holds of strict tables.
+    pub fn change_holds(&self, tables: &[Arc<str>], action: HoldAction) -> Result<(), BackupError> {
+        let body = serde_json::json!(HoldRequest { tables: tables.to_vec(), action });
+        let request = Request::post("/v1/history-holds", body.to_string());
+        let operation = "recording the changes of strict tables";
+        self.send(operation, request.content_type("application/json")?).map(drop)
+    }
+
+    /// Returns whether the cluster reports a loss of data that nobody has acknowledged.
+    pub fn has_data_loss(&self) -> Result<bool, BackupError> {
+        let status = self.send_for_json("checking for lost data", Request::get("/v1/cluster"))?;
+        Ok(status["data_loss"].as_array().is_some_and(|losses| !losses.is_empty()))
     }
 
     /// Fetches the recent changes of a table's settings.

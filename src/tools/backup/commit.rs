@@ -14,6 +14,7 @@ use rusqlite::{Connection, OptionalExtension};
 use serde_json::{Map, Value};
 
 use crate::cluster_client::{ClusterInfo, TableInfo};
+use crate::erasure::{self, Erasure};
 use crate::file::{
     BUSY_TIMEOUT, BackupFile, CACHE_KIB, CREATE_INDEX_SQL, ITEM_COLUMNS, set_metadata,
 };
@@ -23,6 +24,8 @@ use crate::run::{BackupPlan, BackupReport};
 use crate::scanner::TableScanPlan;
 use crate::{BackupError, modules, windows};
 
+/// How long earlier runs are retained, unless the file or the command says otherwise.
+const DEFAULT_RETENTION_US: u64 = 30 * 24 * 3_600_000_000;
 /// Key under which a backup adds the digest of the validator's module to a table definition.
 const VALIDATOR_DIGEST_KEY: &str = "validator_digest";
 /// The keys of a table definition that are not settings.
@@ -46,13 +49,18 @@ pub struct TableBackup {
     pub run_number: i64,
     /// Number of the latest run up to `run_number` that included the table.
     pub recorded_in_run: i64,
-    /// The target of a point-in-time restore.
+    /// The state to which the items are rewound.
     pub restore_point: Option<RestorePoint>,
     /// How the restored table may differ from the table at the requested time.
     pub warnings: Vec<String>,
 }
 
 impl TableBackup {
+    /// Returns whether the settings may be from between two runs, so that the file may lack a module.
+    pub fn has_past_settings(&self) -> bool {
+        self.restore_point.as_ref().is_some_and(|point| !point.is_cut)
+    }
+
     /// Returns the table's settings, without the read-only fields of the definition.
     pub fn settings(&self) -> Map<String, Value> {
         let mut json: Map<String, Value> =
@@ -212,6 +220,15 @@ fn sum_checksums(connection: &Connection, sql: &str) -> rusqlite::Result<Checksu
     Ok(sum)
 }
 
+/// How a run ended.
+#[derive(Clone, Copy)]
+pub struct RunEnd {
+    /// The cluster's time, in microseconds since the Unix epoch.
+    pub now_us: u64,
+    /// Whether the cluster has lost data, of which earlier runs may have the only copies.
+    pub has_data_loss: bool,
+}
+
 /// Commits the staged items to the backup file as its latest run.
 pub fn commit_run(
     plan: &BackupPlan,
@@ -219,7 +236,7 @@ pub fn commit_run(
     cluster_tables: &[TableInfo],
     staging_file: BackupFile<'_>,
     backup_exists: bool,
-    now_us: u64,
+    end: RunEnd,
 ) -> Result<BackupReport, BackupError> {
     let staging_path = staging_file.path.to_owned();
     let file_error = |source| BackupError::File { path: plan.file.clone(), source };
@@ -240,12 +257,13 @@ pub fn commit_run(
         cluster_tables,
         &staging_file.connection,
         backup_exists,
-        now_us,
+        end,
     );
-    let report = staging_file.with_path_context(result).map_err(|error| match error {
-        BackupError::Busy(_) => BackupError::InUse(plan.file.clone()),
-        other => other,
-    })?;
+    let (report, erasure) =
+        staging_file.with_path_context(result).map_err(|error| match error {
+            BackupError::Busy(_) => BackupError::InUse(plan.file.clone()),
+            other => other,
+        })?;
     if backup_exists {
         // The staged data is committed, so the staging file can be deleted.
         staging_file.execute("DETACH old")?;
@@ -257,6 +275,7 @@ pub fn commit_run(
         rename_result.map_err(file_error)?;
         drop(staging_file);
     }
+    erasure::run(&plan.file, report.run_number, erasure)?;
     Ok(report)
 }
 
@@ -276,8 +295,8 @@ fn commit_transaction(
     cluster_tables: &[TableInfo],
     connection: &Connection,
     backup_exists: bool,
-    now_us: u64,
-) -> rusqlite::Result<BackupReport> {
+    RunEnd { now_us, has_data_loss }: RunEnd,
+) -> rusqlite::Result<(BackupReport, Erasure)> {
     let query_i64 = |sql: &str| connection.query_row(sql, [], |row| row.get::<_, i64>(0));
     let read_metadata_i64 = |name: &str| {
         let sql = "SELECT CAST(value AS INTEGER) FROM notes WHERE name = ?1";
@@ -291,8 +310,7 @@ fn commit_transaction(
     connection.execute_batch("BEGIN")?;
     let retention_us = effective_retention_us(plan, connection, backup_exists)?;
     let (schema, mut total_checksum) = if backup_exists {
-        let until_run = retention_us.map(|_| run_number);
-        ("old", merge_staged_items(connection, plan.is_full_backup, until_run, staged_checksum)?)
+        ("old", merge_staged_items(connection, plan.is_full_backup, run_number, staged_checksum)?)
     } else {
         ("main", staged_checksum)
     };
@@ -304,7 +322,7 @@ fn commit_transaction(
     } else {
         Vec::new()
     };
-    if let Some(retention_us) = retention_us {
+    if let Some(retention_us) = plan.retention_us {
         set_metadata(connection, schema, "keep_us", &retention_us.to_string())?;
     }
     if !backup_exists {
@@ -331,51 +349,60 @@ fn commit_transaction(
             &total_checksum.to_le_bytes()[..],
         ),
     )?;
-    let cutoff_us = retention_cutoff_us(connection, schema, run_number, now_us, retention_us)?;
-    prune_runs(connection, schema, cutoff_us)?;
-    if retention_us.is_none() {
-        windows::remove_superseded(connection, schema)?;
-    }
-    windows::prune(connection, schema, cluster_tables, cutoff_us)?;
+    let cutoff_us = if has_data_loss {
+        0
+    } else {
+        retention_cutoff_us(connection, schema, run_number, now_us, retention_us)?
+    };
+    let removed_count = prune_runs(connection, schema, cutoff_us)?
+        + windows::prune(connection, schema, cluster_tables, cutoff_us)?;
+    let has_removed_values = backup_exists
+        && (removed_count > 0 || plan.is_full_backup || !plan.tables_to_remove.is_empty());
+    let erasure = erasure::plan(connection, schema, run_number, has_removed_values)?;
     set_metadata(connection, schema, MANIFEST_HASH_KEY, &manifest_hash(connection, schema)?)?;
     connection.execute_batch("COMMIT")?;
-    Ok(BackupReport {
+    let report = BackupReport {
         run_number,
+        has_data_loss,
         items: items.cast_unsigned(),
         items_changed: changed_count.cast_unsigned(),
         items_deleted: deleted_count.cast_unsigned(),
         dropped_tables,
         finished_us: now_us,
         ..BackupReport::default()
-    })
+    };
+    Ok((report, erasure))
 }
 
 /// Returns how long earlier backup runs are retained: the period in `plan` if set, otherwise the
-/// period stored in the backup file.
+/// period stored in the backup file, or else the default.
 fn effective_retention_us(
     plan: &BackupPlan,
     connection: &Connection,
     backup_exists: bool,
-) -> rusqlite::Result<Option<u64>> {
+) -> rusqlite::Result<u64> {
     if plan.retention_us.is_some() || !backup_exists {
-        return Ok(plan.retention_us);
+        return Ok(plan.retention_us.unwrap_or(DEFAULT_RETENTION_US));
     }
     let stored_retention =
         connection.query_row("SELECT value FROM old.notes WHERE name = 'keep_us'", [], |row| {
             row.get::<_, String>(0)
         });
-    Ok(stored_retention.optional()?.and_then(|text| text.parse().ok()))
+    Ok(stored_retention
+        .optional()?
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(DEFAULT_RETENTION_US))
 }
 
 /// SQL query for the row ids of the items that the current backup run replaces or deletes.
 const SUPERSEDED_IDS_SQL: &str = "SELECT id FROM main.gone UNION SELECT id FROM main.replaced";
 
-/// Merges the staged items into the backup and returns the new total checksum. If `until_run` is
-/// set to this run's number, superseded item versions are archived.
+/// Merges the staged items into the backup and returns the new total checksum. Superseded item
+/// versions are archived.
 fn merge_staged_items(
     connection: &Connection,
     is_full_backup: bool,
-    until_run: Option<i64>,
+    run_number: i64,
     staged_checksum: Checksum,
 ) -> rusqlite::Result<Checksum> {
     if is_full_backup {
@@ -390,9 +417,7 @@ fn merge_staged_items(
     let total_checksum = staged_checksum
         .wrapping_add(sum_checksums(connection, previous_checksum_sql)?)
         .wrapping_sub(sum_checksums(connection, &superseded_sql)?);
-    if let Some(run_number) = until_run {
-        archive_superseded_items(connection, run_number)?;
-    }
+    archive_superseded_items(connection, run_number)?;
     if is_full_backup {
         delete_corrupt_archived_items(connection)?;
     }
@@ -590,11 +615,8 @@ fn retention_cutoff_us(
     schema: &str,
     run_number: i64,
     now_us: u64,
-    retention_us: Option<u64>,
+    retention_us: u64,
 ) -> rusqlite::Result<u64> {
-    let Some(retention_us) = retention_us else {
-        return Ok(now_us);
-    };
     let previous_finish_time = connection.query_row(
         &format!(
             "SELECT finished_at FROM {schema}.backups WHERE backup < ?1 ORDER BY backup DESC LIMIT 1"
@@ -608,8 +630,9 @@ fn retention_cutoff_us(
 }
 
 /// Deletes backup runs that finished before `cutoff_us`, and item versions that only those runs
-/// reference. Always keeps the latest run overall and the latest run of each table.
-fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite::Result<()> {
+/// reference. Always keeps the latest run overall and the latest run of each table. Returns the number
+/// of deleted item versions.
+fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite::Result<u64> {
     let mut statement = connection.prepare(&format!(
         "SELECT backup, finished_at FROM {schema}.backups WHERE backup NOT IN
              (SELECT max(backup) FROM {schema}.tables GROUP BY table_name)
@@ -636,7 +659,8 @@ fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite
     connection.execute_batch(&format!(
         "DELETE FROM {schema}.stored WHERE id IN ({unreferenced_ids_sql});
          DELETE FROM {schema}.earlier_items WHERE id IN ({unreferenced_ids_sql});"
-    ))
+    ))?;
+    Ok(connection.changes())
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -13,7 +13,7 @@
 //! notes           metadata: the cluster, the tables that the checksums cover, the retention period
 //! ```
 //!
-//! The `history` and `windows` modules add tables for point-in-time restore of strict tables.
+//! The `history` and `windows` modules add tables for the consistent restore of strict tables.
 //!
 //! Guarantees:
 //! - A file that is not a backup, or has a newer format, is rejected and left unchanged.
@@ -198,7 +198,7 @@ impl<'p> BackupFile<'p> {
             file.execute("BEGIN")?;
         }
         file.check_format()?;
-        file.execute(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
+        file.execute(&format!("PRAGMA cache_size = -{CACHE_KIB}; PRAGMA secure_delete = ON"))?;
         Ok(file)
     }
 
@@ -275,7 +275,8 @@ impl<'p> BackupFile<'p> {
             ))?;
         }
         file.execute("COMMIT")?;
-        file.execute(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
+        // The backup file inherits `secure_delete` when it is attached to this connection.
+        file.execute(&format!("PRAGMA cache_size = -{CACHE_KIB}; PRAGMA secure_delete = ON"))?;
         Ok(file)
     }
 

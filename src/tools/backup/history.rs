@@ -1,18 +1,21 @@
-//! Point-in-time restore of strict tables from the change history stored in a backup.
+//! Consistent and point-in-time restore of strict tables, from the change history in a backup.
 //!
-//! A backup run scans a table page by page, so the items are not a consistent snapshot. After the
-//! scan, the run fetches the table's history. A restore starts from the items of a later run and
-//! undoes every change after the requested time, which must be in that run's recovery window. A
-//! transaction's time is the time of its earliest record. Undoing a change also undoes all later
-//! changes to the same item and the rest of its transaction, regardless of their timestamps.
+//! A backup run scans a table page by page, so the items are not a consistent snapshot. Before the
+//! scan, the run takes a *cut*: the end of the history in each Raft group. After the scan, it fetches
+//! the history. A restore undoes every change after the cut, and so depends on no clock.
+//!
+//! A point-in-time restore instead undoes every change after the requested time, which must be in the
+//! run's recovery window. A transaction's time is the time of its earliest record. In both cases,
+//! undoing a change also undoes all later changes to the same item and the rest of its transaction.
 //!
 //! ```text
 //! history     one row per change: item key, time, transaction id and previous item state
 //! ```
 //!
 //! Guarantees: transactions are restored atomically, also across several tables that are restored
-//! to the same time.
+//! to the same cut or time.
 
+use kinfold_api::history_records::HistoryWatermark;
 use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::format::backup_stream;
@@ -37,12 +40,19 @@ const SCHEMA: &str = "
     CREATE INDEX IF NOT EXISTS history_by_transaction ON history (transaction_id)
         WHERE transaction_id IS NOT NULL;";
 
-/// SQL that finds the earliest change to undo for each item of table `?2` that changed after time
-/// `?1`. That change's history record holds the item's state at time `?1`.
-const REWIND_SQL: &str = "
-    WITH RECURSIVE undone (id) AS (
-        SELECT id FROM history AS one WHERE at_us > ?1 AND NOT EXISTS (
-            SELECT 1 FROM history WHERE transaction_id = one.transaction_id AND at_us <= ?1)
+/// SQL that selects the changes after the time `?1`.
+const AFTER_TIME_SQL: &str = "
+    SELECT id FROM history AS one WHERE at_us > ?1 AND NOT EXISTS (
+        SELECT 1 FROM history WHERE transaction_id = one.transaction_id AND at_us <= ?1)";
+/// SQL that selects the changes after the cut of the run that started at `?1`.
+const AFTER_CUT_SQL: &str = "SELECT id FROM late_changes WHERE until_us = ?1 AND id IS NOT NULL";
+
+/// Returns SQL that finds the earliest change to undo for each item of table `?2`, given the SQL for
+/// the changes that are too late. That change's history record holds the state to restore.
+fn rewind_sql(late_changes_sql: &str) -> String {
+    format!(
+        "WITH RECURSIVE undone (id) AS (
+        {late_changes_sql}
         UNION SELECT (
             SELECT id FROM history
             WHERE table_name = one.table_name AND item_key = one.item_key AND place > one.place
@@ -50,7 +60,8 @@ const REWIND_SQL: &str = "
         UNION SELECT other.id FROM undone JOIN history AS one USING (id)
             JOIN history AS other ON other.transaction_id = one.transaction_id)
     INSERT INTO temp.rewound
-    SELECT item_key, id, min(place) FROM history WHERE id IN undone AND table_name = ?2 GROUP BY item_key";
+    SELECT item_key, id, min(place) FROM history WHERE id IN undone AND table_name = ?2 GROUP BY item_key")
+}
 
 /// Maximum number of times that a fetch restarts because records were trimmed. A backup that reads
 /// more slowly than the cluster trims must fail instead of looping.
@@ -67,27 +78,26 @@ pub struct BackupRunInfo<'a> {
 }
 
 /// Appends a table's new history records to the backup, after the run has scanned the table's
-/// items.
+/// items. `cut` was fetched before the scan.
 pub fn fetch_history(
     file: &BackupFile<'_>,
     cluster_client: &ClusterClient,
-    table: &TableInfo,
+    (table, cut): (&TableInfo, &HistoryWatermark),
     run: BackupRunInfo<'_>,
 ) -> Result<(), BackupError> {
-    let name = &table.name;
-    let Some(retention_ms) = table.definition.history else { return Ok(()) };
-    let retention_us = retention_ms * 1_000;
+    let (name, key_prefix) = (&table.name, cut.key_prefix);
+    let retention_us = table.definition.history.unwrap_or(0) * 1_000;
     file.execute(&format!("{SCHEMA}{}", windows::SCHEMA))?;
     let earlier_windows = windows::load(file, name)?;
-    let history_bounds = cluster_client.fetch_history_watermark(name)?;
-    let key_prefix = history_bounds.key_prefix;
+    let history_bounds = fetch_watermark(cluster_client, name, cut, run.started_us)?;
     let mut previous = earlier_windows.last().filter(|window| window.key_prefix == key_prefix);
     let mut cursors = previous.map_or_else(
         || vec![Version(0); history_bounds.end_positions.len()],
         |window| window.cursors.clone(),
     );
-    let settings_log = cluster_client.settings_log(name)?;
-    let standby_log = Some(&settings_log).filter(|log| log.mentions("standby"));
+    let settings_log =
+        table.definition.history.map(|_| cluster_client.settings_log(name)).transpose()?;
+    let standby_log = settings_log.as_ref().filter(|log| log.mentions("standby"));
     let mut consistent_since_us = initial_consistent_since_us(file, table, run, previous)?;
     let mut restarts = 0;
     loop {
@@ -120,26 +130,28 @@ pub fn fetch_history(
             consistent_since_us =
                 unknown.map(|row| row.changed_at_us).fold(consistent_since_us, u64::max);
         }
-        insert_records(file, name, batches, &mut cursors)?;
+        insert_records(file, name, batches, &mut cursors, (cut, run.started_us))?;
     }
-    standby::raise_consistent_since(file, name, key_prefix, consistent_since_us)?;
+    if table.definition.history.is_some() {
+        standby::raise_consistent_since(file, name, key_prefix, consistent_since_us)?;
+    }
     // Check completeness last, because the cluster may have trimmed records during the fetch.
-    let watermark = cluster_client.fetch_history_watermark(name)?;
-    if watermark.key_prefix != key_prefix {
-        return Err(BackupError::Unsupported(format!(
-            "the table {name} or its history was recreated during the backup; rerun the command"
-        )));
-    }
+    let watermark = fetch_watermark(cluster_client, name, cut, run.started_us)?;
     let now_us = run.clock.now_us();
     let trimmed_until_us = now_us.saturating_sub(retention_us);
     let window = RecoveryWindow {
         run_number: run.run_number,
-        since_us: windows::window_start_us(previous, watermark.complete_since_us, trimmed_until_us),
+        since_us: match table.definition.history {
+            Some(_) => {
+                windows::window_start_us(previous, watermark.complete_since_us, trimmed_until_us)
+            }
+            None => run.started_us,
+        },
         until_us: run.started_us,
         key_prefix,
         cursors,
         retention_us,
-        settings_log: Some(settings_log),
+        settings_log,
         is_legacy: false,
     };
     let transaction = file.with_path_context(file.connection.unchecked_transaction())?;
@@ -148,7 +160,27 @@ pub fn fetch_history(
         earlier_windows.iter().try_for_each(|window| window.save(file, name))?;
     }
     window.save(file, name)?;
+    let mark_cut = "INSERT INTO late_changes VALUES (?1, ?2, NULL)";
+    file.with_path_context(file.connection.execute(mark_cut, (name, run.started_us as i64)))?;
     file.with_path_context(transaction.commit())
+}
+
+/// Fetches the current end of a table's history. Fails unless that has every change since `cut`.
+fn fetch_watermark(
+    cluster_client: &ClusterClient,
+    table: &str,
+    cut: &HistoryWatermark,
+    started_us: u64,
+) -> Result<HistoryWatermark, BackupError> {
+    let is_complete = |watermark: &HistoryWatermark| {
+        watermark.key_prefix == cut.key_prefix
+            && watermark.complete_since_us <= cut.complete_since_us.max(started_us)
+    };
+    let watermark = match cluster_client.fetch_history_watermark(table) {
+        Err(BackupError::Rejected { problem, .. }) if problem.code == "no_changes_kept" => None,
+        result => Some(result?),
+    };
+    watermark.filter(is_complete).ok_or_else(|| BackupError::HistoryInterrupted(table.to_owned()))
 }
 
 /// Returns the time before which a standby may have partial transactions, whatever the run fetches.
@@ -168,16 +200,21 @@ fn initial_consistent_since_us(
         .unwrap_or(run.started_us))
 }
 
-/// Inserts the history records of one response and advances the cursor of each Raft group.
+/// Inserts the history records of one response and advances the cursor of each Raft group. Lists
+/// those after the cut as late changes of the run that started at `started_us`.
 fn insert_records(
     file: &BackupFile<'_>,
     table: &str,
     batches_by_group: Vec<(Partition, ChangeBatch)>,
     cursors: &mut [Version],
+    (cut, started_us): (&HistoryWatermark, u64),
 ) -> Result<(), BackupError> {
     let sql_transaction = file.with_path_context(file.connection.unchecked_transaction())?;
     let sql = "INSERT OR IGNORE INTO history VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
     let mut insert_statement = file.with_path_context(file.connection.prepare_cached(sql))?;
+    let sql = "INSERT INTO late_changes SELECT ?1, ?2, id FROM history
+               WHERE table_name = ?1 AND item_key = ?3 AND place = ?4";
+    let mut mark_late = file.with_path_context(file.connection.prepare_cached(sql))?;
     for (group, ChangeBatch { changes, cursor: new_cursor, .. }) in batches_by_group {
         for ChangedItem { version, changed_at_us, new_state, .. } in changes {
             let record = match new_state {
@@ -206,12 +243,47 @@ fn insert_records(
                 previous_state
             ];
             file.with_path_context(insert_statement.execute(row))?;
+            if cut.end_positions.get(group.0 as usize).is_some_and(|end| version > *end) {
+                let row = params![table, started_us as i64, key.as_bytes(), version.0 as i64];
+                file.with_path_context(mark_late.execute(row))?;
+            }
         }
         if let Some(cursor) = cursors.get_mut(group.0 as usize) {
             *cursor = new_cursor.max(*cursor);
         }
     }
     file.with_path_context(sql_transaction.commit())
+}
+
+/// Fills `temp.rewound` for a restore of the table. Returns false if no change is undone.
+fn prepare_rewind(
+    file: &BackupFile<'_>,
+    table: &str,
+    table_backup: &TableBackup,
+) -> Result<bool, BackupError> {
+    file.execute(
+        "CREATE TEMP TABLE IF NOT EXISTS rewound (item_key BLOB PRIMARY KEY, id INTEGER, place INTEGER);
+         DELETE FROM temp.rewound;",
+    )?;
+    let Some(point) = &table_backup.restore_point else { return Ok(false) };
+    file.with_path_context(find_changes_to_undo(&file.connection, table, point))
+}
+
+/// Returns whether a restore undoes a change of an item with this partition key.
+pub fn is_rewound(
+    file: &BackupFile<'_>,
+    table: &str,
+    table_backup: &TableBackup,
+    partition_key: &[u8],
+) -> Result<bool, BackupError> {
+    prepare_rewind(file, table, table_backup)?;
+    let query = || -> rusqlite::Result<Vec<Vec<u8>>> {
+        let mut statement = file.connection.prepare("SELECT item_key FROM temp.rewound")?;
+        statement.query_map([], |row| row.get(0))?.collect()
+    };
+    let mut keys =
+        file.with_path_context(query())?.into_iter().filter_map(|key| ItemKey::decode(&key));
+    Ok(keys.any(|key| *key.partition_key() == *partition_key))
 }
 
 /// Fills `temp.rewound` with the earliest change to undo for each item. Returns false if there is
@@ -221,7 +293,8 @@ fn find_changes_to_undo(
     table: &str,
     point: &RestorePoint,
 ) -> rusqlite::Result<bool> {
-    let mut count = connection.execute(REWIND_SQL, params![point.at_us as i64, table])?;
+    let sql = rewind_sql(if point.is_cut { AFTER_CUT_SQL } else { AFTER_TIME_SQL });
+    let mut count = connection.execute(&sql, params![point.at_us as i64, table])?;
     let mut delete = connection.prepare("DELETE FROM temp.rewound WHERE item_key = ?1")?;
     let mut select = connection.prepare("SELECT item_key, place FROM temp.rewound")?;
     let mut rows = select.query([])?;
@@ -244,14 +317,7 @@ pub fn for_each_item(
     visit: &mut dyn FnMut(ItemKey, SiblingSet) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
     let connection = &file.connection;
-    file.execute(
-        "CREATE TEMP TABLE IF NOT EXISTS rewound (item_key BLOB PRIMARY KEY, id INTEGER, place INTEGER);
-         DELETE FROM temp.rewound;",
-    )?;
-    let has_rewound_items = match &table_backup.restore_point {
-        Some(point) => file.with_path_context(find_changes_to_undo(connection, table, point))?,
-        None => false,
-    };
+    let has_rewound_items = prepare_rewind(file, table, table_backup)?;
     let mut changed_item_query = file
         .with_path_context(connection.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
     for_each_row(file, Some(table), &mut |row| match row {
@@ -307,7 +373,9 @@ mod tests {
                 .execute(insert_sql, params![index, table, item, at_us, transaction])
                 .expect("a row");
         }
-        connection.execute(REWIND_SQL, params![at_us, "t"]).expect("run rewind query");
+        connection
+            .execute(&rewind_sql(AFTER_TIME_SQL), params![at_us, "t"])
+            .expect("run rewind query");
         let mut query = connection.prepare("SELECT id FROM rewound ORDER BY id").expect("a query");
         let query = query.query_map([], |row| row.get(0)).expect("rows");
         query.collect::<Result<_, _>>().expect("numbers")

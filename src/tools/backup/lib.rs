@@ -34,9 +34,11 @@ mod commit;
 pub mod comparison;
 pub mod copy;
 mod cpu_yield;
+mod erasure;
 pub mod expiry;
 pub mod file;
 mod history;
+mod hold;
 pub mod host;
 pub mod item;
 pub mod live_restore;
@@ -146,6 +148,12 @@ pub enum BackupError {
     NoSuchTable(String, &'static str),
     #[error("the file has no item {0} at that time")]
     NoSuchItem(String),
+    /// The cluster lacks some of the changes that were made while the backup read a table.
+    #[error(
+        "the backup of {0} would not be consistent, because the table or its history was recreated, \
+         or the backup was paused for over a minute or ran for over a day; rerun the command"
+    )]
+    HistoryInterrupted(String),
     /// The file cannot reproduce the table's state at the requested time.
     #[error("cannot restore table {table} to {at}: {reason}")]
     NoRestorePoint {
@@ -199,6 +207,7 @@ impl BackupError {
             BackupError::QuorumUnavailable { .. }
             | BackupError::Busy(_)
             | BackupError::InUse(_)
+            | BackupError::HistoryInterrupted(_)
             | BackupError::NodesDown { .. }
             | BackupError::ReplicationBehind { .. }
             | BackupError::HandoffPending => true,

@@ -194,7 +194,7 @@ fn select_items(
             CheckedRow::Intact(_) => {}
         }
     }
-    if plan.at_us.is_some() && backup.restore_point.is_some() {
+    if history::is_rewound(file, &plan.table, &backup, &plan.partition_key)? {
         items = rewound_items(plan, file, &backup)?;
     }
     if let Some(sort_key) = plan.sort_key.as_deref() {

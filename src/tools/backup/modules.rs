@@ -233,7 +233,7 @@ impl ModuleRestore<'_> {
         let backup = &target.table_backup;
         let mut definition = parse_definition(&backup.settings())?;
         match definition.reconciler.as_deref().zip(backup.module.as_ref()) {
-            None if backup.restore_point.is_some() => {}
+            None if backup.has_past_settings() => {}
             Some((name, digest)) if self.load_uploaded(name, digest)?.is_some() => {
                 let other_version =
                     self.current_digest(name, report)?.filter(|current| current != digest);

@@ -17,9 +17,11 @@ use crate::item::parse_time_us;
 use crate::windows::{self, RecoveryWindow};
 use crate::{BackupError, standby};
 
-/// The target of a point-in-time restore.
+/// The state to which a strict table's items are rewound.
 pub struct RestorePoint {
     pub at_us: u64,
+    /// Whether the target is the cut that the window's run took at about that time.
+    pub is_cut: bool,
     /// The window of the run whose items are rewound.
     pub window: RecoveryWindow,
 }
@@ -33,7 +35,8 @@ pub fn select(
     at_us: Option<u64>,
     finished_run: Option<&(i64, String)>,
 ) -> Result<Option<TableBackup>, BackupError> {
-    let windows = windows::load(file, table)?;
+    let (held_windows, windows): (Vec<_>, Vec<_>) =
+        windows::load(file, table)?.into_iter().partition(RecoveryWindow::is_held);
     let previous = table_backup_as_of(file, table, finished_run.map_or(0, |run| run.0))?;
     // The exact finish time of a run selects that run, if the run included the table.
     let finished_us = finished_run
@@ -78,10 +81,15 @@ pub fn select(
             backup.finished_at
         ));
     }
-    let window = windows.into_iter().find(|window| window.run_number == backup.recorded_in_run);
-    if let Some(window) = window.filter(|window| window.contains(window.until_us)) {
-        backup.finished_at = rfc3339(window.until_us);
-        backup.restore_point = Some(RestorePoint { at_us: window.until_us, window });
+    let mut windows = windows.into_iter().chain(held_windows);
+    if let Some(window) = windows.find(|window| window.run_number == backup.recorded_in_run) {
+        let (at_us, is_cut) = (window.until_us, window.has_cut(file, table)?);
+        if !window.is_held() && window.contains(at_us) {
+            backup.finished_at = rfc3339(at_us);
+        }
+        if is_cut || window.contains(at_us) {
+            backup.restore_point = Some(RestorePoint { at_us, is_cut, window });
+        }
     }
     backup.warnings.extend(standby::inconsistency(file, table, &backup)?);
     Ok(Some(backup))
@@ -163,7 +171,7 @@ fn rewind(
         definition: Value::Object(definition.to_json()).to_string(),
         is_dropped: false,
         finished_at: rfc3339(at_us),
-        restore_point: Some(RestorePoint { at_us, window: latest.clone() }),
+        restore_point: Some(RestorePoint { at_us, is_cut: false, window: latest.clone() }),
         ..backup
     }))
 }

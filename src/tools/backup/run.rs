@@ -6,7 +6,8 @@
 //! Guarantees:
 //! - The backup file is updated in one transaction, after the scan is complete.
 //! - An interrupted run is resumed, or its staging file is discarded if that is impossible.
-//! - Each item is backed up in a state that it had at some point during the run.
+//! - Each item is backed up in a state that it had at some point during the run. The
+//!   [`history`] makes the strict tables consistent.
 //! - A run skips a bucket only if the file already has its items.
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use crate::cluster_client::{
 };
 use crate::cpu_yield::CpuYielder;
 use crate::file::{BackupFile, ITEM_COLUMNS, remove_staging_file};
+use crate::hold::HistoryHold;
 use crate::resolver::{ModuleCache, ValueResolver};
 use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
 use crate::table_setup::majority_quorum;
@@ -52,7 +54,7 @@ pub struct BackupPlan {
     /// The tables to back up; empty for all.
     pub tables: Vec<String>,
     /// Retention period for earlier backup runs, in microseconds. `None` keeps the period stored in
-    /// the backup file.
+    /// the backup file, or else the default.
     pub retention_us: Option<u64>,
     /// Whether to read every item instead of making an incremental backup.
     pub is_full_backup: bool,
@@ -82,6 +84,8 @@ pub struct BackupReport {
     pub items_deleted: u64,
     /// Number of items that the run lacks, because the only node has read errors.
     pub items_unreadable: u64,
+    /// Whether the cluster has lost data, so that no earlier run has expired.
+    pub has_data_loss: bool,
     pub tables: Vec<String>,
     /// Tables that the cluster no longer has.
     pub dropped_tables: Vec<String>,
@@ -167,21 +171,32 @@ fn run_once(
     }
     let path = staging_path(&plan.file);
     let staging_file = BackupFile::open_staging(&path)?;
-    let mut started_us = clock.now_us();
     let cluster_tables = cluster_client.tables()?;
-    let selected_tables = cluster_tables.iter().filter(|table| plan.includes(table));
-    let mut complete_standbys = standby::apply_last_cuts(cluster_client, selected_tables);
-    if !complete_standbys.is_empty() {
-        // A restore must not undo the batches that were just applied. Move the start after them,
-        // and then finish the transactions that have begun in the meantime.
-        started_us = clock.now_us();
-        complete_standbys = standby::apply_last_cuts(cluster_client, complete_standbys);
+    let strict_tables = Vec::from_iter(cluster_tables.iter().filter(|table| {
+        plan.includes(table) && table.definition.is_strict() && table.definition.restoring.is_none()
+    }));
+    let run_name = format!("{} {}", plan.file.display(), host::local_now_us());
+    let hold = HistoryHold::start(cluster_client, &strict_tables, &run_name)?;
+    let standbys = standby::apply_last_cuts(cluster_client, strict_tables.iter().copied());
+    let started_us = clock.now_us();
+    let mut cuts = Vec::new();
+    for table in strict_tables {
+        if hold.is_some() || table.definition.history.is_some() {
+            cuts.push((table, cluster_client.fetch_history_watermark(&table.name)?));
+        }
     }
+    // Finish the transactions that a standby has begun to apply in the meantime.
+    let complete_standbys = standby::apply_last_cuts(cluster_client, standbys);
     let tables =
         plan_table_scans(plan, cluster_client, &cluster, &cluster_tables, backup_file.as_ref())?;
     *resumed =
         prepare_staging(plan, &cluster, &tables, backup_file.as_ref(), &staging_file, started_us)?;
-    if !*resumed {
+    if *resumed {
+        // Items that were read before the cut cannot be rewound to it.
+        for (table, _) in &cuts {
+            discard_staged_items(&staging_file, &table.name)?;
+        }
+    } else {
         change_feed::save_cursors(&tables, cluster_client, &cluster, &staging_file)?;
         fetch_checksums(&tables, &cluster, cluster_clients, &staging_file)?;
     }
@@ -218,31 +233,28 @@ fn run_once(
     let backup_file = backup_exists.then(|| BackupFile::open(&plan.file, true)).transpose()?;
     let history_file = backup_file.as_ref().unwrap_or(&staging_file);
     windows::discard_uncommitted(history_file, run_number)?;
-    // Fetch the change history of strict tables. A resumed backup run leaves this to the run that
-    // follows it, because items read before the interruption may be older than the resumed run's
-    // start time.
-    if !*resumed {
-        let run = history::BackupRunInfo {
-            run_number,
-            started_us,
-            clock,
-            complete_standbys: &complete_standbys,
-        };
-        for table in &tables {
-            history::fetch_history(history_file, cluster_client, &table.info, run)?;
-        }
+    let run = history::BackupRunInfo {
+        run_number,
+        started_us,
+        clock,
+        complete_standbys: &complete_standbys,
+    };
+    for (table, cut) in &cuts {
+        history::fetch_history(history_file, cluster_client, (table, cut), run)?;
     }
+    drop(hold);
     if let Some(table) = tables.iter().find(|table| table.info.definition.is_strict()) {
         versions::save_highest(history_file, cluster_client, &table.info.name)?;
     }
     drop(backup_file);
+    let has_data_loss = items_unreadable > 0 || cluster_client.has_data_loss()?;
     let mut report = commit::commit_run(
         plan,
         &cluster,
         &cluster_tables,
         staging_file,
         backup_exists,
-        clock.now_us(),
+        commit::RunEnd { now_us: clock.now_us(), has_data_loss },
     )?;
     report.tables = tables.into_iter().map(|table| table.info.name).collect();
     report.items_read = items_read;
@@ -454,6 +466,22 @@ fn prepare_staging(
     }
     staging_file.execute("COMMIT")?;
     Ok(false)
+}
+
+/// Removes what an interrupted run has read of a table.
+fn discard_staged_items(staging_file: &BackupFile<'_>, table: &str) -> Result<(), BackupError> {
+    let discard = || -> rusqlite::Result<()> {
+        let transaction = staging_file.connection.unchecked_transaction()?;
+        for staged in ["stored", "replaced"] {
+            let ids = "SELECT id FROM items WHERE table_name = ?1";
+            transaction.execute(&format!("DELETE FROM {staged} WHERE id IN ({ids})"), [table])?;
+        }
+        for staged in ["items", "places", "gone", "progress"] {
+            transaction.execute(&format!("DELETE FROM {staged} WHERE table_name = ?1"), [table])?;
+        }
+        transaction.commit()
+    };
+    staging_file.with_path_context(discard())
 }
 
 /// Returns a scan job for each segment that still needs to be read.

@@ -116,7 +116,7 @@ pub fn create_table(
     let reconciler = table_settings.get("reconciler").and_then(Value::as_str);
     match module.flatten().zip(reconciler.map(str::to_owned)) {
         // The table used this reconciler only between two backups, so rely on the cluster's module.
-        None if spec.backup.restore_point.is_some() => {}
+        None if spec.backup.has_past_settings() => {}
         // Create the table without a reconciler: the table had none, or its reconciler was deleted
         // before the backup.
         None => {

@@ -1,11 +1,12 @@
 //! Recovery windows: the time ranges to which a backup run's items can be rewound.
 //!
-//! Each run records one window per table with history. The window ends at the start of the run, and
-//! reaches back as far as the file has every change. A gap in the history starts a new window and
+//! Each run records one window per strict table. The window ends at the start of the run, and reaches
+//! back as far as the file has every change, if the table has its own history. A gap in the history starts a new window and
 //! leaves the windows of earlier runs intact.
 //!
 //! ```text
 //! histories          per table and run: the window, and the history cursors for the next run
+//! late_changes       per window: the history records after the run's cut, and one row without any
 //! history_settings   per window: the table's settings log; release 0.3 does not write this table
 //! ```
 
@@ -28,7 +29,10 @@ pub const SCHEMA: &str = "
         PRIMARY KEY (table_name, backup));
     CREATE TABLE IF NOT EXISTS history_settings (
         table_name TEXT NOT NULL, until_us INTEGER NOT NULL, log TEXT NOT NULL,
-        PRIMARY KEY (table_name, until_us));";
+        PRIMARY KEY (table_name, until_us));
+    CREATE TABLE IF NOT EXISTS late_changes (
+        table_name TEXT NOT NULL, until_us INTEGER NOT NULL, id INTEGER);
+    CREATE INDEX IF NOT EXISTS late_changes_by_run ON late_changes (until_us, table_name);";
 
 /// How long history records are kept beyond the oldest restorable time, in microseconds. Covers
 /// clock skew and the few seconds over which one transaction's records are written.
@@ -45,15 +49,30 @@ pub struct RecoveryWindow {
     pub key_prefix: KeyPrefix,
     /// The position up to which the run fetched the history of each Raft group.
     pub cursors: Vec<Version>,
-    /// The table's `history` setting during the run.
+    /// The table's `history` setting during the run, or 0 if only the run held a history.
     pub retention_us: u64,
-    /// `None` if the command or the node was of release 0.3.
+    /// `None` if the history was held, or the command or the node was of release 0.3.
     pub settings_log: Option<SettingsLog>,
     /// Whether release 0.3 wrote the window.
     pub is_legacy: bool,
 }
 
 impl RecoveryWindow {
+    /// Returns whether the table had no history of its own, so that the window has only the run's cut.
+    pub fn is_held(&self) -> bool {
+        self.retention_us == 0
+    }
+
+    /// Returns whether the run recorded its cut, as releases before 0.9 did not.
+    pub fn has_cut(&self, file: &BackupFile<'_>, table: &str) -> Result<bool, BackupError> {
+        let query = || -> rusqlite::Result<bool> {
+            let sql = "SELECT 1 FROM late_changes WHERE until_us = ?1 AND table_name = ?2";
+            Ok(file.connection.table_exists(None, "late_changes")?
+                && file.connection.prepare(sql)?.exists((self.until_us as i64, table))?)
+        };
+        file.with_path_context(query())
+    }
+
     /// Returns whether the table can be restored to `at_us` from this window's run.
     pub fn contains(&self, at_us: u64) -> bool {
         (self.since_us..=self.until_us).contains(&at_us)
@@ -178,28 +197,17 @@ pub fn carry_forward(
     connection.execute(&sql, (table, run_number)).map(drop)
 }
 
-/// Removes the windows of all but each table's latest run. Without `--keep`, the file no longer has
-/// the item versions that these windows need.
-pub fn remove_superseded(connection: &Connection, schema: &str) -> rusqlite::Result<()> {
-    if !connection.table_exists(Some(schema), "histories")? {
-        return Ok(());
-    }
-    connection.execute_batch(&format!(
-        "DELETE FROM {schema}.histories WHERE (table_name, backup) NOT IN
-             (SELECT table_name, max(backup) FROM {schema}.tables GROUP BY table_name)"
-    ))
-}
-
 /// Removes the restore points that are older than both `keep_since_us` and the table's history
-/// retention. Then deletes the windows of pruned runs, and the records that no window needs.
+/// retention. Then deletes the windows of pruned runs, and the records that no window needs. Returns
+/// the number of deleted records.
 pub fn prune(
     connection: &Connection,
     schema: &str,
     tables: &[TableInfo],
     keep_since_us: u64,
-) -> rusqlite::Result<()> {
+) -> rusqlite::Result<u64> {
     if !connection.table_exists(Some(schema), "histories")? {
-        return Ok(());
+        return Ok(0);
     }
     let mut narrow = connection.prepare(&format!(
         "UPDATE {schema}.histories SET since_us = max(since_us, min(?2, until_us - ?3))
@@ -214,19 +222,22 @@ pub fn prune(
         "DELETE FROM {schema}.histories WHERE (table_name, backup) NOT IN
              (SELECT table_name, backup FROM {schema}.tables);
          WITH needed AS MATERIALIZED (
-             SELECT table_name, min(since_us) - {RETENTION_MARGIN_US} AS since_us
+             SELECT table_name, min(min(since_us, until_us)) - {RETENTION_MARGIN_US} AS since_us
              FROM {schema}.histories GROUP BY table_name)
          DELETE FROM {schema}.history WHERE id IN (
              SELECT id FROM {schema}.history LEFT JOIN needed USING (table_name)
              WHERE since_us IS NULL OR at_us < since_us);"
     ))?;
-    if connection.table_exists(Some(schema), "history_settings")? {
-        connection.execute_batch(&format!(
-            "DELETE FROM {schema}.history_settings WHERE (table_name, until_us) NOT IN
-                 (SELECT table_name, until_us FROM {schema}.histories)"
-        ))?;
+    let deleted_count = connection.changes();
+    for table in ["history_settings", "late_changes"] {
+        if connection.table_exists(Some(schema), table)? {
+            connection.execute_batch(&format!(
+                "DELETE FROM {schema}.{table} WHERE (table_name, until_us) NOT IN
+                     (SELECT table_name, until_us FROM {schema}.histories)"
+            ))?;
+        }
     }
-    Ok(())
+    Ok(deleted_count)
 }
 
 /// Returns the start of a new window, given the previous window of the same history.

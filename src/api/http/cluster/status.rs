@@ -58,7 +58,7 @@ pub struct ClusterStatus {
     /// or lacks its index.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
-    /// Present until the losses of the reachable members are acknowledged.
+    /// Present until the losses are acknowledged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     data_loss: Vec<storage::LossJson>,
     /// Present if a reachable member's config file differs from the cluster.

@@ -318,7 +318,7 @@ impl Endpoint {
     "summary": "Acknowledge lost data, which ends its warning and alert",
     "responses": {
       "200": {
-        "description": "The losses that were cleared. Unreachable members keep theirs.",
+        "description": "The losses that were cleared.",
         "content": {"application/json": "AcknowledgedLosses"}
       },
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden"

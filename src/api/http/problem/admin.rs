@@ -15,7 +15,7 @@ impl From<AdminError> for Problem {
             AdminError::InvalidModule(_) => ErrorCode::InvalidModule,
             AdminError::LawViolated { .. } => ErrorCode::LawViolated,
             AdminError::NoSuchTable => ErrorCode::NoSuchTable,
-            AdminError::Busy(_) => ErrorCode::Overloaded,
+            AdminError::Busy(_) | AdminError::Catalog(C::Conflict { .. }) => ErrorCode::Overloaded,
             AdminError::NoSuchReconciler | AdminError::Catalog(C::NoSuchReconciler) => {
                 ErrorCode::NoSuchReconciler
             }
@@ -38,7 +38,7 @@ impl From<AdminError> for Problem {
             AdminError::TableName(
                 TableNameError::QuorumUnmet { .. } | TableNameError::DropIncomplete(_),
             ) => ErrorCode::QuorumUnmet,
-            AdminError::TableName(TableNameError::AlreadyTaken) => ErrorCode::Overloaded,
+
             AdminError::TableName(TableNameError::UnreadableRecord(_)) => ErrorCode::StorageFailed,
             AdminError::ConfirmationRequired(_)
             | AdminError::BreakingChange { .. }

@@ -99,7 +99,7 @@ pub fn kept_warning(
 }
 
 /// Returns the default definition with the same immutable settings as `definition`.
-pub fn defaults_for(definition: &TableDefinition) -> TableDefinition {
+fn defaults_for(definition: &TableDefinition) -> TableDefinition {
     TableDefinition {
         consistency: definition.consistency,
         sort_keys: definition.sort_keys,

@@ -3,15 +3,15 @@
 //! Guarantees: a rejected change has no effect. A change to the current state succeeds as a no-op,
 //! so a client that missed the response can retry.
 //!
-//! Validation is local: a precondition may no longer hold after catalogs merge. The parent module
-//! describes the outcome.
+//! A change is validated against one catalog. The publisher first merges those of a majority into it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::file_edits::DECLARED_VERSION_BIT;
 use super::history::DeployAction;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
-use super::{FileEdit, LawCheckResult, MAX_MODULE_VERSIONS};
+use super::{FileEdit, HoldAction, LawCheckResult, MAX_MODULE_VERSIONS};
 use super::{MAX_KEYS, MAX_REVOKED_KEYS};
 use crate::access::{AccessKey, KeyId};
 use crate::format::{NEWEST, release_name};
@@ -24,8 +24,8 @@ pub enum CatalogChange {
     SetTable {
         name: Arc<str>,
         definition: TableDefinition,
-        /// The table definition as the operator read it before editing. If set, only the settings
-        /// that the operator edited are updated.
+        /// The definition from which the new one was computed, or `None` to create the table. See
+        /// [`Catalog::check_base`].
         base: Option<Box<TableDefinition>>,
         /// Set if the change comes from a config file.
         file_edit: Option<Box<FileEdit>>,
@@ -33,6 +33,8 @@ pub enum CatalogChange {
     /// Applies several [`Self::SetTable`] changes, or none. Publishing them one by one would store
     /// the whole catalog for each.
     SetTables(Vec<CatalogChange>),
+    /// Changes the history holds of these tables.
+    HoldHistories { tables: Vec<Arc<str>>, action: HoldAction },
     /// Drops a table.
     DeleteTable { name: Arc<str> },
     /// Makes a module the current version of a reconciler.
@@ -95,6 +97,8 @@ pub enum CatalogChangeError {
     InvalidModule(String),
     #[error("no table has this name")]
     NoSuchTable,
+    #[error("another request has just changed the table {name}; nothing was changed, so try again")]
+    Conflict { name: Arc<str> },
     #[error(
         "the table {name} has deletion protection and was not deleted; set deletion_protection to \
          false first"
@@ -179,6 +183,7 @@ impl CatalogChange {
                 Some(format!("the setting {:?}", definition.new_setting()?).into())
             }
             CatalogChange::SetTables(changes) => changes.iter().find_map(Self::new_feature),
+            CatalogChange::HoldHistories { .. } => Some("a consistent backup".into()),
             _ => None,
         }
     }
@@ -187,6 +192,12 @@ impl CatalogChange {
     /// or updating an access key succeeds without a majority.
     pub fn needs_majority(&self) -> bool {
         !matches!(self, CatalogChange::SetKey { .. })
+    }
+
+    /// Returns whether the change depends on the catalog that it is applied to. Changes of access
+    /// keys merge in any order.
+    pub fn needs_turn(&self) -> bool {
+        !matches!(self, CatalogChange::SetKey { .. } | CatalogChange::RevokeKeys { .. })
     }
 
     /// Returns how long to wait for the remaining live members once the change is durable on a
@@ -205,6 +216,35 @@ impl CatalogChange {
 }
 
 impl Catalog {
+    /// Rejects a change of a table that is no longer in the state from which the change was computed,
+    /// unless the table has the new definition already.
+    pub fn check_base(&self, change: &CatalogChange) -> Result<(), CatalogChangeError> {
+        match change {
+            CatalogChange::SetTables(changes) => {
+                changes.iter().try_for_each(|change| self.check_base(change))
+            }
+            CatalogChange::SetTable { name, definition, base, file_edit } => {
+                let is_unchanged = match (base, file_edit) {
+                    (None, Some(edit)) => edit.planned_at == self.table_revision(name),
+                    _ => self.table(name) == base.as_deref(),
+                };
+                if is_unchanged || self.table(name) == Some(definition) {
+                    Ok(())
+                } else {
+                    Err(CatalogChangeError::Conflict { name: name.clone() })
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the lowest version for a change at `at_us`: its time in milliseconds. A change that
+    /// timed out may be stored on an unreachable node, and must lose to later ones when that returns.
+    pub(super) fn min_version_at(&self, at_us: u64) -> u64 {
+        let is_upgraded = self.min_format_version >= 11;
+        if is_upgraded { (at_us / 1_000).min(DECLARED_VERSION_BIT / 2) } else { 0 }
+    }
+
     /// Checks that `change` is currently valid. Returns the digests of the modules that a majority
     /// of nodes must store before the change is applied.
     pub fn validate_change(
@@ -230,6 +270,7 @@ impl Catalog {
                 }
                 Ok(digests.into_iter().collect())
             }
+            CatalogChange::HoldHistories { .. } => Ok(Vec::new()),
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(table) if table.is_deletion_protected() => {
                     Err(CatalogChangeError::DeletionProtected { name: name.clone() })
@@ -400,6 +441,11 @@ impl Catalog {
                 }
                 *self = changed;
             }
+            CatalogChange::HoldHistories { tables, action } => {
+                for name in tables {
+                    self.change_hold(name, *action, origin.at_us);
+                }
+            }
             CatalogChange::DeleteTable { name } => outcome.was_changed = self.delete_table(name),
             CatalogChange::SetReconciler { name, module } => {
                 outcome.previous_digest =
@@ -466,6 +512,14 @@ impl Catalog {
                 outcome = self.revoke_keys(ids, *keeps_children, origin.at_us);
             }
         }
+        let min_version = self.min_version_at(origin.at_us);
+        if let CatalogChange::SetReconciler { name, .. }
+        | CatalogChange::AddModule { name, .. }
+        | CatalogChange::RollBack { name, .. } = change
+            && let Some(register) = self.reconcilers.get_mut(name).filter(|_| outcome.was_changed)
+        {
+            register.version = register.version.max(min_version);
+        }
         Ok(outcome)
     }
 
@@ -516,6 +570,12 @@ impl Catalog {
                     delta.merge(&self.delta_for(change));
                 }
                 return delta;
+            }
+            CatalogChange::HoldHistories { tables, .. } => {
+                let entry = |name: &Arc<str>| Some((name.clone(), self.tables.get(name)?.clone()));
+                delta.tables.extend(tables.iter().filter_map(entry));
+                let definitions = tables.iter().filter_map(|name| self.table(name));
+                definitions.flat_map(TableDefinition::module_names).collect()
             }
             CatalogChange::SetKey { id, .. } => return self.delta_for_keys([*id]),
             CatalogChange::RevokeKeys { ids, .. } => {

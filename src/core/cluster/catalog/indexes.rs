@@ -191,11 +191,15 @@ pub struct CreationVersions {
 impl CreationVersions {
     /// Reads the catalog entry versions at which the table's indexes and change history were
     /// created. Returns `None` if the table never had an index or a change history.
-    pub(super) fn from_entry(entry: &CatalogEntry, definition: &TableDefinition) -> Option<Self> {
+    pub(super) fn from_entry(
+        table: &super::TableEntry,
+        definition: &TableDefinition,
+    ) -> Option<Self> {
+        let entry = table.entry();
         let settings = entry.settings.as_ref()?;
         let [history, indexes] =
             [HISTORY_CREATED_SETTING, INDEXES_CREATED_SETTING].map(|name| settings.get(name));
-        let changed_since_creation = history.is_some() || indexes.is_some();
+        let changed_since_creation = history.is_some() || indexes.is_some() || table.was_held();
         let parse_versions = |creation_record: &Setting| {
             serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&creation_record.value)
         };

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{Catalog, TableDefinition};
+use super::{Catalog, TableDefinition, TableEntry};
 
 const LOG_SETTING: &str = "settings log";
 /// Maximum encoded size of a log. With the maximum number of tables, the logs fill a quarter of a
@@ -99,7 +99,7 @@ impl Catalog {
         })
     }
 
-    /// Calls [`Catalog::change_table`], and logs the change if the table then has a history.
+    /// Like [`Catalog::change_table`], for a change at the time `at_us`.
     pub(super) fn change_table_at(
         &mut self,
         name: &str,
@@ -107,14 +107,32 @@ impl Catalog {
         definition: TableDefinition,
         at_us: u64,
     ) {
-        let log = self.settings_log(name);
-        self.change_table(name, base, definition);
-        let Some((log, table)) = log.zip(self.tables.get_mut(name)) else { return };
+        if self.tables.contains_key(name) {
+            self.edit_table_at(name, at_us, |table| table.set_at(base, &definition, at_us));
+        } else {
+            self.change_table(name, base, definition);
+        }
+    }
+
+    /// Makes a new version of a table's entry, and logs the change if the table then has a history.
+    pub(super) fn edit_table_at(
+        &mut self,
+        name: &str,
+        at_us: u64,
+        edit: impl FnOnce(&mut TableEntry),
+    ) {
+        let (log, min_version) = (self.settings_log(name), self.min_version_at(at_us));
+        let Some(table) = self.tables.get_mut(name) else { return };
+        table.skip_to_version(min_version);
+        edit(table);
+        let Some(log) = log else { return };
         let Some(new) = table.definition().filter(|new| new.history.is_some()) else { return };
         let SettingsLog { settings, mut undo_log } = log;
         let old_values = replaced_values("", &settings.into(), &new.to_json().into());
         undo_log.complete_since_us = undo_log.complete_since_us.min(at_us);
-        undo_log.changes.push_back(SettingsChange { at_us, old_values });
+        if !old_values.is_empty() {
+            undo_log.changes.push_back(SettingsChange { at_us, old_values });
+        }
         let encode = |log: &UndoLog| serde_json::to_string(log).expect("a log encodes as JSON");
         while encode(&undo_log).len() > MAX_LOG_BYTES
             && let Some(evicted) = undo_log.changes.pop_front()

@@ -12,6 +12,9 @@ use super::{CreationVersions, Digest, Introduced, TableDefinition};
 /// The two settings that together select a table's merge module.
 const MODULE_SETTINGS: [&str; 2] = ["reconciler", "reconciler_digest"];
 
+/// The hidden setting with the time at which the table was last promoted from a standby.
+const PROMOTED_SETTING: &str = "promoted at";
+
 /// A table's catalog entry and the definition decoded from it, which always change together.
 ///
 /// Entries are shared copy-on-write between catalog clones and cache their digest. Otherwise each
@@ -105,6 +108,8 @@ impl TableEntry {
     /// definition if `base` is `None`.
     pub(super) fn set(&mut self, base: Option<&TableDefinition>, definition: &TableDefinition) {
         let was_being_restored = self.is_being_restored();
+        let creation_versions =
+            self.definition().and_then(|previous| CreationVersions::from_entry(self, previous));
         let table = self.make_mut();
         let mut values = table_spec::to_setting_values(definition);
         if let (Some(current), Some(settings)) = (&table.definition, &mut table.entry.settings) {
@@ -122,9 +127,6 @@ impl TableEntry {
                 .retain(|value| is_changed(value) || (module_changed && is_module_setting(value)));
         }
         let before = table.definition.take();
-        let creation_versions = before
-            .as_ref()
-            .and_then(|previous| CreationVersions::from_entry(&table.entry, previous));
         table.entry.update(values);
         table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
         if let (Some(before), Some(after)) = (&before, &table.definition) {
@@ -149,6 +151,36 @@ impl TableEntry {
     pub(super) fn update_hidden_setting(&mut self, name: &str, value: String) {
         if self.definition().is_some() {
             self.make_mut().entry.update([(name.into(), value.into())]);
+        }
+    }
+
+    /// Makes the next change of an existing table get a version above `version`.
+    pub(super) fn skip_to_version(&mut self, version: u64) {
+        if self.definition().is_some() && self.entry().version < version {
+            self.make_mut().entry.version = version;
+        }
+    }
+
+    pub(super) fn promoted_us(&self) -> Option<u64> {
+        self.entry().settings.as_ref()?.get(PROMOTED_SETTING)?.value.parse().ok()
+    }
+
+    /// Like [`Self::set`], but also records the time of a promotion.
+    pub(super) fn set_at(
+        &mut self,
+        base: Option<&TableDefinition>,
+        definition: &TableDefinition,
+        at_us: u64,
+    ) {
+        let is_standby = |table: &Self| table.definition().is_some_and(|it| it.standby.is_some());
+        let was_standby = is_standby(self);
+        self.set(base, definition);
+        if was_standby && !is_standby(self) {
+            self.set_hidden_setting(
+                PROMOTED_SETTING,
+                self.entry().version,
+                at_us.to_string().into(),
+            );
         }
     }
 

@@ -9,6 +9,7 @@ pub(super) mod modules;
 mod peer_report;
 pub(super) mod publisher;
 pub(super) mod record;
+pub(super) mod turns;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

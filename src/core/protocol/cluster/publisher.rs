@@ -2,8 +2,8 @@
 //!
 //! 1. The coordinator *offers* the required modules to all members. A member fetches those it is
 //!    missing, and acknowledges once they are durable.
-//! 2. The coordinator applies the change to its own catalog and sends it to all members. A member
-//!    acknowledges once it has persisted the change or one that supersedes it.
+//! 2. The coordinator waits for its [turn](super::turns), applies the change to its own catalog and
+//!    sends it to all members. A member acknowledges once it has persisted the change.
 //!
 //! Each phase needs a majority of the nodes in the newest layout, counting nodes that are down in
 //! the total. A new strict table needs only half (see [`PendingCatalogChange::has_reserved_name`]).
@@ -16,11 +16,13 @@
 //! Guarantees: after a majority change succeeds, both its modules and its definition survive the
 //! loss of any minority. They may be on different majorities, in which case nodes fetch the missing
 //! part. No table uses a module before a majority has it. A change that fails in phase 1 has no
-//! effect, while one that fails in phase 2 may still spread by gossip. Of two concurrent changes to
-//! the same name, only one may survive.
+//! effect, while one that fails in phase 2 may still spread by gossip. A successful change
+//! has seen every earlier successful one.
 //!
 //! Messages can be lost, duplicated and reordered. Both phases are idempotent and are retried until
 //! the deadline.
+
+mod turn_taking;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,8 +33,10 @@ use kinfold_cluster::catalog::{
 };
 use kinfold_cluster::membership::{MemberStatus, MembershipEffect};
 
+use self::turn_taking::Turn;
 use super::ClusterView;
 use super::modules::ModuleTracker;
+use super::turns::TurnQueue;
 use crate::effect::{Effect, RequestId};
 use crate::io::{Io, Job, NodeState};
 use crate::message::{Message, MessageId};
@@ -81,6 +85,8 @@ pub enum PublishError {
 enum PublishPhase {
     /// Phase 1: members fetch the required modules.
     DistributeModules { digests: Vec<Digest> },
+    /// The modules are distributed, and the change waits for its turn.
+    AwaitTurn { digests: Vec<Digest> },
     /// Phase 2: members merge and persist the changed catalog entries.
     ReplicateCatalog {
         catalog_delta: Box<Catalog>,
@@ -102,6 +108,8 @@ struct PendingCatalogChange {
     /// in their acknowledgements.
     id: MessageId,
     acked_by: BTreeSet<NodeId>,
+    /// The change's turn, once it has asked for one.
+    turn: Option<Turn>,
     /// The monotonic time until which to wait for the remaining live members once a majority has
     /// acknowledged the current phase.
     straggler_deadline_ms: u64,
@@ -133,6 +141,13 @@ impl PublisherContext<'_> {
         self.io().send(to, message);
     }
 
+    /// Returns the members that take part in catalog changes, including this node.
+    fn members(&self) -> Vec<NodeId> {
+        let members = self.cluster.membership.members();
+        let members = members.filter(|member| member.status != MemberStatus::Removed);
+        members.map(|member| member.node).collect()
+    }
+
     fn now_ms(&self) -> u64 {
         self.node_state.now.monotonic_ms
     }
@@ -140,6 +155,10 @@ impl PublisherContext<'_> {
     fn respond(&mut self, request: RequestId, outcome: Result<ChangeOutcome, PublishError>) {
         let effect = Effect::CatalogChangeResult { request, outcome };
         self.node_state.effects.push(effect);
+    }
+
+    fn merge_catalog(&mut self, update: &Catalog) {
+        self.membership_effects.extend(self.cluster.membership.merge_catalog(update));
     }
 
     /// Persists the current catalog, unless it is already durable or being written.
@@ -176,6 +195,8 @@ pub(crate) struct CatalogPublisher {
     /// For each catalog update from a peer, the revision that must be durable before it is
     /// acknowledged.
     pending_acks: BTreeMap<(NodeId, MessageId), u64>,
+    /// This node's turn as a member.
+    turn_queue: TurnQueue,
     durable_revision: u64,
 }
 
@@ -197,7 +218,8 @@ impl CatalogPublisher {
         let local_digests = self.pending_changes.values();
         let local_digests =
             local_digests.filter_map(|pending_change| match &pending_change.phase {
-                PublishPhase::DistributeModules { digests } => Some(digests),
+                PublishPhase::DistributeModules { digests }
+                | PublishPhase::AwaitTurn { digests } => Some(digests),
                 PublishPhase::ReplicateCatalog { .. } => None,
             });
         let offered_digests = self.offered_modules().map(|(_, digest)| digest);
@@ -237,6 +259,7 @@ impl CatalogPublisher {
             phase: PublishPhase::DistributeModules { digests },
             id: MessageId(ctx.node_state.next_id()),
             acked_by: BTreeSet::new(),
+            turn: None,
             straggler_deadline_ms: if has_new_module {
                 deadline_ms.saturating_sub(REPLICATION_RESERVE_MS)
             } else {
@@ -256,24 +279,24 @@ impl CatalogPublisher {
         let Some(pending_change) = self.pending_changes.get(&request) else {
             return;
         };
-        let id = pending_change.id;
-        let message = match &pending_change.phase {
-            PublishPhase::DistributeModules { digests } => {
-                Message::OfferModules { id, digests: digests.clone() }
+        let (id, turn) = (pending_change.id, pending_change.turn.as_ref());
+        for node in ctx.members() {
+            let needs_message =
+                node != ctx.node_state.me && !pending_change.acked_by.contains(&node);
+            let message = match &pending_change.phase {
+                PublishPhase::DistributeModules { digests } => {
+                    needs_message.then(|| Message::OfferModules { id, digests: digests.clone() })
+                }
+                PublishPhase::AwaitTurn { .. } => turn.map(Turn::request_message),
+                PublishPhase::ReplicateCatalog { catalog_delta, .. } => {
+                    let update = || Message::CatalogUpdate { id, catalog: catalog_delta.clone() };
+                    let commit = turn.and_then(|turn| turn.commit_message(node, catalog_delta));
+                    commit.or_else(|| needs_message.then(update))
+                }
+            };
+            if let Some(message) = message {
+                ctx.send(node, message);
             }
-            PublishPhase::ReplicateCatalog { catalog_delta, .. } => {
-                Message::CatalogUpdate { id, catalog: catalog_delta.clone() }
-            }
-        };
-        let local_node = ctx.node_state.me;
-        let members = ctx.cluster.membership.members();
-        let recipients: Vec<NodeId> = members
-            .filter(|member| member.status != MemberStatus::Removed && member.node != local_node)
-            .map(|member| member.node)
-            .filter(|node| !pending_change.acked_by.contains(node))
-            .collect();
-        for node in recipients {
-            ctx.send(node, message.clone());
         }
     }
 
@@ -285,14 +308,23 @@ impl CatalogPublisher {
         ctx: &PublisherContext<'_>,
         pending_change: &PendingCatalogChange,
     ) -> (u32, u32) {
-        let done_locally = match &pending_change.phase {
-            PublishPhase::DistributeModules { digests } => ctx.modules.are_all_loaded(digests),
-            PublishPhase::ReplicateCatalog { revision, .. } => self.durable_revision >= *revision,
-        };
         let layout = ctx.cluster.membership.layout();
         let nodes = layout.map_or(&[][..], |layout| layout.nodes());
         let has_acked = |node: &&NodeId| {
-            pending_change.acked_by.contains(node) || **node == ctx.node_state.me && done_locally
+            let is_local = **node == ctx.node_state.me;
+            match (&pending_change.phase, &pending_change.turn) {
+                (PublishPhase::AwaitTurn { .. }, turn) => {
+                    turn.as_ref().is_some_and(|turn| turn.is_granted_by(**node))
+                }
+                (PublishPhase::ReplicateCatalog { .. }, Some(turn)) => turn.is_committed_by(**node),
+                (PublishPhase::DistributeModules { digests }, _) if is_local => {
+                    ctx.modules.are_all_loaded(digests)
+                }
+                (PublishPhase::ReplicateCatalog { revision, .. }, None) if is_local => {
+                    self.durable_revision >= *revision
+                }
+                _ => pending_change.acked_by.contains(node),
+            }
         };
         let skips_majority = is_planted(PlantedBug::PublishedWithoutQuorum)
             || !pending_change.change.needs_majority();
@@ -313,29 +345,47 @@ impl CatalogPublisher {
         let (ack_count, required_acks) = self.quorum_progress(ctx, pending_change);
         let waits_for_stragglers = ctx.now_ms() < pending_change.straggler_deadline_ms
             && unconfirmed_members(ctx, pending_change).any(|(_, is_up)| is_up);
-        if ack_count < required_acks || waits_for_stragglers {
+        if ack_count < required_acks {
             return;
         }
         match &pending_change.phase {
-            PublishPhase::DistributeModules { .. } => self.apply_change(ctx, request),
+            PublishPhase::DistributeModules { .. } if waits_for_stragglers => {}
+            PublishPhase::DistributeModules { .. } => self.await_turn(ctx, request),
+            PublishPhase::AwaitTurn { .. } => self.apply_change(ctx, request),
+            PublishPhase::ReplicateCatalog { .. } if waits_for_stragglers => {
+                self.release_turn(ctx, request);
+            }
             PublishPhase::ReplicateCatalog { change_outcome, .. } => {
                 let mut change_outcome = change_outcome.clone();
                 let names = unconfirmed_members(ctx, pending_change).map(|(name, _)| name.clone());
                 change_outcome.unconfirmed_nodes = names.collect();
-                self.pending_changes.remove(&request);
-                ctx.respond(request, Ok(change_outcome));
+                self.finish(ctx, request, Ok(change_outcome));
             }
         }
     }
 
+    /// Ends a catalog change, and reports its outcome to the operator.
+    fn finish(
+        &mut self,
+        ctx: &mut PublisherContext<'_>,
+        request: RequestId,
+        outcome: Result<ChangeOutcome, PublishError>,
+    ) {
+        let turn = self.pending_changes.remove(&request).and_then(|change| change.turn);
+        if let Some(mut turn) = turn {
+            turn.release(ctx);
+        }
+        self.request_next_turn(ctx);
+        ctx.respond(request, outcome);
+    }
+
     /// Applies the change to the local catalog and starts replicating it. Called once a majority of
-    /// nodes has the required WASM modules.
+    /// nodes has the required WASM modules, and has granted the turn.
     fn apply_change(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
-        let Some(mut pending_change) = self.pending_changes.remove(&request) else {
+        let Some(pending_change) = self.pending_changes.get_mut(&request) else {
             return;
         };
-        let PublishPhase::DistributeModules { digests: offered_digests } = &pending_change.phase
-        else {
+        let PublishPhase::AwaitTurn { digests: offered_digests } = &pending_change.phase else {
             unreachable!("a change is applied only once")
         };
         let change = &pending_change.change;
@@ -348,21 +398,29 @@ impl CatalogPublisher {
             },
             node_name: membership.local_member().name.clone(),
         };
-        let required_digests = membership.check_members_support(change);
-        match required_digests.and_then(|()| membership.catalog().validate_change(change)) {
-            Err(error) => return ctx.respond(request, Err(error.into())),
+        let checks = membership.check_members_support(change).and_then(|()| {
+            if is_planted(PlantedBug::CatalogBaseIgnored) {
+                return Ok(());
+            }
+            membership.catalog().check_base(change)
+        });
+        match checks.and_then(|()| membership.catalog().validate_change(change)) {
+            Err(error) => return self.finish(ctx, request, Err(error.into())),
             // A concurrent catalog change altered which WASM modules are required, so distribute
             // the modules again.
             Ok(required_digests) if required_digests != *offered_digests => {
                 pending_change.phase =
                     PublishPhase::DistributeModules { digests: required_digests };
+                if let Some(mut turn) = pending_change.turn.take() {
+                    turn.release(ctx);
+                }
             }
             Ok(_) => {
                 let (result, membership_effects) =
                     membership.change_catalog(|catalog| catalog.apply(change, &origin));
                 let change_outcome = match result {
                     Ok(change_outcome) => change_outcome,
-                    Err(error) => return ctx.respond(request, Err(error.into())),
+                    Err(error) => return self.finish(ctx, request, Err(error.into())),
                 };
                 pending_change.phase = PublishPhase::ReplicateCatalog {
                     catalog_delta: Box::new(membership.catalog().delta_for(change)),
@@ -378,7 +436,7 @@ impl CatalogPublisher {
         }
         pending_change.id = MessageId(ctx.node_state.next_id());
         pending_change.acked_by.clear();
-        self.pending_changes.insert(request, pending_change);
+        self.request_next_turn(ctx);
         self.broadcast_phase(ctx, request);
         self.advance_change(ctx, request);
     }
@@ -445,10 +503,8 @@ impl CatalogPublisher {
         id: MessageId,
         update: &Catalog,
     ) {
-        let membership = &mut ctx.cluster.membership;
-        let membership_effects = membership.merge_catalog(update);
-        let revision = membership.revision();
-        ctx.membership_effects.extend(membership_effects);
+        ctx.merge_catalog(update);
+        let revision = ctx.cluster.membership.revision();
         if self.durable_revision >= revision || is_planted(PlantedBug::CatalogAckBeforePersist) {
             return ctx.send(from, Message::CatalogAck { id });
         }
@@ -463,10 +519,11 @@ impl CatalogPublisher {
 
     /// Records a peer's acknowledgement of the current phase of a catalog change.
     pub fn on_ack(&mut self, ctx: &mut PublisherContext<'_>, from: NodeId, id: MessageId) {
-        let mut pending_changes = self.pending_changes.iter_mut();
-        if let Some((&request, pending_change)) =
-            pending_changes.find(|(_, candidate)| candidate.id == id)
-        {
+        let acknowledged = self.pending_changes.iter_mut().find_map(|(request, pending_change)| {
+            let is_commit = pending_change.turn.as_mut().is_some_and(|turn| turn.on_ack(from, id));
+            (is_commit || pending_change.id == id).then_some((*request, pending_change))
+        });
+        if let Some((request, pending_change)) = acknowledged {
             pending_change.acked_by.insert(from);
             self.advance_change(ctx, request);
         }
@@ -477,6 +534,7 @@ impl CatalogPublisher {
     pub fn tick(&mut self, ctx: &mut PublisherContext<'_>) {
         let now_ms = ctx.now_ms();
         self.offers.retain(|_, offer| now_ms < offer.expires_at_ms);
+        self.grant_next_turn(ctx);
         let requests: Vec<RequestId> = self.pending_changes.keys().copied().collect();
         for request in requests {
             // Recheck the quorum, since the layout may have changed.
@@ -487,16 +545,14 @@ impl CatalogPublisher {
             let is_replicating =
                 matches!(pending_change.phase, PublishPhase::ReplicateCatalog { .. });
             if now_ms >= pending_change.deadline_ms {
-                let Some(pending_change) = self.pending_changes.remove(&request) else {
-                    continue;
-                };
-                let (ack_count, required_acks) = self.quorum_progress(ctx, &pending_change);
+                let (ack_count, required_acks) =
+                    self.quorum_progress(ctx, &self.pending_changes[&request]);
                 let error = PublishError::QuorumUnmet {
                     needed: required_acks,
                     got: ack_count,
                     may_be_applied: is_replicating,
                 };
-                ctx.respond(request, Err(error));
+                self.finish(ctx, request, Err(error));
             } else if now_ms >= pending_change.retry_at_ms {
                 pending_change.retry_at_ms = now_ms + RETRY_INTERVAL_MS;
                 if is_replicating {

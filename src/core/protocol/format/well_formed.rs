@@ -35,6 +35,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::PeerRequest { request, .. } => request.is_well_formed(),
         Message::PeerResponse { response, .. } => response.is_well_formed(),
         Message::Strict { message, .. } => message.is_well_formed(),
+        Message::LossReports { message, .. } => message.is_well_formed(),
         Message::GroupRead { known: Some(known), .. } if !known.is_well_formed() => false,
         Message::GroupRead { keys, .. } | Message::TakeOver { keys, .. } => {
             keys.len() <= MAX_GROUP_SIZE
@@ -60,6 +61,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         | Message::OfferModules { .. }
         | Message::CatalogUpdate { .. }
         | Message::CatalogAck { .. }
+        | Message::CatalogTurn { .. }
         | Message::RateLimitUsage { .. }
         | Message::UnsupportedMessage { .. } => true,
     }

@@ -178,7 +178,13 @@ impl Machine {
         });
         let now_ms = self.node_state.now.monotonic_ms;
         let comparison_age_ms = now_ms.saturating_sub(self.node_state.counters.last_compared_ms);
-        let loss = self.node_state.data_loss.loss();
+        // A node raises the alert for its own losses, and for those of members that cannot.
+        let mut loss = self.node_state.data_loss.loss().clone();
+        for (node, other) in self.node_state.data_loss.shared_losses() {
+            if node == self.node_state.me || !self.cluster.membership.is_up(node) {
+                loss.include(other);
+            }
+        }
         Counters {
             expiry_backlog: expiry_backlog as u64,
             failing_repairs: self.anti_entropy.failing_partition_count().into(),

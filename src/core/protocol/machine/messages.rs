@@ -159,8 +159,19 @@ impl Machine {
                     publisher.on_catalog_update(ctx, from, id, &catalog)
                 });
             }
-            // A node that is not a cluster member ignores catalog changes.
-            Message::OfferModules { .. } | Message::CatalogUpdate { .. } => {}
+            Message::CatalogTurn { id, message } if self.is_member() => {
+                self.with_publisher(|publisher, ctx| {
+                    publisher.on_turn_message(ctx, from, id, message)
+                });
+            }
+            Message::LossReports { message, .. } if self.is_member() => {
+                io!(self).on_loss_message(from, message);
+            }
+            // A node that is not a cluster member ignores catalog changes and loss reports.
+            Message::OfferModules { .. }
+            | Message::CatalogUpdate { .. }
+            | Message::CatalogTurn { .. }
+            | Message::LossReports { .. } => {}
             Message::CatalogAck { id } => {
                 self.with_publisher(|publisher, ctx| publisher.on_ack(ctx, from, id));
             }

@@ -14,6 +14,22 @@ impl Machine {
         self.node_state.data_loss.load(record);
     }
 
+    /// Loads the stored [`LOSS_REPORTS_RECORD`](crate::data_loss::LOSS_REPORTS_RECORD), likewise.
+    pub fn load_loss_reports(&mut self, record: &[u8]) {
+        self.node_state.data_loss.load_reports(record);
+    }
+
+    /// Returns the unacknowledged losses that this node has copies of, with the name of the member
+    /// that found each one.
+    pub fn shared_losses(&self) -> Vec<(std::sync::Arc<str>, crate::data_loss::DataLoss)> {
+        let name = |node| match self.cluster.membership.member(node) {
+            Some(member) => member.name.clone(),
+            None => "a former member".into(),
+        };
+        let losses = self.node_state.data_loss.shared_losses();
+        losses.map(|(node, loss)| (name(node), loss.clone())).collect()
+    }
+
     /// Updates the store's failed reads. Call it before a step with the store's results, so that an
     /// unreadable row is not taken for a lost one.
     #[inline]

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kinfold_cluster::catalog::Table;
+use kinfold_cluster::catalog::{HELD_RETENTION_MS, Table};
 use kinfold_strict::derived::history::HistoryDefinition;
 use kinfold_strict::derived::index::SecondaryIndex;
 use kinfold_strict::derived::{Derivation, KeyPrefix};
@@ -16,7 +16,7 @@ pub fn for_table(table: &Table) -> Option<Derivation> {
     Some(Derivation {
         table: table.id,
         revision: revisions.entry_version,
-        history: history_definition(table),
+        history: recorded_history(table),
         indexes: index_names.filter_map(|name| index_definition(table, name)).collect(),
     })
 }
@@ -30,6 +30,22 @@ pub fn history_definition(table: &Table) -> Option<HistoryDefinition> {
             &created_revision.to_be_bytes(),
         ]),
         retention_us: table.definition.history? * 1_000,
+    })
+}
+
+/// Returns the history that the Raft groups record: the table's own, or the one that a backup holds.
+pub fn recorded_history(table: &Table) -> Option<HistoryDefinition> {
+    let own = history_definition(table);
+    let Some(hold_version) = table.history_hold else { return own };
+    // The last part changes if the table's own history interrupts the held one.
+    let held_prefix = KeyPrefix::from_parts(&[
+        &table.id.0.to_be_bytes(),
+        &hold_version.to_be_bytes(),
+        &table.creation_versions.as_ref()?.history_version.to_be_bytes(),
+    ]);
+    Some(HistoryDefinition {
+        key_prefix: own.map_or(held_prefix, |own| own.key_prefix),
+        retention_us: own.map_or(0, |own| own.retention_us).max(HELD_RETENTION_MS * 1_000),
     })
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, TableId};
+use kinfold_cluster::catalog::{CatalogChange, HOLD_TTL_MS, HoldAction, HolderId};
 use kinfold_memory_cluster::{START_TIME_MS, VirtualClock, modules};
 use kinfold_node::strict_client::{SystemTable, table_request};
 use kinfold_protocol::strict_tables::derivations;
@@ -316,4 +317,25 @@ async fn system_records_are_where_earlier_releases_stored_them() {
         let record = node.strict().record(table, "k");
         assert_eq!((record.partition, record.key), (partition, key), "{table:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hold_of_a_dead_backup_ends_and_its_records_are_deleted() {
+    let _simulation = enter_simulation(0);
+    let cluster = MemoryCluster::start(setup(0)).await;
+    let node = &cluster.nodes[1];
+    cluster.set_table("orders", definition(json!({}))).await;
+    let (tables, action) = (vec!["orders".into()], HoldAction::Hold(HolderId(1)));
+    let hold = CatalogChange::HoldHistories { tables, action };
+    node.admin.publish_catalog_change(hold, 10_000).await.expect("a hold");
+    write_items(node, "orders", 0..ITEMS, |number| put(json!({"n": number}))).await;
+    let table = node.tables()["orders"].clone();
+    let records =
+        derivations::recorded_history(&table).expect("a history").key_prefix.range(table.id);
+
+    tokio::time::sleep(std::time::Duration::from_millis(HOLD_TTL_MS / 2)).await;
+    assert_eq!(read_rows(node, records.clone()).await.len(), ITEMS as usize);
+    tokio::time::sleep(std::time::Duration::from_millis(HOLD_TTL_MS)).await;
+    assert_eq!(derivations::recorded_history(&node.tables()["orders"]), None);
+    assert_eq!(read_rows(node, records).await, []);
 }

@@ -53,6 +53,13 @@ pub enum AdminError {
     Rejected(#[from] Rejection),
 }
 
+impl AdminError {
+    /// Returns whether another change of the table came first, so that this one must be computed again.
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, AdminError::Catalog(CatalogChangeError::Conflict { .. }))
+    }
+}
+
 impl From<StoreError> for AdminError {
     fn from(error: StoreError) -> Self {
         AdminError::Rejected(error.into())

@@ -9,7 +9,7 @@ use kinfold_protocol::message::Rejection;
 use kinfold_strict::derived::hidden_table_id;
 
 use crate::admin::error::map_join_error;
-use crate::table_names::{RETRY_DELAYS, ReservationOutcome, TableNameError};
+use crate::table_names::{RETRY_DELAYS, ReservationOutcome};
 use crate::{AdminError, CatalogAdmin};
 
 impl CatalogAdmin {
@@ -89,21 +89,13 @@ impl CatalogAdmin {
         // Validate the change first, to avoid reserving a name for an invalid table.
         self.cluster.machine().membership().check_members_support(&change)?;
         self.cluster.catalog().validate_change(&change)?;
+        self.cluster.catalog().check_base(&change)?;
         let (name, definition) = (name.clone(), definition.clone());
         let reservation =
             match self.table_names.reserve_name(&name, &definition, deadline_ms).await? {
                 ReservationOutcome::Reserved(reservation) => Some(*reservation),
-                ReservationOutcome::Skipped => None,
-                // Succeed if an identical table already exists, because application instances often
-                // create the same table concurrently at startup.
-                ReservationOutcome::TableExists
-                    if self.cluster.catalog().table(&name) == Some(&definition) =>
-                {
-                    None
-                }
-                ReservationOutcome::TableExists => {
-                    return Err(AdminError::TableName(TableNameError::AlreadyTaken));
-                }
+                // If the table exists, the change succeeds only if it has the same definition.
+                ReservationOutcome::Skipped | ReservationOutcome::TableExists => None,
             };
         let result =
             self.replicate_catalog_change(change, self.table_names.remaining_ms(deadline_ms)).await;
@@ -113,7 +105,9 @@ impl CatalogAdmin {
             (Some(_), Ok(outcome)) => {
                 Ok(ChangeOutcome { was_created: true, was_changed: true, ..outcome })
             }
-            (Some(reservation), Err(error)) if is_definite_failure(&error) => {
+            (Some(reservation), Err(error))
+                if is_definite_failure(&error) && self.cluster.catalog().table(&name).is_none() =>
+            {
                 self.table_names.cancel_reservation(&name, reservation).await;
                 Err(error)
             }

@@ -14,7 +14,7 @@ use kinfold_cluster::config_file::{
 use super::status::{Unapplied, UnappliedSections};
 use super::{ConfigFile, ConfigModule, ConfigTarget};
 use crate::admin::FIRST_USE_TIMEOUT_MS;
-use crate::table_names::TableNameError;
+
 use crate::{AdminError, MissingNodes, UploadCheck, cluster_events};
 
 /// Time for a majority of nodes to fetch and compile a module.
@@ -335,8 +335,9 @@ impl<'p> Pass<'p> {
         let has_new_module = needed.iter().flatten().any(|digest| !in_use.contains(digest));
         let timeout_ms = if has_new_module { FIRST_USE_TIMEOUT_MS } else { TABLE_TIMEOUT_MS };
         match self.node.admin.publish_as_member(change, timeout_ms).await {
-            // If another node has created the table first, the next plan takes that into account.
-            Ok(_) | Err(AdminError::TableName(TableNameError::AlreadyTaken)) => Ok(()),
+            Ok(_) => Ok(()),
+            // If another node has changed the table first, the next plan takes that into account.
+            Err(error) if error.is_conflict() => Ok(()),
             Err(error) => {
                 let cause = classify(self.node, &error);
                 self.quorum_failure =

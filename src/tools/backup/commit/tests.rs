@@ -26,7 +26,14 @@ fn commit(plan: &BackupPlan, run: i64, (first, last): (u64, u64), sql: &str) -> 
     );
     staging_file.execute(&staging_sql).expect("stages");
     let reads_before = read_count();
-    let report = commit_run(plan, &ClusterInfo::default(), &[], staging_file, run > 1, 0);
+    let report = commit_run(
+        plan,
+        &ClusterInfo::default(),
+        &[],
+        staging_file,
+        run > 1,
+        RunEnd { now_us: 0, has_data_loss: false },
+    );
     (report.expect("commits").items, read_count() - reads_before)
 }
 

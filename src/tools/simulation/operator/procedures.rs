@@ -160,18 +160,15 @@ impl Operator {
 
     /// Changes a table's replication factor. No read may fail meanwhile.
     pub(super) fn change_n(&mut self, table: usize, n: u32) -> Outcome {
+        let base = Some(Box::new(self.tables[table].1.clone()));
         self.tables[table].1.n = n;
         let (name, definition) = self.tables[table].clone();
         self.clients.requires_reads_after = Some(RequestId(self.sim.last_request_id));
         self.step(|operator| {
             let node = operator.random_member();
             operator.wait_for(|sim| super::status::find_problem(sim, node))?;
-            let change = CatalogChange::SetTable {
-                name: name.into(),
-                definition,
-                base: None,
-                file_edit: None,
-            };
+            let change =
+                CatalogChange::SetTable { name: name.into(), definition, base, file_edit: None };
             operator.publish(node, change).map(|()| node)
         })?;
         self.clients.requires_reads_after = None;

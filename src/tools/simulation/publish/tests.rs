@@ -15,6 +15,7 @@ use super::*;
 use crate::{NO_REPAIR, SimSettings, Simulation};
 
 mod keys;
+mod turns;
 
 const PUBLISH_TIMEOUT_MS: u64 = 10_000;
 /// Upper bound on the simulated time that a test waits for a condition.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kinfold_causality::id::Partition;
 use kinfold_cluster::catalog::{CreationVersions, Table};
 use kinfold_protocol::message::Rejection;
-use kinfold_protocol::strict_tables::derivations::history_definition;
+use kinfold_protocol::strict_tables::derivations::{history_definition, recorded_history};
 use kinfold_strict::derived::history::TrimState;
 use kinfold_strict::request::{ChangeQuery, ChangeQueryStart, RequestKind, Response};
 
@@ -27,7 +27,7 @@ impl StrictClient<'_> {
         table: &Table,
         groups: &[Partition],
     ) -> Result<Vec<TrimState>, Rejection> {
-        let history = history_definition(table).ok_or(Rejection::CursorExpired)?;
+        let history = recorded_history(table).ok_or(Rejection::CursorExpired)?;
         let key = history.key_prefix.trim_state_key(table.id);
         let requests =
             groups.iter().map(|group| background_request(*group, key.clone(), RequestKind::Get));
@@ -63,7 +63,7 @@ impl StrictClient<'_> {
     /// Returns the time after which the table's history has every change, in microseconds since the
     /// Unix epoch. The time is never before the table's creation. Fails if the table has no history.
     pub async fn history_complete_since_us(self, table: &Table) -> Result<u64, Rejection> {
-        let (Some(history), Some(versions)) = (history_definition(table), &table.creation_versions)
+        let (Some(history), Some(versions)) = (recorded_history(table), &table.creation_versions)
         else {
             return Err(Rejection::CursorExpired);
         };
@@ -128,7 +128,7 @@ impl StrictClient<'_> {
         table: &Table,
         groups: &[Partition],
     ) -> Result<bool, Rejection> {
-        let Some(history) = history_definition(table) else { return Ok(true) };
+        let Some(history) = recorded_history(table) else { return Ok(true) };
         let states = self.history_trim_states(table, groups).await?;
         Ok(states.iter().all(|state| state.retention_us == history.retention_us))
     }

@@ -11,9 +11,13 @@ use kinfold_causality::past::ItemPast;
 use kinfold_causality::siblings::{SiblingSet, Version};
 
 use super::sample_key;
+use crate::data_loss::DataLoss;
+use crate::data_loss::shared::{LossMessage, LossReport, ReportId};
 use crate::editing::DocumentEdit;
 use crate::format::samples;
-use crate::message::{ItemOperation, ItemRequest, Message, MessageId};
+use crate::message::{
+    GrantToken, ItemOperation, ItemRequest, Message, MessageId, TurnMessage, TurnRequest,
+};
 use crate::replica::Row;
 
 fn dot(counter: u64) -> Dot {
@@ -66,5 +70,26 @@ pub(super) fn messages(version: u32) -> Vec<Message> {
     let replacement =
         ItemRequest { operation: ItemOperation::Edit(edit), ..put_that_keeps_the_expiry.clone() };
     let items = [put_that_keeps_the_expiry, replacement].into_iter().filter(|_| version >= 11);
-    items.map(|item| Message::Forward { id: MessageId(1), item: Box::new(item) }).collect()
+    let forwards = items.map(|item| Message::Forward { id: MessageId(1), item: Box::new(item) });
+    forwards.chain(cluster_messages().filter(|_| version >= 11)).collect()
+}
+
+fn cluster_messages() -> impl Iterator<Item = Message> {
+    let (id, token) = (MessageId(1), GrantToken(2));
+    let turn_messages = [
+        TurnMessage::Request(TurnRequest { since_us: 3, catalog_digest: 4 }),
+        TurnMessage::Grant { token, catalog: Some(Box::default()) },
+        TurnMessage::Commit { token, catalog: Box::default() },
+        TurnMessage::Release,
+    ];
+    let report_id = ReportId { since_us: 5, node: NodeId(6) };
+    let loss = DataLoss { item_count: 1, items: vec![sample_key()], ..DataLoss::default() };
+    let loss_messages = [
+        LossMessage::Versions { versions: [(report_id, (7, true))].into(), is_reply: false },
+        LossMessage::Report(report_id, Box::new(LossReport { revision: 7, loss })),
+    ];
+    let turn_messages = turn_messages.map(|message| Message::CatalogTurn { id, message });
+    turn_messages
+        .into_iter()
+        .chain(loss_messages.map(|message| Message::LossReports { id, message }))
 }
