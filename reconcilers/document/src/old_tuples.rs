@@ -35,7 +35,7 @@ pub fn creations<'a>(view: &mut View<'a, '_>, node: &Node<'a>) -> Result<Vec<Str
     let is_vacancy = |json: &str| matches!(json, "null" | r#""""#);
     let has_vacancy = arrays.iter().any(|json| text::items(json).any(is_vacancy));
     let have_one_shape = lengths.len() == 1 && !lengths.contains(&1);
-    let are_sums = are_numbers && view.options.has_sum_below(&view.path);
+    let are_sums = are_numbers && view.options.has_below(&view.path, |it| *it == Policy::Sum);
     let are_tuples =
         arrays.len() > 1 && (are_sums || have_one_shape && (are_numbers || has_vacancy));
     Ok(if are_tuples { arrays } else { Vec::new() })

@@ -219,19 +219,17 @@ impl Options {
         })
     }
 
-    /// Returns whether a value inside the one at `path` has the policy `sum`.
-    pub fn has_sum_below(&self, path: &[Step<'_>]) -> bool {
+    /// Returns whether a value inside the one at `path` has a policy that `is_wanted` accepts.
+    pub fn has_below(&self, path: &[Step<'_>], is_wanted: impl Fn(&Policy) -> bool) -> bool {
         self.fields.iter().any(|(pattern, policy)| {
-            *policy == Policy::Sum && pattern.len() > path.len() && matches(pattern, path)
+            is_wanted(policy) && pattern.len() > path.len() && matches(pattern, path)
         })
     }
 
     /// Returns whether a policy affects how a value inside the one at `path` is recorded.
     pub fn has_policy_below(&self, path: &[Step<'_>]) -> bool {
-        self.fields.iter().any(|(pattern, policy)| {
+        self.has_below(path, |policy| {
             !matches!(policy, Policy::Latest | Policy::Max | Policy::Min | Policy::Text)
-                && pattern.len() > path.len()
-                && matches(pattern, path)
         })
     }
 }

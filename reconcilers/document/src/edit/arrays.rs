@@ -125,17 +125,20 @@ impl OldList<'_> {
     }
 }
 
-/// Appends the values with the policy `sum` at or below the view's path, where `json` is.
-fn collect_sums<'j>(view: &mut View<'j, '_>, json: &'j str, sums: &mut Vec<Cow<'j, str>>) {
+/// Visits each scalar, with its policy, at or below the view's path, where `json` is.
+fn visit_scalars<'j>(
+    view: &mut View<'j, '_>,
+    json: &'j str,
+    visit: &mut dyn FnMut(&Policy, &'j str),
+) {
     match Container::of(json) {
-        None if *view.policy() == Policy::Sum => sums.push(text::normalized(json)),
+        None => visit(view.policy(), json),
         Some(Container::Object) => text::members(json).for_each(|(name, json)| {
-            view.enter(&Key::Field(unquote(name)), 0, |view| collect_sums(view, json, sums))
+            view.enter(&Key::Field(unquote(name)), 0, |view| visit_scalars(view, json, visit))
         }),
         Some(Container::Array) => text::items(json).enumerate().for_each(|(index, json)| {
-            view.enter(&ANY_ELEMENT, index, |view| collect_sums(view, json, sums))
+            view.enter(&ANY_ELEMENT, index, |view| visit_scalars(view, json, visit))
         }),
-        None => {}
     }
 }
 
@@ -195,8 +198,13 @@ impl<'a> Editor<'a, '_> {
         }
         let pairs = pairing
             .infer(|index| view.enter(&ANY_ELEMENT, index, |it| *it.policy() != Policy::Latest));
-        if self.audience != Audience::StrictTable && view.options.has_sum_below(&view.path) {
-            reject_unidentified_sums(view, &pairs, [&before, &after])?;
+        let counts_sums = self.audience != Audience::StrictTable;
+        let is_guarded = |policy: &Policy| match policy {
+            Policy::Sum => counts_sums,
+            other => matches!(other, Policy::Order(_)),
+        };
+        if view.options.has_below(&view.path, is_guarded) {
+            reject_ambiguous_exchange(view, &pairs, [&before, &after], counts_sums)?;
         }
         Ok(pairs)
     }
@@ -472,10 +480,12 @@ impl<'a> Editor<'a, '_> {
 
 /// Fails if a save exchanges elements that nothing identifies for others with other sums. If it has changed a
 /// sum, an equal concurrent change must count too, and if it has exchanged an element, that must not.
-fn reject_unidentified_sums<'j>(
+/// Likewise if a new element has an earlier value of an order than an old one.
+fn reject_ambiguous_exchange<'j>(
     mut view: View<'j, '_>,
     pairs: &Pairs,
     [old, new]: [&'j [Cow<'j, str>]; 2],
+    counts_sums: bool,
 ) -> Outcome {
     let mut is_changed = [&pairs.identities, &pairs.new_identities]
         .map(|identities| Vec::from_iter(identities.iter().map(|it| *it == Identity::None)));
@@ -484,18 +494,31 @@ fn reject_unidentified_sums<'j>(
             (is_changed[0][old], is_changed[1][index]) = (false, false);
         }
     }
-    let [before, after] =
+    if !is_changed.iter().all(|side| side.contains(&true)) {
+        return Ok(());
+    }
+    let [(old_sums, old_ranks), (new_sums, new_ranks)] =
         [(old, &is_changed[0]), (new, &is_changed[1])].map(|(values, is_changed)| {
-            let mut sums = Vec::new();
+            let (mut sums, mut ranks) = (Vec::new(), Vec::new());
+            let mut collect = |policy: &Policy, json: &'j str| match policy {
+                Policy::Sum if counts_sums => sums.push(text::normalized(json)),
+                Policy::Order(order) => {
+                    ranks.extend(order.iter().position(|it| text::is_equal(it, json)))
+                }
+                _ => {}
+            };
             for (index, json) in values.iter().enumerate().filter(|(index, _)| is_changed[*index]) {
-                view.enter(&ANY_ELEMENT, index, |view| collect_sums(view, json, &mut sums));
+                view.enter(&ANY_ELEMENT, index, |view| visit_scalars(view, json, &mut collect));
             }
-            sums
+            (sums, ranks)
         });
-    if is_changed.iter().all(|side| side.contains(&true)) && before != after {
+    let may_move_backwards = old_ranks != new_ranks
+        && new_ranks.iter().min().is_some_and(|earliest| Some(earliest) < old_ranks.iter().max());
+    if old_sums != new_sums || may_move_backwards {
+        let effect = if may_move_backwards { "move an order backwards" } else { "change a sum" };
         let array = options::pointer(&view.path);
         return Err(Failure(WriteError::Unprocessable(format!(
-            "this may change a sum in the array {array:?}, but nothing identifies its element; give the \
+            "this may {effect} in the array {array:?}, but nothing identifies its element; give the \
              elements an id, give the array the policy \"key\" or \"index\", or send a JSON Patch"
         ))));
     }

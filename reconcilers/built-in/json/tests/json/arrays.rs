@@ -473,6 +473,23 @@ fn two_creations_are_insertions_unless_the_policy_is_index() {
 }
 
 #[test]
+fn order_does_not_move_backwards_in_an_element_that_nothing_identifies() {
+    set_fields(r#"{"/a/*/s":{"order":["new","paid","sent"]}}"#);
+    let mut replica = Replica::with(r#"{"a":[{"s":"paid","x":0}]}"#);
+    for patch in [r#"{"a":[{"s":"new","x":0}]}"#, r#"{"a":[{"s":"sent"},{"s":"new"}]}"#] {
+        let error = replica.write(Format::Patch, patch, None).unwrap_err();
+        assert!(
+            matches!(&error, WriteError::Unprocessable(it) if it.contains("backwards")),
+            "{error}"
+        );
+    }
+    replica.patch(r#"{"a":[{"s":"paid","x":1}]}"#);
+    replica.patch(r#"{"a":[{"s":"sent","x":1}]}"#);
+    replica.patch(r#"{"a":[{"s":"sent","x":1},{"s":"new"}]}"#);
+    assert_eq!(replica.text(), r#"{"a":[{"s":"sent","x":1},{"s":"new"}]}"#);
+}
+
+#[test]
 fn saved_sum_needs_an_identified_element() {
     set_fields(r#"{"/a/*":"sum","/b/*/n":"sum"}"#);
     let mut replica = Replica::with(r#"{"a":[3,9],"b":[{"n":1,"x":0}]}"#);
