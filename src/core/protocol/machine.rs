@@ -417,6 +417,16 @@ impl Machine {
         let trees = &self.tree_loader.trees;
         match event {
             InternalEvent::Unsendable(id) => self.on_request_lost(id, true),
+            InternalEvent::Loopback(Message::CatalogTurn { id, message }) => {
+                let me = self.node_state.me;
+                self.with_publisher(|publisher, ctx| {
+                    publisher.on_turn_message(ctx, me, id, message)
+                });
+            }
+            InternalEvent::Loopback(Message::CatalogAck { id }) => {
+                let me = self.node_state.me;
+                self.with_publisher(|publisher, ctx| publisher.on_ack(ctx, me, id));
+            }
             InternalEvent::Loopback(message) => self.on_rpc_message(self.node_state.me, message),
             InternalEvent::Resume(request_id) => {
                 self.coordinator.on_event(io!(self), request_id, Event::LockAcquired)
