@@ -21,7 +21,7 @@ Examples:
 
 /// Delete an item
 #[derive(Args, Debug)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, allow_negative_numbers = true)]
 pub struct DeleteArgs {
     table: String,
     /// Partition key (arbitrary bytes)

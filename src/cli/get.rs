@@ -41,7 +41,7 @@ const ERROR_WORDING: [(&str, &str); 2] = [
 
 /// Read an item
 #[derive(Args, Debug)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, allow_negative_numbers = true)]
 pub struct GetArgs {
     table: String,
     /// Partition key (arbitrary bytes)

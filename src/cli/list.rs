@@ -24,7 +24,7 @@ Examples:
 
 /// List the items of a table or partition key
 #[derive(Args, Debug)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, allow_negative_numbers = true)]
 pub struct ListArgs {
     table: String,
     /// Partition key to query, in a table with sort keys

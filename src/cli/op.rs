@@ -33,6 +33,7 @@ Examples:
 
 /// The arguments of both commands.
 #[derive(Args, Debug)]
+#[command(allow_negative_numbers = true)]
 pub struct OpArgs {
     table: String,
     /// Partition key (arbitrary bytes)

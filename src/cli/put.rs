@@ -14,7 +14,7 @@ use super::{GlobalArgs, get};
 const EXAMPLES: &str = "\
 --json prints the causal context, which includes this write, and for strict tables also etag
 and version. If the --if-match or --if-absent condition fails, nothing is written and the exit
-code is 4.
+code is 4. Put -- before a value that starts with a hyphen, unless it is a number like -12.5.
 
 Examples:
   kinfold put profiles alice '{\"name\":\"Alice\"}'
@@ -30,6 +30,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(
     after_help = EXAMPLES,
+    allow_negative_numbers = true,
     override_usage = "kinfold put [OPTIONS] TABLE KEY [SORT_KEY] <VALUE | - | --file FILE>"
 )]
 pub struct PutArgs {
