@@ -66,6 +66,9 @@ pub struct DynamoDbArgs {
     /// Create missing tables at startup, from exports or from CreateTable JSON and seed files
     #[arg(long, value_name = "DIR")]
     import: Option<PathBuf>,
+    /// Import the seed files even if that drops or changes data, such as duplicate or expired items
+    #[arg(long, requires = "import")]
+    allow_loss: bool,
     /// Allow cross-origin requests from these origins, separated by commas; * allows all
     #[arg(long, value_name = "URL", value_delimiter = ',', value_parser = parse_origin)]
     origin: Vec<String>,
@@ -184,7 +187,8 @@ async fn import_seed(
     let (_, reloads) = watch::channel(config.clone());
     let node = serve::run_node(config.clone(), listener, stop_signal, reloads);
     let load = async {
-        seed::load(&wait_until_ready(&endpoint).await?, tables, &config.node.data_dir).await
+        let client = wait_until_ready(&endpoint).await?;
+        seed::load(&client, tables, &config.node.data_dir, args.allow_loss).await
     };
     let import = async {
         let result = load.await;

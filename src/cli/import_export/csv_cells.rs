@@ -25,7 +25,9 @@ pub fn unescape(cell: &str) -> Option<&str> {
 
 /// Returns whether `text` is only read back correctly from a file in which every cell is quoted.
 pub fn needs_quoted_file(text: &str) -> bool {
-    needs_escape(text) || text.contains([';', '\t', '|', '\u{feff}']) || text.trim() != text
+    needs_escape(text)
+        || text.contains([';', '\t', '|', '\r', '\n', '\u{feff}'])
+        || text.trim() != text
 }
 
 /// Parses a cell of a known DynamoDB type. Returns `None` if it is not a value of that type.
@@ -57,6 +59,13 @@ pub fn infer(text: &str) -> Option<Value> {
         },
         _ => None,
     }
+}
+
+/// Returns whether a cell is a JSON number, array or object. Unlike [`infer`], it accepts those that
+/// DynamoDB cannot store, such as `1e-200`.
+pub fn is_json(text: &str) -> bool {
+    matches!(text.as_bytes(), [b'-' | b'0'..=b'9' | b'[' | b'{', ..])
+        && serde_json::from_str::<&RawValue>(text).is_ok()
 }
 
 /// Returns whether a cell looks like `1,5` or `1,234.5`, whose meaning depends on the locale.

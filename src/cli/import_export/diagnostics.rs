@@ -1,10 +1,11 @@
-//! Tracks the position in the input, and collects warnings.
+//! Tracks the position in the input, and collects warnings and losses. A *loss* drops or changes data,
+//! so it is an error unless the user passes `--allow-loss`.
 //!
-//! Guarantees: each kind of warning is reported once, so memory and output do not grow with the
-//! input.
+//! Guarantees: each kind of warning or loss is reported once, so memory and output do not grow with
+//! the input.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::number_format::NumberFormats;
 use super::usage_error;
@@ -16,7 +17,7 @@ const MAX_SUBJECTS: usize = 10;
 /// Maximum length of an error's reason, which may quote input of any length.
 const MAX_REASON_CHARS: usize = 1_000;
 
-/// The current input position and the warnings so far.
+/// The current input position, and the warnings and losses so far.
 #[derive(Default)]
 pub struct Diagnostics {
     pub path: PathBuf,
@@ -27,6 +28,7 @@ pub struct Diagnostics {
     /// How the CSV files write their numbers.
     pub number_formats: NumberFormats,
     warnings: BTreeMap<&'static str, Occurrences>,
+    losses: BTreeMap<&'static str, Occurrences>,
 }
 
 #[derive(Default)]
@@ -34,6 +36,30 @@ struct Occurrences {
     count: u64,
     first_position: Option<String>,
     subjects: BTreeSet<String>,
+}
+
+impl Occurrences {
+    fn add(&mut self, subject: &str, path: &Path, line: u64) {
+        self.count += 1;
+        if self.count == 1 && line > 0 {
+            self.first_position = Some(format!("{}, line {line}", path.display()));
+        }
+        if !subject.is_empty() && self.subjects.len() < MAX_SUBJECTS {
+            self.subjects.insert(preview(subject.as_bytes()));
+        }
+    }
+
+    fn describe(&self, message: &str) -> String {
+        let subjects = self.subjects.iter().cloned().reduce(|list, next| list + ", " + &next);
+        let position = self.first_position.as_ref().map(|position| match self.count {
+            1 => position.clone(),
+            count => format!("{count} times, first in {position}"),
+        });
+        match Vec::from_iter(subjects.into_iter().chain(position)).join("; ") {
+            details if details.is_empty() => String::from(message),
+            details => format!("{message} ({details})"),
+        }
+    }
 }
 
 impl Diagnostics {
@@ -51,31 +77,24 @@ impl Diagnostics {
     /// Records a warning at the current position. `subject` is the affected attribute, key or table,
     /// or empty.
     pub fn warn(&mut self, message: &'static str, subject: &str) {
-        let occurrences = self.warnings.entry(message).or_default();
-        occurrences.count += 1;
-        if occurrences.count == 1 && self.line > 0 {
-            occurrences.first_position =
-                Some(format!("{}, line {}", self.path.display(), self.line));
-        }
-        if !subject.is_empty() && occurrences.subjects.len() < MAX_SUBJECTS {
-            occurrences.subjects.insert(preview(subject.as_bytes()));
-        }
+        self.warnings.entry(message).or_default().add(subject, &self.path, self.line);
     }
 
-    /// Returns one line for each kind of warning.
+    /// Records a loss at the current position. `message` says what happens with `--allow-loss`.
+    pub fn record_loss(&mut self, message: &'static str, subject: &str) {
+        self.losses.entry(message).or_default().add(subject, &self.path, self.line);
+    }
+
+    /// Describes all kinds of losses in one line. Returns `None` if there are none.
+    pub fn losses(&self) -> Option<String> {
+        let losses = self.losses.iter().map(|(message, occurrences)| occurrences.describe(message));
+        losses.reduce(|list, next| list + "; " + &next)
+    }
+
+    /// Returns one line for each kind of loss and warning.
     pub fn into_warnings(self) -> Vec<String> {
-        let format = |(message, Occurrences { count, first_position, subjects })| {
-            let subjects = (!subjects.is_empty()).then(|| Vec::from_iter(subjects).join(", "));
-            let position = first_position.map(|position| match count {
-                1 => position,
-                _ => format!("{count} times, first in {position}"),
-            });
-            match Vec::from_iter(subjects.into_iter().chain(position)).join("; ") {
-                details if details.is_empty() => String::from(message),
-                details => format!("{message} ({details})"),
-            }
-        };
-        self.warnings.into_iter().map(format).collect()
+        let all = self.losses.iter().chain(&self.warnings);
+        all.map(|(message, occurrences)| occurrences.describe(message)).collect()
     }
 }
 
@@ -118,7 +137,8 @@ impl WriteWarnings {
     }
 }
 
-fn warning_code(warning: &str) -> &str {
+/// Returns the code at the start of a node's warning.
+pub fn warning_code(warning: &str) -> &str {
     warning.split_once(':').map_or(warning, |(code, _)| code)
 }
 

@@ -1,16 +1,13 @@
 //! Finds the data files, exports and table definitions at an import path.
+//!
+//! Guarantees: a file that is neither hidden nor known to be metadata is data, whatever its name.
 
 use std::path::{Path, PathBuf};
 
 use super::definition::{self, Definition};
 use super::manifest::{self, ManifestEntry};
-use super::{export, file_error, read, usage_error};
+use super::{Checkpoint, export, file_error, read, usage_error};
 use crate::cli::error::CliError;
-
-/// The extensions of data files. Unsupported formats are included, so that they are reported
-/// instead of skipped.
-const DATA_EXTENSIONS: [&str; 9] =
-    ["json", "ndjson", "jsonl", "csv", "tsv", "ion", "zst", "zstd", "parquet"];
 
 /// A file that contains items.
 #[derive(Clone)]
@@ -24,6 +21,8 @@ pub struct DataFile {
 pub struct InputFiles {
     pub data: Vec<DataFile>,
     pub definitions: Vec<Definition>,
+    /// The names of the skipped files and directories, which start with a dot.
+    pub hidden_names: Vec<String>,
     has_manifest: bool,
     /// The files that contain only a TTL setting, with their content.
     ttl_settings: Vec<(PathBuf, serde_json::Value)>,
@@ -34,16 +33,7 @@ impl InputFiles {
     /// names. `description` is a file that replaces the definitions among them.
     pub fn discover(path: &Path, description: Option<&Path>) -> Result<Self, CliError> {
         let mut files = InputFiles::default();
-        match std::fs::metadata(path).map_err(file_error(path))? {
-            metadata if metadata.is_dir() => files.add_dir(path)?,
-            metadata if metadata.is_file() => files.add_file(path, true)?,
-            _ => {
-                return Err(usage_error(format_args!(
-                    "{} must be a regular file, because it is read twice",
-                    path.display()
-                )));
-            }
-        }
+        files.add_path(path)?;
         if let Some(path) = description {
             files.definitions = Definition::parse_all(path, &definition::read_document(path));
             if files.definitions.is_empty() {
@@ -61,6 +51,20 @@ impl InputFiles {
         Ok(files)
     }
 
+    fn add_path(&mut self, path: &Path) -> Result<(), CliError> {
+        match std::fs::metadata(path) {
+            Ok(metadata) if metadata.is_dir() => self.add_dir(path),
+            Ok(metadata) if metadata.is_file() => self.add_file(path),
+            Err(error) if path != Path::new("-") => {
+                Err(file_error(path)(error))
+            }
+            _ => Err(usage_error(format_args!(
+                "{} must be a regular file, because it is read twice",
+                path.display()
+            ))),
+        }
+    }
+
     fn add_dir(&mut self, dir: &Path) -> Result<(), CliError> {
         reject_unfinished_export(dir)?;
         let entries =
@@ -69,17 +73,11 @@ impl InputFiles {
         entries.sort_by_key(std::fs::DirEntry::file_name);
         let first_index = self.data.len();
         for entry in entries {
-            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-            if [".", "manifest-summary", "manifest-files"]
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
-            {
-                continue;
-            }
-            if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
-                self.add_dir(&path)?;
-            } else {
-                self.add_file(&path, DATA_EXTENSIONS.contains(&&*read::extension(&path)))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with('.') {
+                self.hidden_names.push(name);
+            } else if !manifest::METADATA_FILES.contains(&name.as_str()) {
+                self.add_path(&entry.path())?;
             }
         }
         if manifest::is_export(dir) {
@@ -90,14 +88,14 @@ impl InputFiles {
         Ok(())
     }
 
-    fn add_file(&mut self, path: &Path, may_be_data: bool) -> Result<(), CliError> {
+    fn add_file(&mut self, path: &Path) -> Result<(), CliError> {
         let document = definition::read_document(path);
         let definitions = Definition::parse_all(path, &document);
         if !definitions.is_empty() {
             self.definitions.extend(definitions);
         } else if definition::ttl_setting(&document).is_some() {
             self.ttl_settings.push((path.to_owned(), document));
-        } else if may_be_data {
+        } else if !Checkpoint::is_of_import(path, &document) {
             reject_unfinished_export(path)?;
             self.data.push(DataFile { path: path.to_owned(), manifest: None });
         }
@@ -118,7 +116,7 @@ impl InputFiles {
             [_] => "has a table definition but no items; pass the definition with --description, \
                     and the items as PATH"
                 .to_owned(),
-            [] => "has no .json, .ndjson, .jsonl, .csv or .tsv files (plain or gzipped)".to_owned(),
+            [] => "has no files with items".to_owned(),
         };
         Err(usage_error(format_args!("{} {reason}", path.display())))
     }
@@ -143,8 +141,8 @@ fn reject_unfinished_export(path: &Path) -> Result<(), CliError> {
     let checkpoint = export::checkpoint_path(path);
     if checkpoint.is_file() {
         return Err(usage_error(format_args!(
-            "{} is an unfinished export, because its checkpoint {} exists; rerun `kinfold \
-             export` to finish it",
+            "{} is an unfinished export, because its checkpoint {} exists; finish it with \
+             `kinfold export --resume`",
             path.display(),
             checkpoint.display()
         )));

@@ -1,7 +1,7 @@
 //! `kinfold import`: loads items from files into a table.
 //!
 //! Guarantees: all files are validated before the table is created or any item is written. A
-//! skipped, duplicate or converted item causes a warning.
+//! skipped, duplicate or converted item is an error, unless the user allows it.
 
 use std::path::PathBuf;
 
@@ -13,29 +13,32 @@ use serde_json::{Value, json};
 use super::definition::Definition;
 use super::diagnostics::print_warnings;
 use super::files::{DataFile, InputFiles};
+use super::item_type::{BACKUP_ADVICE, ItemType};
 use super::load::{Load, Progress, task_digest};
+use super::pointer::Pointer;
 use super::read::{self, ReadOptions};
 use super::rules::Rules;
 use super::source::{ParseArgs, Source};
-use super::target::{DynamoDbTarget, NativeTarget, Target};
+use super::target::{DynamoDbTarget, NativeTarget, RecordKind, Target};
 use super::{Checkpoint, find_table, progress_bar, table_path, usage_error};
 use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{array_field, cell};
 
 const EXAMPLES: &str = "\
-PATH is a file or a directory: a DynamoDB S3 export, `aws dynamodb scan` output, batch-write
-requests, a JSON array, NDJSON or CSV. Files may be gzipped. A missing table is created from
-describe-table output or a CreateTable request, if the directory contains one. A native table
-stores each item as JSON, keyed by the --partition-key field. Existing items are replaced; in
-an eventual table of plain values they become siblings.
-Rerun the command to resume an interrupted import.
+PATH is a file or a directory: the output of `kinfold export`, a DynamoDB S3 export,
+`aws dynamodb scan` output, batch-write requests, JSON, NDJSON or CSV. Files may be gzipped. A
+missing table is created from describe-table output or a CreateTable request, if the directory
+contains one. A native table stores each record as JSON, keyed by the --partition-key field.
+Each record replaces the item with its key. Rerun the command to resume an interrupted import.
 
 Examples:
   kinfold import Orders ./AWSDynamoDB/01712345678901-a1b2c3d4
   kinfold import Orders results.csv --infer-types
   kinfold import profiles people.csv --partition-key email
-  kinfold import events events.ndjson --partition-key customer --sort-key at";
+  kinfold import events events.ndjson --partition-key customer --sort-key at
+  kinfold import places couchdb.json --records /rows --partition-key /doc/_id
+  kinfold import places mongodb.json --partition-key '/_id/$oid'";
 
 /// Import items from files into a table
 #[derive(Args, Debug)]
@@ -50,15 +53,18 @@ pub struct ImportArgs {
     /// File with describe-table output or a CreateTable request, if it is not in the directory
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
-    /// Field to use as the partition key, for non-DynamoDB tables
-    #[arg(long, value_name = "FIELD")]
-    partition_key: Option<String>,
-    /// Field to use as the sort key
-    #[arg(long, value_name = "FIELD", requires = "partition_key")]
-    sort_key: Option<String>,
-    /// Send each item as an operation, for data-type tables
+    /// Field or JSON Pointer to use as the partition key, for non-DynamoDB tables
+    #[arg(long, value_name = "FIELD", value_parser = Pointer::parse_field)]
+    partition_key: Option<Pointer>,
+    /// Field or JSON Pointer to use as the sort key
+    #[arg(long, value_name = "FIELD", value_parser = Pointer::parse_field, requires = "partition_key")]
+    sort_key: Option<Pointer>,
+    /// Apply each record as an operation of the table's data type, instead of replacing the item
     #[arg(long)]
     operations: bool,
+    /// Proceed even if the import drops or changes data, such as duplicate or expired items
+    #[arg(long)]
+    allow_loss: bool,
 }
 
 impl ImportArgs {
@@ -67,8 +73,9 @@ impl ImportArgs {
     }
 
     /// Returns the target for an existing table, given its settings.
-    fn existing_target(
+    async fn existing_target(
         &self,
+        client: &Client,
         table: &Value,
         definition: Option<&Definition>,
     ) -> Result<Target, CliError> {
@@ -80,18 +87,31 @@ impl ImportArgs {
             }
             return Ok(Target::DynamoDb(DynamoDbTarget { schema, is_new: false }));
         }
-        let mut key_fields: Vec<String> =
+        let mut key_fields: Vec<Pointer> =
             self.partition_key.iter().chain(&self.sort_key).cloned().collect();
         if let (true, Some(definition)) = (key_fields.is_empty(), definition) {
             let keys = array_field(&definition.request, "KeySchema");
-            key_fields.extend(keys.iter().map(|key| cell(&key["AttributeName"])));
+            key_fields.extend(keys.iter().map(|key| Pointer::member(&cell(&key["AttributeName"]))));
         }
+        let records = if self.operations {
+            RecordKind::Operations
+        } else {
+            RecordKind::Values(ItemType::of(client, table).await?.ok_or_else(|| {
+                usage_error(format_args!(
+                    "{} has the custom data type {}, whose items cannot be set to a value; \
+                     {BACKUP_ADVICE}, or pass --operations if the records are operations",
+                    self.table,
+                    cell(&table["reconciler"])
+                ))
+            })?)
+        };
         Ok(Target::Native(NativeTarget {
             key_fields,
             has_sort_keys: table["sort_keys"] == true,
             has_indexes: table["indexes"].is_object(),
             max_value_bytes: table["max_value_bytes"].as_u64().unwrap_or(u64::MAX),
-            is_operations: self.operations,
+            has_default_ttl: !table["expire_after"].is_null(),
+            records,
         }))
     }
 
@@ -102,6 +122,7 @@ impl ImportArgs {
             let options = ReadOptions {
                 format: self.parse.format,
                 partition_key: Some("partition_key"),
+                records: self.parse.records.as_ref(),
                 ..ReadOptions::default()
             };
             let result = read::read_while(&file.path, options, |entry| {
@@ -135,7 +156,9 @@ async fn has_items(client: &Client, table: &str) -> Option<bool> {
     (has_items || page["cursor"].is_null()).then_some(has_items)
 }
 
-pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> {
+pub async fn run(global_args: &GlobalArgs, mut args: ImportArgs) -> Result<(), CliError> {
+    // The flag is no part of the checkpoint's task, so that adding it resumes the import.
+    let allows_loss = std::mem::take(&mut args.allow_loss);
     let (output, client) = (global_args.output(), global_args.client()?);
     let mut files = InputFiles::discover(&args.path, args.description.as_deref())?;
     files.check_single_table(&args.path)?;
@@ -162,20 +185,20 @@ pub async fn run(global_args: &GlobalArgs, args: ImportArgs) -> Result<(), CliEr
         (_, Some(definition)) if progress.creates_table && !args.has_native_flags() => {
             Target::DynamoDb(DynamoDbTarget { schema: definition.schema()?, is_new: true })
         }
-        (Some(table), _) => args.existing_target(table, definition.as_ref())?,
+        (Some(table), _) => args.existing_target(&client, table, definition.as_ref()).await?,
         (None, _) => return Err(args.missing_table_error(&files.data)),
     };
     let mut source = Source::new(&args.table, target, files.data, args.parse);
     source.rules = table.as_ref().map(Rules::of).unwrap_or_default();
+    source.allows_loss = allows_loss;
     let already_imported = progress.items;
-    let load = Load { source, definition, table_exists, replaces: false, checkpoint, progress };
-    let (mut load, mut summary) = load.validate(progress_bar(&output, "checking", None)).await?;
-    let is_editable = |table: &Value| {
-        matches!(table["reconciler"].as_str(), Some("json" | "text" | "list"))
-            && table["consistency"] != "strict"
-    };
-    let may_overwrite = has_items != Some(false) || summary.duplicates > 0;
-    load.replaces = may_overwrite && !args.operations && table.as_ref().is_some_and(is_editable);
+    let load = Load { source, definition, table_exists, checkpoint, progress };
+    let (load, mut summary) = load.validate(progress_bar(&output, "checking", None)).await?;
+    if let [first, others @ ..] = &*files.hidden_names {
+        let others =
+            if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        summary.warnings.push(format!("hidden files are skipped ({first}{others})"));
+    }
     if already_imported > 0 {
         summary.warnings.push(format!(
             "skipping the first {already_imported} records, which an earlier run has written; if the table \

@@ -5,37 +5,36 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use indicatif::ProgressBar;
-use kinfold_client::{Client, Reply, Request};
+use kinfold_client::Client;
 use kinfold_cluster::catalog::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 
+use super::Checkpoint;
 use super::definition::{Definition, TtlSetting};
-use super::diagnostics::{Diagnostics, WriteWarning, WriteWarnings, print_warnings};
+use super::diagnostics::{Diagnostics, WriteWarnings, print_warnings};
 use super::files::DataFile;
 use super::rules::RULES_MEMBER;
 use super::source::{Source, Summary};
-use super::target::{PreparedItem, Target};
-use super::{Checkpoint, call_dynamodb, retry_with_backoff, retryable_error};
-use crate::cli::error::{CliError, EXIT_UNAVAILABLE, expect_success};
-use crate::cli::output::array_field;
+use super::target::Target;
+use super::writer::{NumberedItem, Writer};
+use crate::cli::error::{CliError, EXIT_UNAVAILABLE};
 
 /// Maximum number of items written concurrently between two import checkpoints. Enough to fill a
 /// node's group commits, but only a quarter of the node's request limit.
 const MAX_ITEMS_PER_ROUND: usize = 1_000;
 /// Maximum size of a round with several items. Keeps each request below the limit on its body.
 const MAX_BYTES_PER_ROUND: usize = 8 << 20;
-/// Items per request. This is DynamoDB's `BatchWriteItem` limit.
-const BATCH_SIZE: usize = 25;
 
 /// The checkpointed progress of an import.
 #[derive(Serialize, Deserialize)]
 pub struct Progress {
     pub items: u64,
-    /// The prefix of the idempotency keys.
+    /// The prefix of the idempotency keys of operations.
     run: u64,
     /// Whether this import creates the table, and is responsible for its TTL and indexes.
     pub creates_table: bool,
@@ -119,8 +118,6 @@ pub struct Load {
     pub source: Source,
     pub definition: Option<Definition>,
     pub table_exists: bool,
-    /// Whether each record replaces the document, text or list with its key.
-    pub replaces: bool,
     pub checkpoint: Checkpoint,
     pub progress: Progress,
 }
@@ -194,10 +191,9 @@ impl Load {
         bar: &ProgressBar,
         warnings: &mut WriteWarnings,
     ) -> Result<(), CliError> {
-        let Load { source, definition, table_exists, replaces, checkpoint, mut progress } = self;
+        let Load { source, definition, table_exists, checkpoint, mut progress } = self;
         let definition = definition.filter(|_| progress.creates_table);
-        progress.has_operations =
-            matches!(&source.target, Target::Native(target) if target.is_operations);
+        progress.has_operations = source.target.has_operations();
         progress.last_round = None;
         checkpoint.write(json!(progress))?;
         if let Some(definition) = &definition {
@@ -212,18 +208,7 @@ impl Load {
             }
             definition.enable_ttl(client).await?;
         }
-        let native_verb = match &source.target {
-            Target::DynamoDb(_) => None,
-            Target::Native(target) => Some(if target.is_operations { "operation" } else { "put" }),
-        };
-        let writer = Writer {
-            client: client.clone(),
-            table: source.table.clone(),
-            native_verb,
-            replaces,
-            run: progress.run,
-            has_validator: source.rules.validator.is_some(),
-        };
+        let writer = Writer::new(client, &source, progress.run);
         // The reader parses ahead of the writes by one queued round.
         let ((sender, mut rounds), start) = (mpsc::channel(1), progress.items);
         let reader = spawn_blocking(move || read_rounds(&source, start, &sender));
@@ -254,74 +239,6 @@ impl Load {
     }
 }
 
-/// An item with its place in the source.
-struct NumberedItem {
-    number: u64,
-    /// The file and line.
-    position: String,
-    item: PreparedItem,
-    /// How often earlier runs have had it rejected.
-    rejections: u32,
-}
-
-/// The result of writes that the table has either stored or rejected.
-#[derive(Default)]
-struct Outcome {
-    written: u64,
-    /// The first rejected item in the source.
-    rejection: Option<Rejection>,
-    /// The numbers of all rejected items.
-    rejected: Vec<u64>,
-    warnings: Vec<WriteWarning>,
-}
-
-/// The reason why the table rejected an item.
-struct Rejection {
-    number: u64,
-    /// The item's position and key.
-    item: String,
-    error: CliError,
-}
-
-impl Outcome {
-    fn add(&mut self, other: Outcome) {
-        self.written += other.written;
-        self.warnings.extend(other.warnings);
-        self.rejected.extend(other.rejected);
-        let rejections = self.rejection.take().into_iter().chain(other.rejection);
-        self.rejection = rejections.min_by_key(|rejection| rejection.number);
-    }
-
-    /// Returns the outcome of one write. Fails if the error is temporary.
-    fn of(numbered: &NumberedItem, result: Result<(), CliError>) -> Result<Self, CliError> {
-        match result {
-            Ok(()) => Ok(Outcome { written: 1, ..Outcome::default() }),
-            Err(error @ CliError::Rejected { .. }) if error.exit_code() != EXIT_UNAVAILABLE => {
-                let item = format!("{}: the item {}", numbered.position, numbered.item.name());
-                Ok(Outcome {
-                    rejection: Some(Rejection { number: numbered.number, item, error }),
-                    rejected: vec![numbered.number],
-                    ..Outcome::default()
-                })
-            }
-            Err(error) => Err(error),
-        }
-    }
-}
-
-impl Rejection {
-    /// Returns the error of an import that has stored `written` other items.
-    fn with_written_count(self, written: u64) -> CliError {
-        // The node's statement that nothing was written applies only to this item.
-        let mut error = self.error.reworded(&[(", and nothing was written", "")]);
-        if let CliError::Rejected { detail, hint, .. } = &mut error {
-            *detail = format!("{} was rejected: {detail}", self.item);
-            hint.push_str(&format!("; this run stopped after writing {written} other items"));
-        }
-        error
-    }
-}
-
 /// Groups the items after the first `start` into rounds, whose items can be written concurrently.
 fn read_rounds(
     source: &Source,
@@ -335,164 +252,21 @@ fn read_rounds(
         if number <= start {
             return Ok(());
         }
-        bytes += item.json.len();
+        let item_bytes = item.json.len().max(item.value.as_ref().map_or(0, Bytes::len));
+        bytes += item_bytes;
         // A repeated key starts a new round, so that the later item is written last.
         if round.len() == MAX_ITEMS_PER_ROUND
             || bytes > MAX_BYTES_PER_ROUND
             || keys.contains(&item.key)
         {
             send(std::mem::take(&mut round))?;
-            (keys, bytes) = (BTreeSet::new(), item.json.len());
+            (keys, bytes) = (BTreeSet::new(), item_bytes);
         }
         keys.insert(item.key.clone());
         round.push(NumberedItem { number, position: diagnostics.position(), item, rejections: 0 });
         Ok(())
     })?;
     send(round).map_err(super::usage_error)
-}
-
-#[derive(Clone)]
-struct Writer {
-    client: Client,
-    table: String,
-    /// The kind of native batch request, or `None` for a DynamoDB API table.
-    native_verb: Option<&'static str>,
-    replaces: bool,
-    run: u64,
-    has_validator: bool,
-}
-
-impl Writer {
-    /// Writes a round's batches concurrently. Adds their warnings to `warnings`, even if one fails.
-    async fn write_round(
-        &self,
-        round: Vec<NumberedItem>,
-        warnings: &mut WriteWarnings,
-    ) -> Result<Outcome, CliError> {
-        let (mut tasks, mut round) = (JoinSet::new(), round.into_iter().peekable());
-        while round.peek().is_some() {
-            let (writer, items) = (self.clone(), Vec::from_iter(round.by_ref().take(BATCH_SIZE)));
-            tasks.spawn(async move {
-                match writer.native_verb {
-                    Some(verb) => retry_with_backoff(|| writer.send_native(verb, &items)).await,
-                    None if writer.has_validator => writer.write_dynamodb_singly(&items).await,
-                    None => writer
-                        .write_dynamodb(&items)
-                        .await
-                        .map(|()| Outcome { written: items.len() as u64, ..Outcome::default() }),
-                }
-            });
-        }
-        let mut outcome = Outcome::default();
-        let mut batch_outcomes = tasks.join_all().await;
-        for batch_outcome in batch_outcomes.iter_mut().flatten() {
-            batch_outcome.warnings.drain(..).for_each(|warning| warnings.add(warning));
-        }
-        for batch_outcome in batch_outcomes {
-            outcome.add(batch_outcome?);
-        }
-        Ok(outcome)
-    }
-
-    /// Writes one item per request, because a failed batch does not say which items it has written.
-    async fn write_dynamodb_singly(&self, items: &[NumberedItem]) -> Result<Outcome, CliError> {
-        let mut outcome = Outcome::default();
-        for numbered in items {
-            let body = format!(r#"{{"TableName":"{}","Item":{}}}"#, self.table, numbered.item.json);
-            let result = retry_with_backoff(|| call_dynamodb(&self.client, "PutItem", &body)).await;
-            outcome.add(Outcome::of(numbered, result.map(drop))?);
-        }
-        Ok(outcome)
-    }
-
-    /// Writes a batch, resending only the unprocessed items so that it progresses under a rate limit.
-    async fn write_dynamodb(&self, items: &[NumberedItem]) -> Result<(), CliError> {
-        let mut requests = Vec::from_iter(items.iter().map(|NumberedItem { item, .. }| {
-            format!("{{\"PutRequest\":{{\"Item\":{}}}}}", item.json)
-        }));
-        while !requests.is_empty() {
-            requests = retry_with_backoff(|| self.send_dynamodb(&requests)).await?;
-        }
-        Ok(())
-    }
-
-    /// Sends write requests, and returns the unprocessed ones. Fails if none was processed.
-    async fn send_dynamodb(&self, requests: &[String]) -> Result<Vec<String>, CliError> {
-        let body = format!("{{\"RequestItems\":{{\"{}\":[{}]}}}}", self.table, requests.join(","));
-        let response: Value = call_dynamodb(&self.client, "BatchWriteItem", &body).await?.json()?;
-        let unprocessed = array_field(&response["UnprocessedItems"], &self.table);
-        if unprocessed.len() >= requests.len() {
-            return Err(retryable_error(
-                "unprocessed",
-                format!("{} items were not written", requests.len()),
-            ));
-        }
-        Ok(unprocessed.iter().map(Value::to_string).collect())
-    }
-
-    /// Sends a native batch without its expired items. Idempotency keys deduplicate retries.
-    async fn send_native(&self, verb: &str, items: &[NumberedItem]) -> Result<Outcome, CliError> {
-        let (table, run) = (json!(self.table), self.run);
-        let replace = if self.replaces { r#","replace":true"# } else { "" };
-        let live_items =
-            Vec::from_iter(items.iter().filter(|numbered| !numbered.item.is_expired()));
-        if live_items.is_empty() {
-            return Ok(Outcome::default());
-        }
-        let requests = Vec::from_iter(live_items.iter().map(|numbered| {
-            let NumberedItem { number, item: PreparedItem { json, .. }, rejections, .. } = numbered;
-            let run = run.wrapping_add(u64::from(*rejections));
-            format!(
-                r#"{{"{verb}":{{"table":{table},{json}{replace},"idempotency_key":"{run:x}-{number}"}}}}"#
-            )
-        }));
-        let request =
-            Request::post("/v1/batch", format!("{{\"requests\":[{}]}}", requests.join(",")));
-        let reply = self.client.send(request.content_type("application/json")?).await?;
-        if reply.status.is_client_error()
-            && live_items.iter().any(|numbered| numbered.item.is_expired())
-        {
-            return Err(retryable_error("unprocessed", "an item expired in transit".to_owned()));
-        }
-        let warnings = batch_warnings(&reply, &live_items);
-        if reply.problem().code != "batch_incomplete" {
-            expect_success(reply)?;
-            return Ok(Outcome {
-                written: live_items.len() as u64,
-                warnings,
-                ..Outcome::default()
-            });
-        }
-        let response: Value = reply.json()?;
-        let responses = array_field(&response, "answers");
-        if responses.len() != live_items.len() {
-            return Err(CliError::from_problem(&response));
-        }
-        let mut outcome = Outcome { warnings, ..Outcome::default() };
-        for (numbered, response) in live_items.into_iter().zip(responses) {
-            let error = response["code"].is_string().then(|| CliError::from_problem(response));
-            outcome.add(Outcome::of(numbered, error.map_or(Ok(()), Err))?);
-        }
-        Ok(outcome)
-    }
-}
-
-/// Returns the warnings in the response to a native batch of `items`.
-fn batch_warnings(reply: &Reply, items: &[&NumberedItem]) -> Vec<WriteWarning> {
-    #[derive(Deserialize)]
-    struct Batch {
-        answers: Vec<Entry>,
-    }
-    #[derive(Deserialize)]
-    struct Entry {
-        warning: Option<String>,
-    }
-    let entries = reply.json::<Batch>().map(|batch| batch.answers).unwrap_or_default();
-    let warnings = items.iter().zip(entries).filter_map(|(numbered, entry)| {
-        let text = entry.warning?;
-        Some(WriteWarning { number: numbered.number, position: numbered.position.clone(), text })
-    });
-    warnings.collect()
 }
 
 /// Returns a digest of `arguments` and of the files' sizes and modification times, which identifies

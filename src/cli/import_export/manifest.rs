@@ -18,6 +18,14 @@ const SUMMARY_MANIFEST: &str = "manifest-summary.json";
 const FILES_MANIFEST: &str = "manifest-files.json";
 /// The empty file that an export creates first. The manifests are written last.
 pub const STARTED_MARKER: &str = "_started";
+/// The files of an export that have no items.
+pub const METADATA_FILES: [&str; 5] = [
+    SUMMARY_MANIFEST,
+    FILES_MANIFEST,
+    STARTED_MARKER,
+    "manifest-summary.md5",
+    "manifest-files.md5",
+];
 /// The only data file of an export by kinfold.
 pub const DATA_FILE: &str = "data/items.json.gz";
 const INCOMPLETE_ADVICE: &str = "let the export finish, and copy all of its files again";

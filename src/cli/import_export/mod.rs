@@ -1,8 +1,9 @@
 //! `kinfold import` and `kinfold export`: move items between files and tables.
 //!
 //! An import finds its input (`files`, `manifest`, `definition`), parses it (`read`), validates it
-//! (`source`, `target`) and then writes it (`load`). `seed` does this for several tables. This module
-//! has the shared helpers: retries, DynamoDB requests and checkpoints.
+//! (`source`, `target`) and then writes it (`load`, `writer`, `item_type`). `seed` does this for several
+//! tables. An export reads pages (`export`) and formats them (`encode`). This module has the shared
+//! helpers: retries, DynamoDB requests and checkpoints.
 
 mod csv_cells;
 mod definition;
@@ -10,10 +11,12 @@ mod diagnostics;
 pub mod export;
 mod files;
 pub mod import;
+mod item_type;
 mod load;
 mod manifest;
 mod number_format;
 mod plain_json;
+mod pointer;
 mod read;
 mod rules;
 pub mod seed;
@@ -21,6 +24,7 @@ mod source;
 mod target;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 use std::path::{Path, PathBuf};
 
@@ -83,7 +87,7 @@ fn retryable_error(code: &str, detail: String) -> CliError {
         status: StatusCode::SERVICE_UNAVAILABLE,
         code: code.to_owned(),
         detail,
-        hint: "; rerun the command to resume".to_owned(),
+        hint: "; rerun the command to resume, with --resume for an export".to_owned(),
     }
 }
 
@@ -143,6 +147,12 @@ struct Checkpoint {
 }
 
 impl Checkpoint {
+    /// Returns whether the file at `path`, which contains `document`, is the checkpoint of an import.
+    fn is_of_import(path: &Path, document: &Value) -> bool {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.trim_end_matches(".new").ends_with(".import") && document.get("reached").is_some()
+    }
+
     fn read(&self) -> Option<Value> {
         self.read_any().and_then(|(state, is_same_task)| is_same_task.then_some(state))
     }

@@ -43,14 +43,19 @@ pub fn parse_value(json: &str, depth: usize) -> Result<Value, String> {
         b'"' => Value::String(serde_json::from_str(json).map_err(to_message)?),
         b't' | b'f' => Value::Boolean(json == "true"),
         b'n' => Value::Null,
-        _ => Value::Number(json.parse().map_err(|_| format!("{json} exceeds 38 digits"))?),
+        _ => Value::Number(json.parse().map_err(|_| {
+            format!(
+                "{json:.100} is not a DynamoDB number, which has at most 38 digits and a magnitude \
+                 from 1e-130 to below 1e126"
+            )
+        })?),
     })
 }
 
 /// The members of a JSON object, with unparsed values.
 pub type Members<'j> = BTreeMap<String, &'j RawValue>;
 
-/// Splits a JSON object into its members. Fails if it has more than `MAX_ELEMENTS`.
+/// Splits a JSON object into its members. Fails if it repeats a name, or has more than `MAX_ELEMENTS`.
 pub fn parse_members(json: &str) -> serde_json::Result<Members<'_>> {
     struct MembersVisitor;
     impl<'j> Visitor<'j> for MembersVisitor {
@@ -62,7 +67,10 @@ pub fn parse_members(json: &str) -> serde_json::Result<Members<'_>> {
 
         fn visit_map<A: MapAccess<'j>>(self, mut map: A) -> Result<Members<'j>, A::Error> {
             let mut members = Members::new();
-            while let Some((name, json)) = map.next_entry()? {
+            while let Some((name, json)) = map.next_entry::<String, _>()? {
+                if members.contains_key(&name) {
+                    return Err(serde::de::Error::custom(format_args!("duplicate field {name:?}")));
+                }
                 members.insert(name, json);
                 if members.len() > MAX_ELEMENTS {
                     return Err(serde::de::Error::custom("too many members"));

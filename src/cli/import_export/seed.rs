@@ -13,7 +13,7 @@ use super::diagnostics::print_warnings;
 use super::files::{DataFile, InputFiles, check_single_export};
 use super::load::{Load, Progress, task_digest};
 use super::read::{self, ReadOptions};
-use super::source::{OTHER_TABLES_WARNING, ParseArgs, Source};
+use super::source::{ParseArgs, Source};
 use super::target::{DynamoDbTarget, Target};
 use super::{Checkpoint, find_table, usage_error};
 use crate::cli::error::CliError;
@@ -127,6 +127,7 @@ pub async fn load(
     client: &Client,
     tables: Vec<SeedTable>,
     data_dir: &Path,
+    allows_loss: bool,
 ) -> Result<(), CliError> {
     let mut loads = Vec::new();
     for SeedTable { definition, files } in tables {
@@ -143,25 +144,18 @@ pub async fn load(
         progress.creates_table = true;
         let target =
             Target::DynamoDb(DynamoDbTarget { schema: definition.schema()?, is_new: true });
-        let source = Source::new(
+        let mut source = Source::new(
             table,
             target,
             files,
             ParseArgs { infer_types: true, ..ParseArgs::default() },
         );
-        let load = Load {
-            source,
-            definition: Some(definition),
-            table_exists,
-            replaces: false,
-            checkpoint,
-            progress,
-        };
+        (source.allows_loss, source.shares_batches) = (allows_loss, true);
+        let load =
+            Load { source, definition: Some(definition), table_exists, checkpoint, progress };
         loads.push(load.validate(ProgressBar::hidden()).await?);
     }
     for (load, mut summary) in loads {
-        // The other tables of a batch-write request have their own loads.
-        summary.warnings.retain(|warning| !warning.starts_with(OTHER_TABLES_WARNING));
         print_warnings(&load.source.table, &summary.warnings);
         load.write(client, &mut summary, ProgressBar::hidden()).await?;
     }

@@ -2,7 +2,7 @@
 //!
 //! Guarantees: unchanged files always give the same sequence, so a checkpoint is a position in it.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
 use clap::Args;
@@ -11,23 +11,26 @@ use kinfold_attributes::{Attributes, Value};
 
 use super::diagnostics::Diagnostics;
 use super::files::DataFile;
+use super::plain_json::{quote_json_string, to_text};
+use super::pointer::Pointer;
 use super::read::{self, ReadOptions, Record};
 use super::rules::Rules;
-use super::target::{NativeTarget, PreparedItem, Target};
+use super::target::{PreparedItem, Target};
 use super::{FileFormat, csv_cells, plain_json, usage_error};
 use crate::cli::error::CliError;
 
 /// Maximum number of key hashes that are kept to find duplicates. They take 75 MB.
 const MAX_TRACKED_KEYS: usize = 7_000_000;
-/// The warning about batch-write requests that do not belong to the table.
-pub const OTHER_TABLES_WARNING: &str = "requests for other tables are skipped";
 
 /// The flags that control how files are parsed.
-#[derive(Args, Clone, Copy, Default, Debug)]
+#[derive(Args, Clone, Default, Debug)]
 pub struct ParseArgs {
     /// Input format [default: inferred from file names and contents]
     #[arg(long, value_enum)]
     pub format: Option<FileFormat>,
+    /// JSON Pointer to the array of records in each JSON document, such as /rows
+    #[arg(long, value_name = "POINTER", value_parser = Pointer::parse)]
+    pub records: Option<Pointer>,
     /// Convert CSV cells to numbers, booleans, nulls, lists, maps and sets
     #[arg(long)]
     pub infer_types: bool,
@@ -43,6 +46,10 @@ pub struct Source {
     pub files: Vec<DataFile>,
     /// The rules of the table.
     pub rules: Rules,
+    /// Whether losses are only warnings.
+    pub allows_loss: bool,
+    /// Whether other sources import the batch-write requests for other tables.
+    pub shares_batches: bool,
     args: ParseArgs,
     /// The table whose batch-write requests are imported.
     batch_table: String,
@@ -65,6 +72,41 @@ pub struct Summary {
     pub warnings: Vec<String>,
 }
 
+/// The value that a CSV cell spells.
+enum Inferred {
+    Attribute(Value),
+    /// JSON that only a native table can store, such as `1e-200`.
+    Json(String),
+}
+
+impl Inferred {
+    fn is_number(&self) -> bool {
+        match self {
+            Inferred::Attribute(value) => matches!(value, Value::Number(_)),
+            Inferred::Json(json) => !json.starts_with(['[', '{']),
+        }
+    }
+
+    fn is_boolean(&self) -> bool {
+        matches!(self, Inferred::Attribute(Value::Boolean(_)))
+    }
+}
+
+/// Returns a row as a record, with the JSON in `json_cells` in place of those attributes.
+fn to_record(row: Attributes, json_cells: &BTreeMap<String, String>) -> Record {
+    if json_cells.is_empty() {
+        return Record::Attributes(row);
+    }
+    let members = row.iter().map(|(name, value)| {
+        let json = json_cells.get(name).cloned().unwrap_or_else(|| match value {
+            Value::String(_) | Value::Binary(_) => quote_json_string(&to_text(value)),
+            _ => to_text(value),
+        });
+        format!("{}:{json}", quote_json_string(name))
+    });
+    Record::Json(format!("{{{}}}", Vec::from_iter(members).join(",")))
+}
+
 /// Iterates over the column names and cells of a CSV row.
 fn cells(row: &Attributes) -> impl Iterator<Item = (&String, &str)> {
     row.iter().filter_map(|(name, value)| match value {
@@ -82,6 +124,8 @@ impl Source {
             target,
             files,
             rules: Rules::default(),
+            allows_loss: false,
+            shares_batches: false,
             args,
             batch_table,
             text_columns: BTreeSet::new(),
@@ -90,8 +134,21 @@ impl Source {
     }
 
     fn read_options(&self) -> ReadOptions<'_> {
-        let ParseArgs { format, unescape_formulas, .. } = self.args;
-        ReadOptions { format, unescape_formulas, partition_key: Some(self.target.partition_key()) }
+        ReadOptions {
+            format: self.args.format,
+            partition_key: Some(self.target.partition_key()),
+            records: self.args.records.as_ref(),
+            unescape_formulas: self.args.unescape_formulas,
+        }
+    }
+
+    /// Returns the value that a cell spells, or `None` if it is ordinary text.
+    fn infer(&self, text: &str) -> Option<Inferred> {
+        csv_cells::infer(text).map(Inferred::Attribute).or_else(|| {
+            let is_native = matches!(self.target, Target::Native(_));
+            (is_native && csv_cells::is_json(text))
+                .then(|| Inferred::Json(plain_json::minify(text)))
+        })
     }
 
     /// Determines the properties that depend on all files: `batch_table`, `text_columns` and
@@ -106,8 +163,7 @@ impl Source {
                 read::read_file(path, options, &mut diagnostics, &mut |entry, _| {
                     let row = entry.record.into_attributes()?;
                     plain_json::check_element_count(cells(&row).map(|(_, text)| text))?;
-                    let text_cells =
-                        cells(&row).filter(|(_, text)| csv_cells::infer(text).is_none());
+                    let text_cells = cells(&row).filter(|(_, text)| self.infer(text).is_none());
                     text_columns.extend(text_cells.map(|(name, _)| name.clone()));
                     Ok(())
                 })?;
@@ -130,7 +186,8 @@ impl Source {
     }
 
     /// Converts the cells of a CSV row to the types that they spell, or warns that they stay strings.
-    fn infer_types(&self, row: &mut Attributes, diagnostics: &mut Diagnostics) {
+    fn infer_types(&self, mut row: Attributes, diagnostics: &mut Diagnostics) -> Record {
+        let mut json_cells = BTreeMap::new();
         for (name, value) in row.iter_mut().filter(|(name, _)| !self.target.is_key(name)) {
             let inferred = match value {
                 Value::String(text) if csv_cells::is_localized_number(text) => {
@@ -141,7 +198,7 @@ impl Source {
                     None
                 }
                 Value::String(text) if plain_json::check_element_count([text.as_str()]).is_ok() => {
-                    csv_cells::infer(text)
+                    self.infer(text)
                 }
                 _ => None,
             };
@@ -152,10 +209,10 @@ impl Source {
                 Some(_) if !self.args.infer_types => diagnostics.warn(
                     "cells that look like numbers, booleans, nulls, lists, maps or sets are \
                      imported as strings; --infer-types converts them", name),
-                Some(Value::Number(_)) if self.ambiguous_columns.contains(name) => diagnostics.warn(
+                Some(it) if it.is_number() && self.ambiguous_columns.contains(name) => diagnostics.warn(
                     "numbers are imported as strings in columns with cells like 1.200, because the \
                      input may use decimal commas; write them like 1200 or 1.2", name),
-                Some(Value::Number(_) | Value::Boolean(_)) if is_text_column => diagnostics.warn(
+                Some(it) if is_text_column && (it.is_number() || it.is_boolean()) => diagnostics.warn(
                     "numbers and booleans are imported as strings in columns that also contain text", name),
                 Some(inferred) => {
                     if is_text_column {
@@ -164,10 +221,14 @@ impl Source {
                             name,
                         );
                     }
-                    *value = inferred;
+                    match inferred {
+                        Inferred::Attribute(attribute) => *value = attribute,
+                        Inferred::Json(json) => json_cells.extend([(name.clone(), json)]),
+                    }
                 }
             }
         }
+        to_record(row, &json_cells)
     }
 
     /// Passes each item to `sink`, and checks each file against its manifest.
@@ -185,11 +246,14 @@ impl Source {
                 &mut |mut entry, diagnostics| {
                     count += 1;
                     if let Some(table) = entry.table.filter(|table| *table != self.batch_table) {
-                        diagnostics.warn(OTHER_TABLES_WARNING, table);
+                        if !self.shares_batches {
+                            diagnostics.record_loss("requests for other tables are skipped", table);
+                        }
                         return Ok(());
                     }
-                    if let (true, Record::Attributes(row)) = (entry.is_untyped, &mut entry.record) {
-                        self.infer_types(row, diagnostics);
+                    if entry.is_untyped {
+                        entry.record =
+                            self.infer_types(entry.record.into_attributes()?, diagnostics);
                     }
                     sink(self.target.prepare(entry, diagnostics)?, diagnostics)
                 },
@@ -206,13 +270,13 @@ impl Source {
         Ok(())
     }
 
-    /// Reads all files, and fails at the first item that cannot be imported.
+    /// Reads all files. Fails at the first item that cannot be imported, or at the end if there are
+    /// losses.
     pub fn validate(&mut self, bar: &ProgressBar) -> Result<Summary, CliError> {
         self.analyze()?;
         let (mut summary, mut diagnostics) = (Summary::default(), Diagnostics::default());
         let (hasher, mut key_hashes) = (RandomState::new(), HashSet::new());
-        let allows_duplicates =
-            matches!(self.target, Target::Native(NativeTarget { is_operations: true, .. }));
+        let allows_duplicates = self.target.has_operations();
         self.for_each_item(&mut diagnostics, |item, diagnostics| {
             bar.inc(1);
             if let Some(schema) = &self.rules.json_schema
@@ -230,14 +294,10 @@ impl Source {
             let hash = hasher.hash_one(&item.key);
             if key_hashes.contains(&hash) {
                 summary.duplicates += 1;
-                let message = match self.target {
-                    Target::DynamoDb(_) => "duplicate key: the later item replaces the earlier one",
-                    Target::Native(_) => {
-                        "duplicate key: the later item replaces the earlier one, or becomes its \
-                         sibling in an eventual table"
-                    }
-                };
-                diagnostics.warn(message, &String::from_utf8_lossy(&item.key.join(&b'/')));
+                diagnostics.record_loss(
+                    "duplicate key: the later item replaces the earlier one",
+                    &item.name(),
+                );
             } else if key_hashes.len() == MAX_TRACKED_KEYS {
                 diagnostics.warn(
                     "too many keys to track: duplicates among the last items are not reported",
@@ -250,7 +310,7 @@ impl Source {
         })?;
         for (name, is_declared_number) in diagnostics.number_formats.ambiguous_columns() {
             if is_declared_number || self.target.is_number_key(&name) {
-                diagnostics.warn(
+                diagnostics.record_loss(
                     "cells like 1.200 are read as 1.2 in columns that are declared as numbers, \
                      although the input may use decimal commas; write thousands like 1200",
                     &name,
@@ -258,10 +318,16 @@ impl Source {
             }
         }
         if diagnostics.has_last_scan_page == Some(false) {
-            diagnostics.warn(
+            diagnostics.record_loss(
                 "the scan output is incomplete: every page has a LastEvaluatedKey or NextToken",
                 "",
             );
+        }
+        if let Some(losses) = diagnostics.losses().filter(|_| !self.allows_loss) {
+            return Err(usage_error(format_args!(
+                "nothing was imported, because data would be dropped or changed: {losses}. Correct \
+                 the input, or proceed with --allow-loss"
+            )));
         }
         Ok(Summary { warnings: diagnostics.into_warnings(), ..summary })
     }

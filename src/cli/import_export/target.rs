@@ -11,7 +11,9 @@ use kinfold_causality::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
 
 use super::csv_cells;
 use super::diagnostics::Diagnostics;
+use super::item_type::ItemType;
 use super::plain_json::{self, Members};
+use super::pointer::{self, Pointer};
 use super::read::{Entry, Record};
 use crate::cli::output::preview;
 
@@ -26,6 +28,10 @@ const ITEM_FIELDS: [&str; 8] = [
     "content_type",
     "expires",
 ];
+
+/// The other fields of an item in a scan. They describe the table that it was read from.
+const METADATA_FIELDS: [&str; 6] =
+    ["conflicts", "context", "etag", "siblings", "version", "written_at"];
 
 /// The table that items are imported into.
 pub enum Target {
@@ -42,13 +48,23 @@ pub struct DynamoDbTarget {
 
 /// A table of the native API.
 pub struct NativeTarget {
-    /// The names of the key fields. Empty if the input is in the JSON item format.
-    pub key_fields: Vec<String>,
+    /// The key fields. Empty if the input is in the JSON item format.
+    pub key_fields: Vec<Pointer>,
     pub has_sort_keys: bool,
     pub has_indexes: bool,
+    /// Whether the table has `expire_after`.
+    pub has_default_ttl: bool,
     pub max_value_bytes: u64,
-    /// Whether each record is a data type operation.
-    pub is_operations: bool,
+    pub records: RecordKind,
+}
+
+/// What the records of an import into a native table are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RecordKind {
+    /// Operations of the table's data type, which are sent as they are.
+    Operations,
+    /// Values, which replace items of this type.
+    Values(ItemType),
 }
 
 /// An item that is ready to be sent.
@@ -56,9 +72,10 @@ pub struct NativeTarget {
 pub struct PreparedItem {
     /// The parts of the primary key, in a canonical form.
     pub key: Vec<Vec<u8>>,
-    /// A DynamoDB item, or the members of a native write request.
+    /// A DynamoDB item, or the members of a native write request. These lack the value if the
+    /// [item type](ItemType::operations) turns it into operations.
     pub json: String,
-    /// The value of a native put.
+    /// The value that a native item gets. `None` for an operation.
     pub value: Option<Bytes>,
     /// The absolute expiry time of a native item.
     pub expires_at_us: Option<u64>,
@@ -88,12 +105,12 @@ fn missing_key_error<'n>(name: &str, present_names: impl Iterator<Item = &'n Str
 }
 
 impl Target {
-    /// Returns the name of the partition key in the input.
+    /// Returns the name of the input's top-level field that is or contains the partition key.
     pub fn partition_key(&self) -> &str {
         match self {
             Target::DynamoDb(target) => &target.schema.keys.partition.name,
             Target::Native(target) => {
-                target.key_fields.first().map_or("partition_key", String::as_str)
+                target.key_fields.first().map_or("partition_key", |field| &field.path()[0])
             }
         }
     }
@@ -102,7 +119,7 @@ impl Target {
     pub fn is_key(&self, name: &str) -> bool {
         match self {
             Target::DynamoDb(target) => target.all_keys().any(|key| key.name == name),
-            Target::Native(target) => target.key_fields.iter().any(|field| field == name),
+            Target::Native(target) => target.key_fields.iter().any(|field| field.path() == [name]),
         }
     }
 
@@ -110,6 +127,11 @@ impl Target {
     pub fn is_number_key(&self, name: &str) -> bool {
         matches!(self, Target::DynamoDb(target)
             if target.all_keys().any(|key| key.name == name && key.type_name == "N"))
+    }
+
+    /// Returns whether the records are operations, which count again if they are repeated.
+    pub fn has_operations(&self) -> bool {
+        matches!(self, Target::Native(target) if target.records == RecordKind::Operations)
     }
 
     /// Returns the table's TTL attribute, if it has one.
@@ -159,8 +181,7 @@ impl DynamoDbTarget {
         diagnostics: &mut Diagnostics,
     ) -> Result<Attributes, String> {
         // An index key in DynamoDB JSON may have another type because it predates the index.
-        let keeps_index_keys =
-            self.is_new && !entry.is_untyped && matches!(entry.record, Record::Attributes(_));
+        let keeps_index_keys = self.is_new && entry.has_dynamodb_types();
         if let Record::Json(json) = &entry.record {
             plain_json::check_element_count([json.as_str()])?;
         }
@@ -175,8 +196,10 @@ impl DynamoDbTarget {
             {
                 *value = converted;
                 if !entry.is_untyped {
-                    diagnostics
-                        .warn("key attributes are converted to their declared types", &key.name);
+                    diagnostics.record_loss(
+                        "key attributes are converted to their declared types",
+                        &key.name,
+                    );
                 }
             }
         }
@@ -188,6 +211,7 @@ impl DynamoDbTarget {
         entry: Entry<'_>,
         diagnostics: &mut Diagnostics,
     ) -> Result<PreparedItem, String> {
+        let has_dynamodb_types = entry.has_dynamodb_types();
         let item = self.convert_keys(entry, diagnostics)?;
         let mut key = Vec::new();
         for (KeyAttribute { name, type_name }, max_bytes) in
@@ -210,7 +234,7 @@ impl DynamoDbTarget {
         if item.keys().any(|name| !(1..=usize::from(u16::MAX)).contains(&name.len())) {
             return Err(format!("an attribute name must have 1 to {} bytes", u16::MAX));
         }
-        self.check_ttl(&item, diagnostics);
+        self.check_ttl(&item, has_dynamodb_types, diagnostics);
         let violates_index = self.violates_index(&item)?;
         if violates_index {
             diagnostics.warn("items with an invalid key for a global index are imported, but are not in that index", "");
@@ -242,7 +266,13 @@ impl DynamoDbTarget {
         ))
     }
 
-    fn check_ttl(&self, item: &Attributes, diagnostics: &mut Diagnostics) {
+    fn check_ttl(
+        &self,
+        item: &Attributes,
+        has_dynamodb_types: bool,
+        diagnostics: &mut Diagnostics,
+    ) {
+        const NEVER_EXPIRES: &str = "items whose TTL attribute is not a number never expire";
         match self.schema.expires_by.as_ref().and_then(|name| item.get_key_value(name)) {
             None | Some((_, Value::Null)) => {}
             Some((name, Value::Number(seconds))) => {
@@ -250,15 +280,42 @@ impl DynamoDbTarget {
                 if self.schema.expiry_time_us(item, now_us).is_some()
                     && seconds.to_millionths() < Some(now_us)
                 {
-                    diagnostics.warn(
+                    diagnostics.record_loss(
                         "items whose TTL has passed will expire right after the import",
                         name,
                     );
                 }
             }
-            Some((name, _)) => {
-                diagnostics.warn("items whose TTL attribute is not a number never expire", name)
-            }
+            // The item did not expire in the exported table either.
+            Some((name, _)) if has_dynamodb_types => diagnostics.warn(NEVER_EXPIRES, name),
+            Some((name, _)) => diagnostics.record_loss(NEVER_EXPIRES, name),
+        }
+    }
+}
+
+/// Returns the JSON string for the key in `field` of a record.
+fn find_key(field: &Pointer, members: &Members<'_>) -> Result<String, String> {
+    let Some(key) = field.find(members) else {
+        return Err(format!(
+            "{}; --partition-key and --sort-key take a field, or a JSON Pointer like /doc/_id",
+            missing_key_error(&field.to_string(), members.keys())
+        ));
+    };
+    match key.as_bytes() {
+        [b'"', _, _, ..] => Ok(key.to_owned()),
+        [b'-' | b'0'..=b'9', ..] => Ok(plain_json::quote_json_string(key)),
+        _ => {
+            let inner_name = plain_json::parse_members(key).unwrap_or_default().into_keys().next();
+            let advice = inner_name.map(|name| {
+                let path = field.path().iter().chain([&name]);
+                let pointer =
+                    path.fold(String::new(), |parent, name| pointer::append(&parent, name));
+                format!(", so pass --partition-key or --sort-key a JSON Pointer like '{pointer}'")
+            });
+            Err(format!(
+                "{field} is {key:.100}; a key must be a number or a non-empty string{}",
+                advice.unwrap_or_default()
+            ))
         }
     }
 }
@@ -276,28 +333,21 @@ impl NativeTarget {
                 .filter_map(|name| Some((name, members.get(name)?.get().to_owned())))
                 .collect());
         }
-        let value = if self.is_operations {
-            // A data type would reject the keys as unknown fields of its operation.
-            let mut operation = members.clone();
-            operation.retain(|name, _| !self.key_fields.contains(name));
-            serde_json::to_string(&operation).map_err(|error| error.to_string())?
+        // The keys are neither fields of an operation nor products of a cart.
+        let omits_keys =
+            matches!(self.records, RecordKind::Operations | RecordKind::Values(ItemType::Cart));
+        let value = if omits_keys {
+            let mut rest = members.clone();
+            rest.retain(|name, _| {
+                !self.key_fields.iter().any(|field| field.path() == [name.as_str()])
+            });
+            serde_json::to_string(&rest).map_err(|error| error.to_string())?
         } else {
             json.to_owned()
         };
         let mut fields = BTreeMap::from([("value", value)]);
         for (field, name) in self.key_fields.iter().zip(["partition_key", "sort_key"]) {
-            let key =
-                members.get(field).ok_or_else(|| missing_key_error(field, members.keys()))?.get();
-            let key = match key.as_bytes() {
-                [b'"', _, _, ..] => key.to_owned(),
-                [b'-' | b'0'..=b'9', ..] => plain_json::quote_json_string(key),
-                _ => {
-                    return Err(format!(
-                        "{field} is {key:.100}; a key must be a number or a non-empty string"
-                    ));
-                }
-            };
-            fields.insert(name, key);
+            fields.insert(name, find_key(field, members)?);
         }
         Ok(fields)
     }
@@ -312,7 +362,7 @@ impl NativeTarget {
         }
         let json = record.into_json();
         let members = plain_json::parse_members(&json).map_err(|error| error.to_string())?;
-        let fields = self.request_fields(&json, &members)?;
+        let mut fields = self.request_fields(&json, &members)?;
         let text = |name: &str| -> Result<Option<String>, String> {
             serde_json::from_str(fields.get(name).map_or("null", String::as_str))
                 .map_err(|_| format!("{name} must be a string"))
@@ -333,6 +383,7 @@ impl NativeTarget {
             }
         }
         self.check_key_count(item.key.len())?;
+        self.check_for_ignored_fields(&members, diagnostics);
         let value = fields.get("value").and_then(|json| serde_json::from_str(json).ok());
         let (value, content_type) = item_json::parse_value(
             value,
@@ -353,31 +404,58 @@ impl NativeTarget {
                 self.max_value_bytes
             ));
         }
-        if let Some(expiry) = text("expires")? {
-            item.expires_at_us = expires::parse_timestamp(&expiry);
-            match expires::parse(&expiry, now_us()) {
+        let expiry = text("expires")?;
+        if let Some(expiry) = &expiry {
+            item.expires_at_us = expires::parse_timestamp(expiry);
+            match expires::parse(expiry, now_us()) {
                 Ok(_) => {}
                 Err(_) if item.is_expired() => {
-                    diagnostics.warn("items that have expired are skipped", "")
+                    diagnostics.record_loss("items that have expired are skipped", &item.name())
                 }
                 Err(problem) => return Err(problem.detail().to_owned()),
             }
         }
-        let fields =
-            fields.iter().filter(|(name, _)| !self.is_operations || **name != "content_type");
-        let fields = fields.map(|(name, json)| match *name {
-            "value" if self.is_operations => format!("\"body\":{json}"),
-            "value_base64" if self.is_operations => format!("\"body_base64\":{json}"),
-            _ => format!("\"{name}\":{json}"),
-        });
-        item.json = Vec::from_iter(fields).join(",");
-        item.value = (!self.is_operations).then_some(value);
+        if let RecordKind::Values(item_type) = self.records {
+            item_type.check(&value, self.max_value_bytes)?;
+            // Without `expires`, a write to a data type would keep the TTL of the item that it replaces.
+            if expiry.is_none() && !self.has_default_ttl {
+                fields.insert("expires", r#""never""#.to_owned());
+            }
+            item.value = Some(value);
+        }
+        let members = fields
+            .iter()
+            .filter_map(|(name, json)| Some(format!("\"{}\":{json}", self.request_member(name)?)));
+        item.json = Vec::from_iter(members).join(",");
         Ok(item)
+    }
+
+    /// Returns the name that a field of the JSON item format has in a write request, or `None` if the
+    /// request omits it.
+    fn request_member(&self, field: &'static str) -> Option<&'static str> {
+        match (self.records, field) {
+            (RecordKind::Values(ItemType::EventualValue | ItemType::StrictValue), _) => Some(field),
+            (RecordKind::Operations, "value") => Some("body"),
+            (RecordKind::Operations, "value_base64") => Some("body_base64"),
+            (_, "value" | "value_base64" | "content_type") => None,
+            _ => Some(field),
+        }
+    }
+
+    /// Records a loss for each field of a record that is no part of the JSON item format.
+    fn check_for_ignored_fields(&self, members: &Members<'_>, diagnostics: &mut Diagnostics) {
+        let is_known = |name: &str| ITEM_FIELDS.contains(&name) || METADATA_FIELDS.contains(&name);
+        for name in members.keys().filter(|name| self.key_fields.is_empty() && !is_known(name)) {
+            diagnostics.record_loss(
+                "fields outside the JSON item format are omitted; --partition-key stores whole records",
+                name,
+            );
+        }
     }
 
     fn check_key_count(&self, count: usize) -> Result<(), &'static str> {
         match (count, self.has_sort_keys) {
-            (0, _) => Err("specify the key field with --partition-key"),
+            (0, _) => Err("specify the key's field or JSON Pointer with --partition-key"),
             (1, true) => Err("the table has sort keys; specify their field with --sort-key"),
             (2, false) => Err("the items have sort keys: create the table with --sort-keys"),
             _ => Ok(()),

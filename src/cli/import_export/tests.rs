@@ -10,9 +10,11 @@ use tempfile::TempDir;
 use super::definition::{Definition, TtlSetting};
 use super::diagnostics::{Diagnostics, WriteWarning, WriteWarnings};
 use super::files::InputFiles;
+use super::item_type::ItemType;
+use super::pointer::Pointer;
 use super::read::MAX_RECORD_BYTES;
 use super::source::{ParseArgs, Source};
-use super::target::{DynamoDbTarget, NativeTarget, Target};
+use super::target::{DynamoDbTarget, NativeTarget, RecordKind, Target};
 use super::{manifest, seed};
 use crate::cli::error::CliError;
 
@@ -45,10 +47,44 @@ fn orders() -> Target {
     Target::DynamoDb(DynamoDbTarget { schema, is_new: false })
 }
 
+/// Returns a table of plain values with these key fields.
+fn native(key_fields: &[&str]) -> NativeTarget {
+    NativeTarget {
+        key_fields: key_fields.iter().map(|field| Pointer::parse_field(field).unwrap()).collect(),
+        has_sort_keys: key_fields.len() == 2,
+        has_indexes: false,
+        has_default_ttl: true,
+        max_value_bytes: 1_000,
+        records: RecordKind::Values(ItemType::StrictValue),
+    }
+}
+
 fn import_dir(dir: &TempDir, target: Target, args: ParseArgs) -> Outcome {
+    read_items(dir, target, args, false)
+}
+
+/// Asserts that an import fails because of the loss `expected`, and only warns with `--allow-loss`.
+/// Returns the items of the latter.
+#[track_caller]
+fn assert_loss(
+    dir: &TempDir,
+    target: impl Fn() -> Target,
+    args: &ParseArgs,
+    expected: &str,
+) -> Vec<String> {
+    for part in [expected, "--allow-loss"] {
+        assert_rejected(import_dir(dir, target(), args.clone()), part);
+    }
+    let (items, warnings) = read_items(dir, target(), args.clone(), true).unwrap();
+    assert!(warnings.contains(expected), "{warnings:?} lacks {expected:?}");
+    items
+}
+
+fn read_items(dir: &TempDir, target: Target, args: ParseArgs, allows_loss: bool) -> Outcome {
     let files = InputFiles::discover(dir.path(), None)?;
     files.check_single_table(dir.path())?;
     let mut source = Source::new("Orders", target, files.data, args);
+    source.allows_loss = allows_loss;
     let (summary, mut items) = (source.validate(&ProgressBar::hidden())?, Vec::new());
     source.for_each_item(&mut Diagnostics::default(), |item, _| {
         items.push(item.json);
@@ -94,7 +130,9 @@ fn json_formats_give_the_same_items_however_they_are_saved() {
                     import("a.json", &saved).unwrap(),
                     (vec![ITEM.to_owned()], String::new())
                 );
-                assert_eq!(import("a.json", saved.repeat(2)).unwrap().0, [ITEM; 2]);
+                let twice = directory(&[("a.json", saved.repeat(2))]);
+                let items = assert_loss(&twice, orders, &ParseArgs::default(), "duplicate key");
+                assert_eq!(items, [ITEM; 2]);
             }
         }
     }
@@ -127,6 +165,8 @@ fn errors_name_the_line_and_the_cause() {
         ("a.json", r#"{"Orders":[{"DeleteRequest":{}}]}"#, "cannot delete"),
         ("a.json", r#"{"Metadata":{},"Keys":{},"NewImage":{}}"#, "incremental"),
         ("a.json", r#"{"ModelName":"m","DataModel":[]}"#, "Workbench"),
+        ("a.json", r#"{"id":"a","n":1,"n":2}"#, r#"duplicate field "n""#),
+        ("a.json", r#"{"id":"a","n":1e-200}"#, "1e-200 is not a DynamoDB number"),
         ("a.json", "// seed\n[]", "comments"),
         ("a.ion", "$ion_1_0 {Item:{}}", "Amazon Ion"),
     ] {
@@ -135,23 +175,136 @@ fn errors_name_the_line_and_the_cause() {
 }
 
 #[test]
-fn skipped_and_converted_data_causes_a_warning() {
+fn dropped_or_changed_data_is_an_error_unless_it_is_allowed() {
     let two_tables =
         r#"{"Orders":@,"Other":@}"#.replace('@', r#"[{"PutRequest":{"Item":{"id":"a"}}}]"#);
+    // DynamoDB ignores a TTL that is more than five years old.
+    let yesterday = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() - 86_400;
+    let expired = json!({"id": "a", "ttl": yesterday}).to_string();
     for (name, content, count, expected) in [
         ("a.csv", "id\n1\n2\n1\n", 3, "duplicate key"),
-        ("a.csv", "id,n\na,5\n", 1, "--infer-types converts them (n; "),
         ("a.csv", "id,ttl\na,4000000000\n", 1, "never expire"),
         ("a.csv", "id,x\na,b\n\u{feff}id,x\nc,d\n", 2, "repeats the header"),
-        ("a.csv", "\"id\"\n'+49\n", 1, "apostrophe is removed"),
+        ("a.csv", "id,x,y\na,b,c\nid,y,x\n", 2, "different header"),
         ("a.csv", "id,x\na", 1, "fewer cells"),
-        ("a.csv", "a,b\n", 0, "no items"),
+        ("a.tsv", "id\tx\na\t\"big\nb\nc\t12\"\nd\te\n", 2, "one quoted cell"),
+        ("a.tsv", "id\n\"a\nb\nc\"\n", 1, "one quoted cell"),
+        ("a.csv", "id,x\r\na,\"big\r\n\r\nb,small\r\nc,12\"\r\n", 1, "one quoted cell"),
+        ("a.csv", "id|x\n\"a|b\nc\"|d\n", 1, "one quoted cell"),
         ("a.json", r#"{"id":1}"#, 1, "converted"),
+        ("a.json", &expired, 1, "TTL has passed"),
         ("a.json", r#"{"Items":[{"id":"a"}],"NextToken":"x"}"#, 1, "incomplete"),
         ("a.json", &two_tables, 1, "other tables"),
     ] {
+        let items =
+            assert_loss(&directory(&[(name, content)]), orders, &ParseArgs::default(), expected);
+        assert_eq!(items.len(), count, "{content}");
+    }
+}
+
+#[test]
+fn data_that_is_kept_causes_only_a_warning() {
+    for (name, content, count, expected) in [
+        ("a.csv", "id,n\na,5\n", 1, "--infer-types converts them (n; "),
+        ("a.csv", "\"id\"\n'+49\n", 1, "apostrophe is removed"),
+        ("a.csv", "a,b\n", 0, "no items"),
+        ("a.json", r#"{"id":{"S":"a"},"ttl":{"S":"soon"}}"#, 1, "never expire"),
+    ] {
         let (items, warnings) = import(name, content).unwrap();
         assert!(items.len() == count && warnings.contains(expected), "{content}: {warnings}");
+    }
+}
+
+#[test]
+fn cell_with_several_lines_is_accepted_unless_they_look_like_rows() {
+    for (content, cell) in [
+        ("id\tx\na\t\"@\"\n", "b\nc"),
+        ("id,x\na,\"@\"\n", "b\nc"),
+        ("\"id\",\"x\"\n\"a\",\"@\"\n", "b\nc,d"),
+    ] {
+        let expected = json!({"id": {"S": "a"}, "x": {"S": cell}}).to_string();
+        assert_eq!(import("a.csv", content.replace('@', cell)).unwrap().0, [expected]);
+    }
+}
+
+#[test]
+fn every_file_of_a_directory_is_read() {
+    let names = ["a.json", "b.gz", "c", "d.txt", "manifest-files-2.json", ".hidden"];
+    let mut files = Vec::from_iter(names.map(|name| (name, json!({"id": name}).to_string())));
+    files.push(("Orders.import", json!({"task": "", "reached": {}}).to_string()));
+    let (dir, other_dir) = (directory(&files), directory(&[("e.json", ITEM)]));
+    std::os::unix::fs::symlink(other_dir.path(), dir.path().join("link")).unwrap();
+    assert_eq!(import_dir(&dir, orders(), ParseArgs::default()).unwrap().0.len(), 6);
+    assert_eq!(InputFiles::discover(dir.path(), None).unwrap().hidden_names, [".hidden"]);
+    files.push(("README.md", "# Orders".to_owned()));
+    assert_rejected(import_dir(&directory(&files), orders(), ParseArgs::default()), "README.md");
+}
+
+#[test]
+fn pointers_select_records_and_keys() {
+    let record = r#"{"doc":{"_id":{"$oid":"a"},"a/b":[0,12345678901234567890123]}}"#;
+    let expected =
+        format!(r#""partition_key":"a","sort_key":"12345678901234567890123","value":{record}"#);
+    let target = || Target::Native(native(&["/doc/_id/$oid", "/doc/a~1b/1"]));
+    let args =
+        |pointer| ParseArgs { records: Pointer::parse(pointer).ok(), ..ParseArgs::default() };
+    for (template, pointer) in [
+        (r#"{"total_rows": 1, "rows": [@], "other": [{"rows": "]"}]}"#, "/rows"),
+        (r#"[null, {"hits": {"hits": [@]}}, []]"#, "/1/hits/hits"),
+    ] {
+        let dir = directory(&[("a.json", template.replace('@', record))]);
+        assert_eq!(import_dir(&dir, target(), args(pointer)).unwrap().0, [&*expected]);
+    }
+    let dir = directory(&[("a.json", format!(r#"{{"docs":[{record}]}} {{"docs":{record}}}"#))]);
+    assert_eq!(assert_loss(&dir, target, &args("/docs"), "has no array").len(), 1);
+    let import =
+        |name, content| import_dir(&directory(&[(name, content)]), target(), args("/docs"));
+    assert_rejected(import("a.json", r#"{"docs":[],"n":tru}"#), "expected a complete JSON");
+    assert_rejected(import("a.json", r#"{"docs":[]"#), "incomplete");
+    assert_rejected(import("a.csv", "id\na"), "read as CSV");
+    for invalid in ["rows", "/a~2", &"/a".repeat(33)] {
+        assert!(Pointer::parse(invalid).is_err(), "{invalid}");
+    }
+}
+
+#[test]
+fn error_for_a_wrapped_record_names_the_flag() {
+    for (content, expected) in [
+        (r#"{"total_rows":1,"rows":[{"doc":{"_id":"a"}}]}"#, "--records /rows"),
+        (r#"{"type":"FeatureCollection","bbox":[1],"features":[{}]}"#, "--records /features"),
+        (r#"{"hits":{"hits":[{}]}}"#, "--records POINTER"),
+        (r#"{"id":"a","doc":{"_id":"a"}}"#, "a JSON Pointer like /doc/_id"),
+        (
+            r#"{"_id":{"$oid":"a"}}"#,
+            "--partition-key or --sort-key a JSON Pointer like '/_id/$oid'",
+        ),
+    ] {
+        let (dir, target) = (directory(&[("a.json", content)]), Target::Native(native(&["_id"])));
+        assert_rejected(import_dir(&dir, target, ParseArgs::default()), expected);
+    }
+    assert_rejected(import("a.json", r#"{"docs":[{"id":"a"}]}"#), "--records /docs");
+}
+
+#[test]
+fn operations_for_a_value_fit_the_size_limit() {
+    let requests = |max_bytes| ItemType::Set.operations(b"[1, 2]", None, max_bytes);
+    assert_eq!(requests(34).unwrap(), [r#"[{"clear":true},{"add_all":[1,2]}]"#]);
+    assert_eq!(requests(33).unwrap(), [r#"[{"clear":true}]"#, r#"[{"add_all":[1,2]}]"#]);
+    assert!(requests(18).unwrap_err().contains("--max-value-bytes"));
+}
+
+#[test]
+fn value_that_its_data_type_cannot_have_is_rejected_before_any_write() {
+    for (item_type, value, expected) in [
+        (ItemType::Cart, r#"{"fig":"2"}"#, r#"the quantity of "fig""#),
+        (ItemType::Set, "{}", "must be a JSON array"),
+        (ItemType::Map, "[]", "must be a JSON object"),
+        (ItemType::PnCounter, r#"{"add":1}"#, "--operations"),
+        (ItemType::PnCounter, "9223372036854775808", "`kinfold backup`"),
+    ] {
+        let dir = directory(&[("a.json", format!(r#"{{"partition_key":"a","value":{value}}}"#))]);
+        let target = NativeTarget { records: RecordKind::Values(item_type), ..native(&[]) };
+        assert_rejected(import_dir(&dir, Target::Native(target), ParseArgs::default()), expected);
     }
 }
 
@@ -217,15 +370,14 @@ fn point_that_may_separate_thousands_is_not_read_as_a_decimal_point() {
 
 #[test]
 fn ambiguous_point_in_a_declared_number_is_reported() {
-    let (_, warnings) = import("a.csv", "id (S);n (N);x (S)\na;1.200;2,5").unwrap();
-    assert!(warnings.ends_with("write thousands like 1200 (n)"), "{warnings}");
+    let dir = directory(&[("a.csv", "id (S);n (N);x (S)\na;1.200;2,5")]);
+    assert_loss(&dir, orders, &ParseArgs::default(), "write thousands like 1200 (n)");
     let mut table = create_table("Orders");
     table["AttributeDefinitions"][0]["AttributeType"] = json!("N");
     let schema = Definition::parse_all(Path::new(""), &table)[0].schema().unwrap();
-    let target = Target::DynamoDb(DynamoDbTarget { schema, is_new: false });
+    let target = || Target::DynamoDb(DynamoDbTarget { schema: schema.clone(), is_new: false });
     let dir = directory(&[("a.csv", "id;x\n1.200;2,5")]);
-    let (_, warnings) = import_dir(&dir, target, ParseArgs::default()).unwrap();
-    assert!(warnings.contains("write thousands like 1200 (id)"), "{warnings}");
+    assert_loss(&dir, target, &ParseArgs::default(), "write thousands like 1200 (id)");
 }
 
 #[test]
@@ -259,7 +411,12 @@ fn items_are_bounded_but_scan_pages_are_not() {
     let list = "0,".repeat(500_000);
     assert_rejected(import("a.json", format!(r#"{{"id":"a","x":[{list}0]}}"#)), "elements");
     let page = format!(r#"{{"Items":[{ITEM},{padding}{ITEM}],"Count":2}}{ITEM}"#);
-    assert_eq!(import("a.json", page).unwrap().0, [ITEM; 3]);
+    let dir = directory(&[("a.json", page)]);
+    assert_eq!(read_items(&dir, orders(), ParseArgs::default(), true).unwrap().0, [ITEM; 3]);
+    let dir = directory(&[("a.json", format!(r#"{{"total_rows":1,"rows":[{padding}{ITEM}]}}"#))]);
+    assert_rejected(import_dir(&dir, orders(), ParseArgs::default()), "--records");
+    let args = ParseArgs { records: Pointer::parse("/rows").ok(), ..ParseArgs::default() };
+    assert_eq!(import_dir(&dir, orders(), args).unwrap().0, [ITEM]);
 }
 
 #[test]
@@ -290,13 +447,7 @@ fn export_must_match_its_manifests() {
 #[test]
 fn native_items_are_validated_before_any_write() {
     let import = |fields: &str| {
-        let target = NativeTarget {
-            key_fields: Vec::new(),
-            has_sort_keys: false,
-            has_indexes: false,
-            max_value_bytes: 4,
-            is_operations: false,
-        };
+        let target = NativeTarget { max_value_bytes: 4, ..native(&[]) };
         let lines = format!(
             r#"{{"partition_key_base64":"YQ==","value":null}} {{"partition_key":"a",{fields}}}"#
         );
@@ -304,10 +455,12 @@ fn native_items_are_validated_before_any_write() {
     };
     assert_rejected(import(r#""value":12345"#), "--max-value-bytes");
     assert_rejected(import(r#""other":1"#), "requires a value");
+    assert_rejected(import(r#""value":1,"etag":"x","ttl":1"#), "whole records (ttl; ");
     assert_rejected(import(r#""value":1,"sort_key":"b""#), "--sort-keys");
     assert_rejected(import(r#""value":1,"expires":"soon""#), "neither a duration nor a time");
-    let (_, warnings) = import(r#""value":1,"expires":"2001-01-01T00:00:00Z""#).unwrap();
-    assert!(warnings.contains("expired") && warnings.contains("duplicate key"), "{warnings}");
+    for loss in ["have expired", "duplicate key"] {
+        assert_rejected(import(r#""value":1,"expires":"2001-01-01T00:00:00Z""#), loss);
+    }
 }
 
 #[test]

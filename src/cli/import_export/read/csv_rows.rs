@@ -54,6 +54,8 @@ struct RowParser {
     delimiter: Option<char>,
     /// Whether the header has a space after each delimiter, which is then skipped in all rows.
     skips_space: bool,
+    /// Whether every cell of the header is quoted. `None` until the header is read.
+    has_quoted_header: Option<bool>,
 }
 
 impl RowParser {
@@ -80,15 +82,37 @@ impl RowParser {
                 continue;
             }
             let delimiter = self.delimiter.unwrap_or_else(|| self.detect_dialect(&row));
-            let cells = self.split(input, row, delimiter)?;
+            let cells = self.split(input, &mut row, delimiter)?;
             let is_blank = |cell: &Cell| {
                 cell.text.is_empty() || !cell.is_quoted && cell.text.trim().is_empty()
             };
             if !cells.iter().all(is_blank) {
                 self.delimiter = Some(delimiter);
+                self.has_quoted_header
+                    .get_or_insert_with(|| cells.iter().all(|cell| cell.is_quoted));
+                if self.may_hide_rows(&row, &cells, delimiter) {
+                    diagnostics.record_loss(
+                        "lines that look like rows are read as one quoted cell; if its quotes are \
+                         text, double them and quote their cells",
+                        "",
+                    );
+                }
                 return Ok(Some(cells));
             }
         }
+    }
+
+    /// Returns whether the quotes of a cell with several lines could be stray ones in different rows.
+    fn may_hide_rows(&self, row: &str, cells: &[Cell], delimiter: char) -> bool {
+        let mut multiline_cells = cells.iter().filter(|cell| cell.text.contains(['\r', '\n']));
+        // Tab-separated files often have no quoting at all, and their text rarely has a tab.
+        if delimiter == '\t' {
+            return multiline_cells.any(|cell| cell.text.contains('\t'));
+        }
+        let mut lines = row.split(['\r', '\n']).filter(|line| !line.is_empty());
+        multiline_cells.next().is_some()
+            && self.has_quoted_header == Some(false)
+            && lines.all(|line| line.split(delimiter).count() == cells.len())
     }
 
     /// Returns the most frequent delimiter outside quotes, and records whether spaces follow it.
@@ -108,7 +132,7 @@ impl RowParser {
     fn split(
         &self,
         input: &mut Input<'_>,
-        mut row: String,
+        row: &mut String,
         delimiter: char,
     ) -> Result<Vec<Cell>, String> {
         let (mut cells, mut position) = (Vec::new(), 0);
@@ -116,7 +140,7 @@ impl RowParser {
             position += usize::from(self.skips_space && row[position..].starts_with(' '));
             let mut quoted_text = None;
             if row[position..].starts_with('"') {
-                let end = find_closing_quote(input, &mut row, position + 1)?.ok_or_else(|| {
+                let end = find_closing_quote(input, row, position + 1)?.ok_or_else(|| {
                     format!("column {column} has an unclosed quote; {QUOTE_ADVICE}")
                 })?;
                 quoted_text = Some(row[position + 1..end].replace("\"\"", "\""));
@@ -204,8 +228,10 @@ impl Columns {
 
     fn to_item(&self, row: &[Cell], diagnostics: &mut Diagnostics) -> Result<Attributes, String> {
         if self.names.get(row.len()).is_some_and(|name| !name.is_empty()) {
-            diagnostics
-                .warn("a row has fewer cells than the header; check whether it is truncated", "");
+            diagnostics.record_loss(
+                "a row has fewer cells than the header, so its last attributes are omitted",
+                "",
+            );
         }
         let mut item = Attributes::new();
         for (index, cell) in row.iter().enumerate().filter(|(_, cell)| !cell.text.is_empty()) {
@@ -245,6 +271,9 @@ pub fn read(
     diagnostics: &mut Diagnostics,
     sink: &mut Sink<'_>,
 ) -> Result<(), String> {
+    if options.records.is_some() {
+        return Err("--records selects an array in JSON, but this file is read as CSV".to_owned());
+    }
     let mut parser = RowParser::default();
     let Some(header) = parser.next_row(input, diagnostics)? else {
         return Ok(());
@@ -263,10 +292,10 @@ pub fn read(
             && row[1..].iter().any(|cell| header_texts.contains(&cell.text))
         {
             if row.iter().map(|cell| &cell.text).eq(header.iter().map(|cell| &cell.text)) {
-                diagnostics.warn("a row that repeats the header is skipped", "");
+                diagnostics.record_loss("a row that repeats the header is skipped", "");
                 continue;
             }
-            diagnostics.warn(
+            diagnostics.record_loss(
                 "a row that looks like a different header is imported as an item; keep \
                  files with different columns separate",
                 "",

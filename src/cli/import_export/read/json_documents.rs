@@ -10,9 +10,9 @@ use serde::de::IgnoredAny;
 
 use super::encoding::{Input, NOT_UTF8, UTF8_BOM};
 use super::{Entry, MAX_RECORD_BYTES, ReadOptions, Record, Sink};
-use crate::cli::import_export::FileFormat;
 use crate::cli::import_export::diagnostics::Diagnostics;
 use crate::cli::import_export::plain_json::{self, Members, StringTracker};
+use crate::cli::import_export::{FileFormat, pointer};
 
 /// The members that the AWS CLI and SDKs put next to items.
 const METADATA_MEMBERS: [&str; 10] = [
@@ -36,7 +36,7 @@ const UNSUPPORTED_DOCUMENTS: [(&[&str], &str); 9] = [
     (
         &["DataModel"],
         "NoSQL Workbench models are not supported; commit the model to kinfold from Workbench, \
-        or import a table's TableData array",
+        or select a table's items with --records /DataModel/0/TableData",
     ),
     (
         &["Resources"],
@@ -47,7 +47,7 @@ const UNSUPPORTED_DOCUMENTS: [(&[&str], &str); 9] = [
         &["TransactItems"],
         "transaction requests are not supported; use `aws dynamodb transact-write-items`",
     ),
-    (&["Responses"], "batch-get output is not supported; import a table's array from Responses"),
+    (&["Responses"], "this is batch-get output; select its items with --records /Responses/TABLE"),
     (&["DeleteRequest"], "an import cannot delete items; remove the DeleteRequest"),
     (&["dataFileS3Key"], "this file is a manifest; import the directory that contains it"),
     (&["manifestFilesS3Key"], "this file is a manifest; import the directory that contains it"),
@@ -82,7 +82,24 @@ fn read_value(input: &mut Input<'_>) -> Result<Vec<u8>, String> {
 }
 
 fn too_large() -> String {
-    format!("the item is larger than {} MiB", MAX_RECORD_BYTES >> 20)
+    format!(
+        "the item is larger than {} MiB; if it contains the records, select their array with \
+         --records POINTER",
+        MAX_RECORD_BYTES >> 20
+    )
+}
+
+/// Returns advice for a document that has no key, or nothing if it cannot contain records.
+fn records_advice(members: &Members<'_>) -> String {
+    let has_objects = |json: &str| {
+        json.strip_prefix('[').is_some_and(|elements| elements.trim_start().starts_with('{'))
+    };
+    let pointer = match members.iter().find(|(_, json)| has_objects(json.get())) {
+        Some((name, _)) => pointer::append("", name),
+        None if members.values().any(|json| json.get().starts_with('{')) => "POINTER".to_owned(),
+        None => return String::new(),
+    };
+    format!("; if the records are in an inner array, select it with --records {pointer}")
 }
 
 /// Returns whether `json` is an array that starts with a `PutRequest` or `DeleteRequest`.
@@ -112,6 +129,8 @@ enum Parent<'a> {
     ScanPage,
     /// In the write requests for this table.
     Batch(&'a str),
+    /// In the array that `--records` selects.
+    Selection,
 }
 
 struct Reader<'a, 's> {
@@ -179,9 +198,46 @@ impl Reader<'_, '_> {
         let name: String = serde_json::from_slice(&read_value(input)?)
             .map_err(|error| self.syntax_error(&error))?;
         if name.len() > MAX_NAME_BYTES {
-            return Err(format!("a table name is longer than {MAX_NAME_BYTES} bytes"));
+            return Err(format!("the name of a field is longer than {MAX_NAME_BYTES} bytes"));
         }
         self.expect(input, b":").map(|_| name)
+    }
+
+    /// Reads the records in the array at `path` below the next value, and skips the rest of that value.
+    /// Returns false if there is no such array.
+    fn read_selection(&mut self, input: &mut Input<'_>, path: &[String]) -> Result<bool, String> {
+        let (name, rest, brackets) = match (path, self.seek_token(input)?) {
+            ([], Some(b'[')) => return self.read_array(input, Parent::Selection).map(|()| true),
+            ([name, rest @ ..], Some(b'{')) => (name, rest, *b"{}"),
+            ([index, rest @ ..], Some(b'[')) => (index, rest, *b"[]"),
+            _ => return self.skip_value(input).map(|()| false),
+        };
+        let (mut is_found, mut index) = (false, 0_u64);
+        self.read_sequence(input, brackets, &mut |reader, input| {
+            let label =
+                if brackets == *b"{}" { reader.read_name(input)? } else { index.to_string() };
+            index += 1;
+            if label != *name {
+                return reader.skip_value(input);
+            }
+            is_found |= reader.read_selection(input, rest)?;
+            Ok(())
+        })?;
+        Ok(is_found)
+    }
+
+    /// Consumes the next value. Fails if it is invalid or too large.
+    fn skip_value(&mut self, input: &mut Input<'_>) -> Result<(), String> {
+        self.seek_token(input)?;
+        let bytes = read_value(input)?;
+        if bytes.len() == MAX_RECORD_BYTES {
+            return Err(format!(
+                "a value that --records does not select is larger than {} MiB; check the pointer",
+                MAX_RECORD_BYTES >> 20
+            ));
+        }
+        let value = serde_json::from_slice::<IgnoredAny>(&bytes);
+        value.map(drop).map_err(|error| self.syntax_error(&error))
     }
 
     /// Reads a page of scan output, or a batch-write request.
@@ -213,6 +269,10 @@ impl Reader<'_, '_> {
             *self.diagnostics.has_last_scan_page.get_or_insert(false) |= !has_next_page;
         }
         Ok(())
+    }
+
+    fn has_key(&self, members: &Members<'_>) -> bool {
+        self.options.partition_key.is_some_and(|name| members.contains_key(name))
     }
 
     /// Returns whether an object is an item, whatever its other members are called.
@@ -291,7 +351,12 @@ impl Reader<'_, '_> {
             Some(json) => self.parse_record(json, &parse(json)?)?,
             None => self.parse_record(json, members)?,
         };
-        (self.sink)(Entry { record, is_untyped: false, table }, self.diagnostics)
+        let may_contain_records =
+            matches!(parent, Parent::File) && item.is_none() && !self.has_key(members);
+        let result = (self.sink)(Entry { record, is_untyped: false, table }, self.diagnostics);
+        result.map_err(
+            |reason| if may_contain_records { reason + &records_advice(members) } else { reason },
+        )
     }
 
     /// Parses an item as DynamoDB JSON or plain JSON. The key decides, because a plain key is never
@@ -333,14 +398,23 @@ pub fn read(
     let mut reader = Reader { options, diagnostics, sink };
     if reader.seek_token(input)?.is_some_and(|byte| !b"{[".contains(&byte)) {
         return Err("the file does not start with a JSON object or array; use --format csv for \
-                    CSV, and save AWS CLI output with --output json"
+                    CSV, save AWS CLI output with --output json, and move files without items out of \
+                    an imported directory"
             .to_owned());
     }
-    loop {
-        match reader.seek_token(input)? {
-            None => return Ok(()),
-            Some(b'[') => reader.read_array(input, Parent::File)?,
-            Some(_) => reader.read_object(input, Parent::File)?,
+    while let Some(token) = reader.seek_token(input)? {
+        match (options.records, token) {
+            (None, b'[') => reader.read_array(input, Parent::File)?,
+            (None, _) => reader.read_object(input, Parent::File)?,
+            (Some(pointer), _) => {
+                if !reader.read_selection(input, pointer.path())? {
+                    reader.diagnostics.record_loss(
+                        "a document that has no array at the pointer of --records is skipped",
+                        &pointer.to_string(),
+                    );
+                }
+            }
         }
     }
+    Ok(())
 }

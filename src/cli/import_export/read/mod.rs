@@ -13,6 +13,7 @@ use std::path::Path;
 use kinfold_attributes::Attributes;
 
 use super::diagnostics::Diagnostics;
+use super::pointer::Pointer;
 use super::{FileFormat, file_error, plain_json};
 use crate::cli::error::CliError;
 
@@ -51,6 +52,13 @@ pub struct Entry<'a> {
     pub table: Option<&'a str>,
 }
 
+impl Entry<'_> {
+    /// Returns whether the file states the DynamoDB type of each attribute.
+    pub fn has_dynamodb_types(&self) -> bool {
+        !self.is_untyped && matches!(self.record, Record::Attributes(_))
+    }
+}
+
 /// Receives each entry of a file. An error stops the reader.
 pub type Sink<'a> = dyn FnMut(Entry<'_>, &mut Diagnostics) -> Result<(), String> + 'a;
 
@@ -61,6 +69,8 @@ pub struct ReadOptions<'a> {
     pub format: Option<FileFormat>,
     /// The name of the partition key, which distinguishes an item from a document that lists items.
     pub partition_key: Option<&'a str>,
+    /// The array of records in each JSON document. `None` detects it.
+    pub records: Option<&'a Pointer>,
     /// Whether to unescape formulas even if the CSV header is not quoted.
     pub unescape_formulas: bool,
 }
@@ -74,7 +84,7 @@ impl ReadOptions<'_> {
 }
 
 /// Returns a file's lowercase extension, ignoring a trailing `.gz`.
-pub fn extension(path: &Path) -> String {
+fn extension(path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     name.trim_end_matches(".gz").rsplit('.').next().unwrap_or_default().to_owned()
 }
