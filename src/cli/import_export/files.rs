@@ -55,7 +55,7 @@ impl InputFiles {
         match std::fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => self.add_dir(path),
             Ok(metadata) if metadata.is_file() => self.add_file(path),
-            Err(error) if path != Path::new("-") => {
+            Err(error) if path != Path::new(export::STANDARD_OUTPUT) => {
                 Err(file_error(path)(error))
             }
             _ => Err(usage_error(format_args!(

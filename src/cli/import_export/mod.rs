@@ -8,6 +8,7 @@
 mod csv_cells;
 mod definition;
 mod diagnostics;
+mod encode;
 pub mod export;
 mod files;
 pub mod import;
