@@ -5,6 +5,7 @@ mod client_conformance;
 mod config_reload;
 mod contexts;
 mod dev;
+mod import_export;
 mod monitoring;
 mod rolling_restart;
 mod serve;

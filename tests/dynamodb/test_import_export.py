@@ -65,11 +65,28 @@ def test_export_and_backup_round_trip(db, run, tmp_path):
         wait_until(lambda copy=copy: scan_sorted(db, copy, IndexName="by_g") == expected)
 
 
+def test_import_replaces_existing_items(db, run):
+    tables = source, empty, full = [create_table(db, key=("pk", "sk")) for _ in range(3)]
+    for table in tables:
+        db.update_time_to_live(
+            TableName=table, TimeToLiveSpecification={"Enabled": True, "AttributeName": "until"}
+        )
+    items = [item(pk="a", sk="1", until=4_000_000_000) | ALL_TYPES, item(pk="b", sk="2")]
+    put_items(db, source, items)
+    put_items(db, full, [item(pk="a", sk="1", old=1), item(pk="b", sk="2", until=4_100_000_000)])
+    run("export", source, "out")
+    for table in (empty, empty, full, full):
+        assert json.loads(run("import", table, "out", "--json"))["warnings"] == []
+        assert scan_sorted(db, table) == items
+    lines = run("export", source, "-").splitlines()
+    assert sorted(json.loads(line)["Item"]["pk"]["S"] for line in lines) == ["a", "b"]
+
+
 @pytest.mark.parametrize(
     "saved",
     [
         b'pk,name\n1,"Zo\xc3\xab, jr"\n2,\n',
-        b"\xef\xbb\xbfsep=;\r\n pk ;name\r\n;\r\n1;Zo\xc3\xab, jr\r\n2;old\r\n2\r\n",
+        b"\xef\xbb\xbfsep=;\r\n pk ;name\r\n;\r\n1;Zo\xc3\xab, jr\r\n2;\r\n",
         "pk; name\n1; Zoë, jr\n2; \n".encode(),
         "pk\tname\r\n1\tZoë, jr\r\n2\t\r\n".encode("utf-16"),
         gzip.compress('name,pk\n"Zoë, jr",1.0\n,2'.encode()),
@@ -182,9 +199,10 @@ def test_seed_data_is_loaded_once(tmp_path):
     (seed / "second.json").write_text("[{}]")
     stderr = kinfold("dynamodb", "--port", 0, *arguments, fails=True, timeout=60)
     assert "second.json, line 1" in stderr
-    (seed / "first.csv").write_text("pk,n\na,1")
+    (seed / "first.csv").write_text("pk,n\na,0\na,1")
     (seed / "second.json").write_text('[{"pk":"a","n":1}]')
-    with standalone_node(*arguments) as endpoint:
+    assert "duplicate key" in kinfold("dynamodb", "--port", 0, *arguments, fails=True, timeout=60)
+    with standalone_node(*arguments, "--allow-loss") as endpoint:
         db = client(endpoint)
         for name in ("First", "Second"):
             assert scan_sorted(db, name) == [item(pk="a", n=1)]
@@ -227,7 +245,7 @@ def test_checkpoint_of_a_table_that_was_created_again_is_ignored(cluster, run, t
     records = [("a", "new"), ("b", "new"), ("b", "old")]
     lines = [json.dumps({"id": key, "state": state}) for key, state in records]
     (tmp_path / "in.ndjson").write_text("\n".join(lines))
-    command = ["import", "fresh", "in.ndjson", "--partition-key", "id", "--json"]
+    command = ["import", "fresh", "in.ndjson", "--partition-key", "id", "--allow-loss", "--json"]
     create("new")
     assert "was rejected" in run(*command, fails=True)
     http(f"{cluster.endpoints[0]}/v1/tables/fresh?confirm=fresh", None, "DELETE")
