@@ -144,8 +144,9 @@ fn tables_can_be_created_updated_and_dropped_on_any_node() {
     cluster.wait_for_table("wishes", &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}));
     let path = item_url("wishes", "k");
     cluster.client(2).put(&path, "v").assert_status(204);
-    put_table(&cluster, 1, "wishes", &json!({"max_value_bytes": "1KiB", "reconciler": "lww"}))
-        .assert_status(200);
+    let replacement = json!({"max_value_bytes": "1KiB", "reconciler": "lww"});
+    put_table(&cluster, 1, "wishes", &replacement).assert_error(409, "needs_confirm");
+    put_table(&cluster, 1, "wishes?confirm=wishes", &replacement).assert_status(200);
     cluster.wait_for_table("wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
     cluster.client(0).put(&path, vec![0; 1025]).assert_error(413, "too_large");
     // Repeating the same definition is a no-op.

@@ -680,7 +680,10 @@ fn rust_client_passes_conformance_suite() {
 
 async fn check_oversized_value_does_not_fail_batch(client: &Client) {
     let settings = r#"{"reconciler":"lww","max_value_bytes":"16MiB"}"#;
-    client.make_table("roomy", settings).await.expect("made");
+    client.make_table("roomy", r#"{"changes":"1d"}"#).await.expect("made");
+    let reset = client.make_table("roomy", settings).await.expect_err("not confirmed");
+    assert!(reset.to_string().contains("would reset changes"), "{reset}");
+    client.make_table_confirmed("roomy", settings).await.expect("replaced");
     let put = |table: &str, key: &str, mebibytes: usize| {
         BatchRequest::put(table, key, vec![0_u8; mebibytes << 20], "application/x-thing")
     };

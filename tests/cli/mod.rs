@@ -141,7 +141,11 @@ fn table_commands_create_show_update_and_delete() {
     assert_eq!(output["quorum"], "strict");
     let file = cluster.dir().join("wishes.json");
     fs::write(&file, output.to_string()).unwrap();
-    run_ok(&cluster, 0, &["table", "set", "wishes", "--file", file.to_str().unwrap()]);
+    let replace = ["table", "set", "wishes", "--file", file.to_str().unwrap()];
+    run_ok(&cluster, 0, &replace);
+    run_ok(&cluster, 0, &["table", "set", "wishes", "--changes", "1d"]);
+    run_cli(&cluster, 0, &replace).assert_fails(4, "would reset changes; nothing was changed");
+    run_ok(&cluster, 0, &[&replace[..], &["--yes"]].concat());
     let list = run_ok(&cluster, 0, &["table", "list", "--json"]).json();
     let names: Vec<&str> = list["tables"]
         .as_array()

@@ -30,8 +30,15 @@ def test_ensure_table_keeps_what_make_table_resets(
             client.ensure_table("ledger", consistency="eventual")
         assert not caplog.text
 
-        client.make_table("ledger", consistency="strict")
-        assert "history, indexes" in caplog.text
+        with pytest.raises(Rejected, match="would reset history, index a, index b"):
+            client.make_table("ledger", consistency="strict")
+        assert client.tables()["ledger"] == table
+        client.make_table("ledger", confirm=True, consistency="strict")
+        assert "history" not in client.tables()["ledger"]
+
+        client.make_table("unsafe", r=1, w=1)
+        client.make_table("unsafe", n=2, r=1, w=1)
+        assert "can miss an acknowledged write" in caplog.text
 
 
 def test_services_can_start_at_once(cluster: Cluster) -> None:

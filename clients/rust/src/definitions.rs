@@ -111,9 +111,9 @@ impl Client {
         finish_change(name, if is_missing(&reply) { created } else { reply })
     }
 
-    /// Creates a table, or replaces its whole definition and keeps its items. Unless the table has
-    /// `deletion_protection`, omitted settings are reset, which deletes its history and indexes. At
-    /// startup, use [`Client::ensure_table`].
+    /// Creates a table, or replaces its whole definition and keeps its items. Fails with the code
+    /// `needs_confirm` if that would reset a setting or drop an index; a table with
+    /// `deletion_protection` keeps omitted ones. At startup, use [`Client::ensure_table`].
     ///
     /// The server's warnings are logged with `tracing`.
     pub async fn make_table(
@@ -122,6 +122,17 @@ impl Client {
         settings: impl Into<Bytes>,
     ) -> Result<(), ClientError> {
         let request = change_request(Method::PUT, name, settings.into())?;
+        finish_change(name, self.send_with_retries(&request).await?)
+    }
+
+    /// Like [`Client::make_table`], but accepts a change that would fail with `needs_confirm`, such as
+    /// one that deletes the table's history.
+    pub async fn make_table_confirmed(
+        &self,
+        name: &str,
+        settings: impl Into<Bytes>,
+    ) -> Result<(), ClientError> {
+        let request = change_request(Method::PUT, name, settings.into())?.query("confirm", name);
         finish_change(name, self.send_with_retries(&request).await?)
     }
 

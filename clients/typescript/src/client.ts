@@ -104,8 +104,8 @@ export class Client {
   }
 
   /** Like `ensureTable`, but replaces the whole definition of an existing table. The items are
-   * kept. Unless the table has `deletion_protection`, omitted settings are reset, which deletes its
-   * history and indexes. */
+   * kept. Without `confirm`, resetting a setting or dropping an index throws `Rejected` with the
+   * code `needs_confirm`. A table with `deletion_protection` keeps omitted ones. */
   makeTable(
     name: string,
     settings: Readonly<Record<string, unknown>> = {},

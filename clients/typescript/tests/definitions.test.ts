@@ -21,8 +21,11 @@ test("ensureTable keeps what makeTable resets", async (context) => {
   assert.ok(ledger.history && !ledger.changes);
   assert.deepEqual(Object.keys(ledger.indexes as object), ["a", "b"]);
 
-  await client.makeTable("ledger", { consistency: "strict" });
-  assert.match(String(warn.mock.calls.at(-1)?.arguments), /history, indexes/);
+  const strict = { consistency: "strict" };
+  await assert.rejects(client.makeTable("ledger", strict), /reset history, index a, index b/);
+  await client.makeTable("ledger", strict, { confirm: true });
+  assert.equal((await client.tables()).ledger?.history, undefined);
+  assert.match(String(warn.mock.calls.at(-1)?.arguments), /fewer nodes than replicas/);
 });
 
 test("errors explain whether the table has sort keys", async () => {

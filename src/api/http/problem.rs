@@ -95,7 +95,7 @@ error_codes! {
     ReconcilerInUse => CONFLICT, "reconciler_in_use", "The reconciler is in use";
     DeletionProtected => CONFLICT, "deletion_protected", "The table has deletion protection";
     ReadOnly => CONFLICT, "read_only", "The table is read-only";
-    NeedsConfirm => CONFLICT, "needs_confirm", "The change would alter read results";
+    NeedsConfirm => CONFLICT, "needs_confirm", "The change needs confirmation";
     BuiltIn => CONFLICT, "built_in", "The reconciler is built in";
     NoEarlierVersion => CONFLICT, "no_earlier_version", "No previous version to roll back to";
     NodesTooOld => CONFLICT, "nodes_too_old", "Not supported by nodes on an older release";

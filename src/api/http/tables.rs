@@ -6,7 +6,8 @@
 //! a PUT omits.
 //!
 //! Guarantees: concurrent requests take effect one after the other, through any nodes. A change
-//! that would make stored items unreadable or invalid requires confirmation.
+//! that would make stored items unreadable or invalid requires confirmation, and so does a PUT that
+//! would reset a setting or drop an index.
 
 mod omitted;
 
@@ -141,7 +142,7 @@ impl Endpoint {
   },
   "put": {
     "tags": ["tables"], "operationId": "putTable", "summary": "Create or change a table",
-    "description": "Resets omitted settings, unless the table has `deletion_protection`.",
+    "description": "Needs `confirm` to reset a setting or drop an index. A table with `deletion_protection` keeps omitted ones.",
     "requestBody": {"required": true, "content": {"application/json": "Table"}},
     "responses": {
       "200": {"description": "Changed.", "content": {"application/json": "TableWithWarnings"}},
@@ -149,7 +150,8 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
       "409": [
         "`needs_confirm`: the change would alter the read result of an item,",
-        "or stored items fail the new `json_schema` or `validator`;",
+        "stored items fail the new `json_schema` or `validator`,",
+        "or a PUT would reset a setting or drop an index;",
         "`nodes_too_old`"
       ],
       "412": "`precondition_failed`: the table exists",
@@ -346,7 +348,7 @@ async fn try_change(
     preserve_standby(existing_table.as_deref(), &mut body)?;
     let specified = body.iter().filter(|(_, value)| !value.is_null());
     let specified = specified.map(|(name, _)| name.clone()).collect();
-    let (definition, omission_warning) = new_definition(node, request, current, body)?;
+    let (definition, omission_warning) = new_definition(node, request, current, body.clone())?;
     if definition.schema.is_none() && !table_spec::is_valid_name(&name) {
         return Err(invalid_name());
     }
@@ -365,11 +367,15 @@ async fn try_change(
     };
     let is_confirmed = query.get("confirm") == Some(name.as_str());
     let may_read = request.caller.is_allowed(Action::Read, Scope::Table(&name));
-    let (mut warnings, coverage) = node
+    let resets = current
+        .filter(|_| request.parts.method == Method::PUT && !is_confirmed)
+        .map_or_default(|current| omitted::resets(current, &definition, &body));
+    let checked = node
         .admin
         .check_table_change(&change, is_confirmed, may_read)
         .await
-        .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error))?;
+        .map_err(|error| dry_run::rejection_with_reports(node, request.caller, error));
+    let (mut warnings, coverage) = omitted::reject_resets(&name, &resets, checked)?;
     warnings.extend(omission_warning);
     if query.flag("check_only")? {
         node.admin.check_publishable(&change)?;
@@ -407,8 +413,8 @@ fn is_create_only(request: &ApiRequest<'_>) -> Result<bool, Problem> {
     Ok(condition.is_some_and(|condition| condition == "*"))
 }
 
-/// Applies a PUT or PATCH to a table's current definition. Also returns a warning about what a PUT
-/// omitted.
+/// Applies a PUT or PATCH to a table's current definition. Also returns a warning about what a
+/// protected table has kept.
 fn new_definition(
     node: &Node,
     request: &ApiRequest<'_>,
@@ -443,9 +449,7 @@ fn new_definition(
         Ok((definition, warning))
     } else {
         omitted::keep_safeguards(current, &mut body);
-        let definition = TableDefinition::from_json(body.clone()).map_err(invalid_table)?;
-        let warning = omitted::reset_warning(current, &definition, &body);
-        Ok((definition, warning))
+        Ok((TableDefinition::from_json(body).map_err(invalid_table)?, None))
     }
 }
 

@@ -24,8 +24,8 @@ use crate::cli::reconciler::expect_change_applied;
 
 const SET_EXAMPLES: &str = "\
 An existing table keeps the settings that you do not specify. --file replaces its whole
-definition, unless it has deletion protection. --indexes replaces all its indexes; --add-index
-and --drop-index keep the others.
+definition, unless it has deletion protection, and needs --yes to reset a setting or drop an
+index. --indexes replaces all its indexes; --add-index and --drop-index keep the others.
 
 Examples:
   kinfold table set wishes --reconciler cart-union

@@ -94,8 +94,9 @@ class Client:
     def make_table(self, name: str, *, confirm: bool = False, **settings: Any) -> None:
         """Like `ensure_table`, but replaces the whole definition of an existing table.
 
-        The items are kept. Unless the table has `deletion_protection`, omitted settings are reset,
-        which deletes its history and indexes.
+        The items are kept. Resetting a setting or dropping an index raises `Rejected` with the code
+        `needs_confirm`, unless `confirm=True`. A table with `deletion_protection` keeps omitted
+        ones.
         """
         self._run(make_table(self._delivery, name, settings, confirm))
 

@@ -1,7 +1,7 @@
 //! Decides what happens to the settings and indexes that a request omits.
 //!
 //! Applications often redefine their tables at startup. That must not cancel a restore or a
-//! migration, or take anything from a table with deletion protection.
+//! migration, take anything from a table with deletion protection, or reset anything unconfirmed.
 
 use hyper::HeaderMap;
 use kinfold_cluster::catalog::TableDefinition;
@@ -11,6 +11,7 @@ use kinfold_cluster::config_file::{DeclaringFile, Deployment};
 use serde_json::Value;
 
 use crate::headers::PREFER;
+use crate::problem::{ErrorCode, Problem};
 
 const INDEXES_SETTING: &str = "indexes";
 
@@ -59,21 +60,46 @@ pub fn keep_safeguards(current: &TableDefinition, body: &mut SettingsPatch) {
     }
 }
 
-/// Returns a warning if a PUT reset any settings by omitting them.
-pub fn reset_warning(
-    old: &TableDefinition,
-    new: &TableDefinition,
-    body: &SettingsPatch,
-) -> Option<String> {
-    let edits = table_changes::diff(old, new);
-    let reset: Vec<&str> =
-        edits.keys().map(String::as_str).filter(|key| !body.contains_key(*key)).collect();
-    (!reset.is_empty()).then(|| {
-        format!(
-            "a PUT replaces all settings, and these were reset to their defaults: {}; a PATCH or \
-             a client's ensure_table keeps omitted settings",
-            reset.join(", ")
-        )
+/// Returns the settings and indexes that a table loses because the body of a PUT has no value for
+/// them. `null` is no value, because generated clients send it for the settings that they omit.
+pub fn resets(old: &TableDefinition, new: &TableDefinition, body: &SettingsPatch) -> Vec<String> {
+    let mut resets = Vec::new();
+    for (setting, new_value) in table_changes::diff(old, new) {
+        if setting == INDEXES_SETTING {
+            let Some(Value::Object(indexes)) = old.to_json().remove(&setting) else { continue };
+            let dropped = indexes.keys().filter(|name| new_value.get(name).is_none());
+            resets.extend(dropped.map(|name| format!("index {name}")));
+        } else if body.get(&setting).is_none_or(Value::is_null) {
+            resets.push(setting);
+        }
+    }
+    resets
+}
+
+/// Adds the `resets` of an unconfirmed PUT to the result of the other checks. One confirmation
+/// overrides them all, so the error reports them all.
+pub fn reject_resets<T>(
+    table: &str,
+    resets: &[String],
+    checked: Result<T, Problem>,
+) -> Result<T, Problem> {
+    if resets.is_empty() {
+        return checked;
+    }
+    let loss = format!("replacing the definition of {table} would reset {}", resets.join(", "));
+    Err(match checked {
+        Ok(_) => Problem::new(
+            ErrorCode::NeedsConfirm,
+            format_args!(
+                "{loss}; nothing was changed. To keep them, change the table with a PATCH, \
+                 ensure_table or the flags of `kinfold table set`; to proceed anyway, add \
+                 ?confirm={table}"
+            ),
+        ),
+        Err(problem) if problem.code() == ErrorCode::NeedsConfirm => {
+            problem.with_prefix(format_args!("{loss}, and "))
+        }
+        Err(problem) => problem,
     })
 }
 

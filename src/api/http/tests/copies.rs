@@ -181,10 +181,8 @@ async fn moved_table_rejects_writes_and_names_destination() {
     let moved = patch(r#"{"moved_to":"firm"}"#).await.json();
     assert_eq!(moved["unconfirmed"], json!([]), "{moved}");
     // Redefining the table does not clear `moved_to`, so writes are still rejected.
-    assert_eq!(
-        server.put("/v1/tables/raw", &json_headers, r#"{"n":1,"r":1,"w":1}"#).await.status,
-        200
-    );
+    let definition = r#"{"n":1,"r":1,"w":1,"max_value_bytes":1000}"#;
+    server.put("/v1/tables/raw", &json_headers, definition).await.assert_status(200);
     let rejected_response = server.put(item, &[], "two").await;
     rejected_response.assert_problem(503, "moved");
     assert_eq!(rejected_response.json()["moved_to"], "firm");

@@ -35,14 +35,60 @@ async fn protected_table_loses_nothing_by_omission() {
         assert!(response["warnings"].to_string().contains(kept), "{response}");
     }
 
-    // Explicit values apply. Lifting the protection affects only later requests.
-    let body = json!({"changes": null, "deletion_protection": false});
-    assert_eq!(server.put(PATH, &[], body.to_string()).await.status, 200);
+    // Lifting the protection affects only later requests.
+    let (confirmed, body) = (format!("{PATH}?confirm=orders"), r#"{"consistency":"strict"}"#);
+    let lift = json!({"changes": null, "deletion_protection": false}).to_string();
+    server.put(PATH, &[], lift.clone()).await.assert_problem(409, "needs_confirm");
+    server.put(&confirmed, &[], lift).await.assert_status(200);
     let after = server.cluster.definition("orders").unwrap();
     assert!(after.changes.is_none() && after.history.is_some());
-    let response = server.put(PATH, &[], r#"{"consistency":"strict"}"#).await.json();
+    server.put(&confirmed, &[], body).await.assert_status(200);
     assert!(server.cluster.definition("orders").unwrap().history.is_none());
-    assert!(response["warnings"].to_string().contains("history"), "{response}");
+}
+
+#[tokio::test]
+async fn put_that_would_reset_something_needs_confirmation() {
+    let server = serve_with_table(false).await;
+    let (before, complete) = (server.cluster.definition("orders"), server.get(PATH).await.json());
+    let with = |setting: &str, value: Option<serde_json::Value>| {
+        let mut body = complete.as_object().expect("an object").clone();
+        body.remove(setting);
+        body.extend(value.map(|value| (setting.to_owned(), value)));
+        json!(body).to_string()
+    };
+    for (body, reset) in [
+        (with("history", None), "history"),
+        (with("json_schema", None), "json_schema"),
+        (with("expire_after", Some(json!(null))), "expire_after"),
+        (with("indexes", None), "index a, index b"),
+        (with("indexes", Some(json!({}))), "index a, index b"),
+        (with("indexes", Some(json!({"a": "/a", "c": "/c"}))), "index b"),
+    ] {
+        for query in ["", "?check_only=true", "?confirm=other"] {
+            let response = server.put(&format!("{PATH}{query}"), &[], body.clone()).await;
+            let detail = response.assert_problem(409, "needs_confirm");
+            assert!(detail.contains(&format!("would reset {reset};")), "{detail}");
+        }
+    }
+    server.put(PATH, &[], complete.to_string()).await.assert_status(200);
+    assert_eq!(server.cluster.definition("orders"), before);
+
+    // A stated value needs no confirmation, and neither does the repetition of a confirmed PUT.
+    server.put(PATH, &[], with("changes", Some(json!("2d")))).await.assert_status(200);
+    for query in ["?confirm=orders", ""] {
+        server.put(&format!("{PATH}{query}"), &[], with("history", None)).await.assert_status(200);
+        assert!(server.cluster.definition("orders").unwrap().history.is_none());
+    }
+}
+
+#[tokio::test]
+async fn rejection_names_both_the_resets_and_the_invalid_items() {
+    let server = serve().await;
+    server.put(PATH, &[], r#"{"n":1,"changes":"1d"}"#).await.assert_status(201);
+    server.put_text(&format!("{PATH}/items/k"), "1").await;
+    let response = server.put(PATH, &[], r#"{"n":1,"json_schema":{"type":"object"}}"#).await;
+    let detail = response.assert_problem(409, "needs_confirm");
+    assert!(detail.contains("would reset changes, and 1 of 1 sampled items"), "{detail}");
 }
 
 #[tokio::test]
