@@ -265,7 +265,8 @@ fn all_commands_accept_both_confirmation_flags() {
         "reconciler delete t",
     ] {
         for flag in ["--yes", "--confirm=t"] {
-            let request_count = if command == "table set t" { 2 } else { 1 };
+            let request_count =
+                if ["table set t", "reconciler rollback t"].contains(&command) { 2 } else { 1 };
             let (url, handle) = mock_server(Vec::leak(vec!["200 OK\n\n{}"; request_count]));
             let run = |flag| run_cli(&url, &Vec::from_iter(command.split(' ').chain([flag])));
             assert_eq!(run("--confirm=other").unwrap_err().0, 2, "{command}");

@@ -214,6 +214,8 @@ fn modules_are_checked_pushed_and_listed() {
         rollback.assert_exit_code(0).text().trim(),
         format!("mine: {second_digest} → {first_digest}")
     );
+    let repetition = run_ok(&cluster, 0, &["reconciler", "rollback", "mine"]).text();
+    assert!(repetition.contains(&format!("already at version {first_digest}")), "{repetition}");
     run_ok(&cluster, 0, &["reconciler", "rollback", "mine", &second_digest[..8]]);
     run_cli(&cluster, 0, &["reconciler", "rollback", "mine", "zz"])
         .assert_fails(2, "kinfold reconciler show mine");

@@ -1,6 +1,7 @@
 //! `kinfold reconciler rollback`: reactivates an earlier version of a module.
 
 use clap::Args;
+use hyper::Method;
 use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
@@ -12,12 +13,12 @@ use crate::cli::output::{self, cell};
 use crate::cli::table::set::print_warnings;
 
 pub const EXAMPLES: &str = "\
-Tables that use the module switch to the earlier version, unless they pin a digest. A second
-rollback without a digest undoes the first. As with a push, if clients would read different
-results, nothing changes until you pass --yes.
+Tables that use the module switch to the earlier version, unless they pin a digest. Without a
+digest, it undoes the latest push, so repeating it changes nothing. As with a push, if clients
+would read different results, nothing changes until you pass --yes.
 
 Examples:
-  kinfold reconciler rollback my-merge                restore the previous version
+  kinfold reconciler rollback my-merge                undo the latest push
   kinfold reconciler rollback my-merge 7692c3ad3540   restore this version
   kinfold reconciler show my-merge                    list the versions";
 
@@ -29,7 +30,7 @@ pub const MODULE_CHANGE_TIMEOUT_MS: u64 = 60_000;
 pub struct RollbackArgs {
     /// Name of the module
     name: String,
-    /// Digest prefix of the target version [default: the previous version]
+    /// Digest prefix of the target version [default: the version before the latest push]
     digest: Option<String>,
     #[command(flatten)]
     confirmation: ConfirmArgs,
@@ -39,12 +40,14 @@ pub async fn run(global_args: &GlobalArgs, args: RollbackArgs) -> Result<(), Cli
     let output = global_args.output();
     let client = global_args.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?;
     let name = &args.name;
-    let body = match &args.digest {
-        None => json!({}),
-        Some(prefix) => json!({ "digest": find_digest(&client, name, prefix).await? }),
+    let request = Request::new(Method::POST, format!("{}/rollback", reconciler_path(name)));
+    let request = args.confirmation.apply(request, name)?;
+    let digest = match &args.digest {
+        None => default_target(&fetch_module(&client, name).await?).clone(),
+        Some(prefix) => json!(find_digest(&client, name, prefix).await?),
     };
-    let request = Request::post(format!("{}/rollback", reconciler_path(name)), body.to_string());
-    let request = args.confirmation.apply(request.content_type("application/json")?, name)?;
+    let request = request.body(json!({ "digest": digest }).to_string());
+    let request = request.content_type("application/json")?;
     let response: Value = expect_change_applied(&output, client.send(request).await?)?.json()?;
     print_warnings(&response);
     if output.json {
@@ -53,9 +56,32 @@ pub async fn run(global_args: &GlobalArgs, args: RollbackArgs) -> Result<(), Cli
     output.line(&format_summary(name, &response))
 }
 
+async fn fetch_module(client: &Client, name: &str) -> Result<Value, CliError> {
+    Ok(expect_success(client.get(&reconciler_path(name)).await?)?.json()?)
+}
+
+/// Returns the digest that undoes a module's latest push: the current one if that is already undone.
+/// Returns null if the module has no other version, for the node to reject.
+fn default_target(module: &Value) -> &Value {
+    let (current, history) = (&module["digest"], output::array_field(module, "history"));
+    let latest_push = history.iter().rfind(|entry| entry["deed"] == "uploaded");
+    // The history is ordered by the nodes' clocks, so the rollback need not be its last entry.
+    let is_undone = latest_push.is_none_or(|push| push["digest"] != *current)
+        && history
+            .iter()
+            .any(|entry| entry["deed"] == "rolled back" && entry["digest"] == *current);
+    if is_undone { current } else { &module["previous"] }
+}
+
+/// Returns whether a rollback without a digest would change the module.
+pub fn has_effect(module: &Value) -> bool {
+    let target = default_target(module);
+    target.is_string() && *target != module["digest"]
+}
+
 /// Fetches a module's versions and returns the full digest of the one that `prefix` selects.
 pub async fn find_digest(client: &Client, name: &str, prefix: &str) -> Result<String, CliError> {
-    let module: Value = expect_success(client.get(&reconciler_path(name)).await?)?.json()?;
+    let module = fetch_module(client, name).await?;
     let versions = output::array_field(&module, "versions");
     let digests: Vec<String> = versions.iter().map(|entry| cell(&entry["digest"])).collect();
     resolve_digest_prefix(&digests, prefix, name).map(str::to_owned)
@@ -88,7 +114,10 @@ fn resolve_digest_prefix<'a>(
 fn format_summary(name: &str, response: &Value) -> String {
     let rollback = &response["rolled_back"];
     if rollback["changed"] != true {
-        return format!("{name} is already at version {}", short_digest(&rollback["to"]));
+        return format!(
+            "{name} is already at version {}; to switch to another one, give its digest",
+            short_digest(&rollback["to"])
+        );
     }
     let tables: Vec<String> = output::array_field(response, "tables").iter().map(cell).collect();
     let tables_with_pins = output::array_field(response, "versions")
@@ -125,6 +154,29 @@ mod tests {
     }
 
     #[test]
+    fn default_target_undoes_only_the_latest_push() {
+        // In a history, `+v` is a push of the version v, and `-v` a rollback to it.
+        for (history, current, previous, target) in [
+            ("+1 +2 +3", "3", "2", "2"),
+            ("+1 +2 +3 -2", "2", "3", "2"),
+            ("+1 +2 +3 -1", "1", "3", "1"),
+            ("+1 +2 -1 +3", "3", "1", "1"),
+            ("+1 +2 -1 -2", "2", "1", "1"),
+            // The clock of the node that took the second push is ahead, or behind.
+            ("+1 -1 +2", "1", "2", "1"),
+            ("+2 +1", "2", "1", "1"),
+        ] {
+            let entries = Vec::from_iter(history.split(' ').map(|entry| {
+                let deed = if entry.starts_with('+') { "uploaded" } else { "rolled back" };
+                json!({"deed": deed, "digest": entry[1..]})
+            }));
+            let module = json!({"digest": current, "previous": previous, "history": entries});
+            assert_eq!(default_target(&module), target, "{history}");
+            assert_eq!(has_effect(&module), target != current, "{history}");
+        }
+    }
+
+    #[test]
     fn rollback_summary_lists_versions_and_affected_tables() {
         let response = json!({
             "rolled_back": {"from": "sha256:aa", "to": "sha256:bb", "changed": true},
@@ -137,6 +189,6 @@ mod tests {
         );
         let no_op_response =
             json!({"rolled_back": {"from": "sha256:aa", "to": "sha256:aa", "changed": false}});
-        assert_eq!(format_summary("m", &no_op_response), "m is already at version aa");
+        assert!(format_summary("m", &no_op_response).starts_with("m is already at version aa;"));
     }
 }

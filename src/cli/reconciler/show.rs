@@ -100,7 +100,7 @@ fn summary_lines(response: &Value) -> Vec<String> {
             cell(&failure["item"])
         ));
     }
-    let remedy = if response["previous"].is_string() {
+    let remedy = if super::rollback::has_effect(response) {
         "`kinfold reconciler rollback` restores the previous version"
     } else {
         "push a version that works"
