@@ -72,6 +72,14 @@ pub enum CliError {
              {summary}"
     )]
     DryRunDiffers { table: String, summary: String, tried: u64 },
+    /// A dry run found no differences, but the deployment's own check has failed.
+    #[error("deploying this module to {table} would fail or need confirmation: {reason}")]
+    DryRunRejected { table: String, reason: String },
+    /// `reconciler failures` found nothing, but could not look everywhere.
+    #[error(
+        "{name} accepts the {tried} items that were tested, but {gaps}, so it may fail on others"
+    )]
+    PartlyTested { name: String, tried: u64, gaps: String },
     /// A dry run found stored items that a module cannot merge or read. The items have already been
     /// printed.
     #[error(
@@ -254,11 +262,12 @@ impl CliError {
             ) => 2,
             CliError::UnresolvedSiblings { .. } => 4,
             CliError::NotModified { .. } => EXIT_NOT_MODIFIED,
-            CliError::Unchecked { .. } => 6,
+            CliError::Unchecked { .. } | CliError::PartlyTested { .. } => 6,
             CliError::TruncatedResponse | CliError::PartlyRestored { is_retryable: true, .. } => {
                 EXIT_UNAVAILABLE
             }
             CliError::DryRunDiffers { .. }
+            | CliError::DryRunRejected { .. }
             | CliError::DryRunFailed { .. }
             | CliError::UnlawfulOnTable { .. }
             | CliError::ConfigDiffers { .. }

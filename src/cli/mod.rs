@@ -82,7 +82,7 @@ Examples:
 Exit codes:
   0 success   1 failure   2 usage or config error   3 not found
   4 conflict: unresolved siblings   5 temporarily unavailable: retry
-  6 unchecked: the law check could not test the module
+  6 unchecked: the law check could not test the module, or `reconciler failures` every item
   7 a dry run, `config diff` or `replication verify` found a difference or a failure
   8 unknown path: the endpoint is not a node, is a proxy, or runs another release
   9 not modified: the item still matches `get --if-none-match`

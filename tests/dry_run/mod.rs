@@ -141,10 +141,10 @@ fn dry_run_previews_merges_for_table_without_reconciler() {
         let report = dry_run(node, "wishes", json!({"reconciler": "cart-union"}));
         assert_eq!(report["items"], 8, "{report}");
         assert_eq!(report["sibling_sets"], 5);
-        assert_eq!(report["states"], 0);
+        assert_eq!(report["states"], 3);
         assert_eq!(report["different"], 5);
         assert_eq!(report["newly_folded"], 5);
-        assert_eq!(report["same"], 0);
+        assert_eq!(report["same"], 3);
         assert_eq!(report["failed"], 0);
         assert_eq!(report["complete"], true);
         assert_eq!(report["present"], Value::Null);
@@ -447,4 +447,74 @@ fn dry_run_command_prints_differences_and_sets_exit_code() {
     assert_eq!(output.code, Some(3), "{}", output.stderr);
     let output = node.cli(&["reconciler", "dry-run", "no/such.wasm", "--table", "notes"]);
     assert_eq!(output.code, Some(1), "{}", output.stderr);
+}
+
+/// Starts a node whose table `prefs` uses `reconciler`, and has 20 values that are no carts.
+fn start_with_preferences(reconciler: &str) -> Cluster {
+    let config = format!("[tables.prefs]\nn = 1\nreconciler = \"{reconciler}\"\n");
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(&config));
+    for key in numbered_keys("user", 20) {
+        write_siblings(&cluster, "prefs", &key, &[r#"{"currency":"CHF"}"#]);
+    }
+    cluster
+}
+
+#[test]
+fn values_without_a_conflict_are_tested_before_and_after_a_deployment() {
+    for (current, deployment_exit_code) in [("lww", 4), ("none", 0)] {
+        let cluster = start_with_preferences(current);
+        let run = |command: &str| cluster.nodes[0].cli(&Vec::from_iter(command.split(' ')));
+        let report = run("reconciler dry-run cart-union --table prefs --json");
+        let report = report.assert_code_only(7).json();
+        assert_eq!(report["unreadable"], 20, "{report}");
+        assert_eq!(report["rejection"].is_string(), deployment_exit_code != 0, "{report}");
+
+        run("table set prefs --reconciler cart-union").assert_code_only(deployment_exit_code);
+        run("table set prefs --reconciler cart-union --yes").assert_code_only(0);
+        let failures = run("reconciler failures cart-union --json").assert_code_only(7).json();
+        assert_eq!(failures["failed"], 20, "{failures}");
+    }
+}
+
+#[test]
+fn dry_run_finds_what_the_deployment_would_beyond_its_limit() {
+    let config = "[tables.prefs]\nn = 1\nreconciler = \"lww\"\n";
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(config));
+    for key in numbered_keys("user", 50) {
+        let value = if key == "user7" { r#"{"currency":"CHF"}"# } else { r#"{"fig":1}"# };
+        write_siblings(&cluster, "prefs", &key, &[value]);
+    }
+    let file = prebuilt_module_path("cart-union.wasm");
+    for module in ["cart-union", &file] {
+        let arguments = ["reconciler", "dry-run", module, "--table", "prefs", "--limit", "1"];
+        cluster.nodes[0]
+            .cli(&arguments)
+            .assert_code_only(7)
+            .assert_stderr_contains("of 50 items tried in the table prefs, 1 could not be merged");
+    }
+}
+
+#[test]
+fn values_without_a_conflict_do_not_use_up_the_limit() {
+    let cluster = start_with_preferences("none");
+    for key in numbered_keys("conflict", 3) {
+        write_siblings(&cluster, "prefs", &key, &["1", "2"]);
+    }
+    let report = dry_run(&cluster.nodes[0], "prefs", json!({"reconciler": "lww", "limit": 5}));
+    assert_eq!([&report["sibling_sets"], &report["states"]], [3, 5], "{report}");
+    assert_eq!(report["stopped"], "limit");
+}
+
+#[test]
+fn dry_run_reports_a_change_of_data_type_that_reads_the_same() {
+    let config = "[tables.carts]\nn = 1\nreconciler = \"or-cart\"\n";
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(config));
+    let node = &cluster.nodes[0];
+    node.http().apply_operation(&item_url("carts", "ann"), json!({"add": "fig"}));
+    node.http().upload_module("copy", "or-cart.wasm");
+    let reason = "stored in the format of or-cart";
+    let preview = node.cli(&["reconciler", "dry-run", "copy", "--table", "carts"]);
+    preview.assert_code_only(7).assert_stderr_contains(reason);
+    let change = node.cli(&["table", "set", "carts", "--reconciler", "copy"]);
+    change.assert_code_only(4).assert_stderr_contains(reason);
 }

@@ -207,6 +207,9 @@ fn law_check_uses_the_values_of_tables_before_it_gives_up() {
         assert_eq!(current_digest(&cluster, "iban"), checked);
     };
     assert_rejected(409, "needs_confirm", "`samples`");
+    let report = cluster.client(0).post("/v1/tables/payees/dry-run", read_module(UNSAMPLED));
+    let rejection = report.assert_status(200).json_body()["rejection"].to_string();
+    assert!(rejection.contains("would replace a checked one"), "{rejection}");
 
     let set_schema = |schema: Value| {
         let settings = json!({"json_schema": schema}).to_string();
@@ -246,8 +249,10 @@ fn law_check_uses_real_tables_and_keys_at_first_use_upload_dry_run_and_replay() 
     assert!(output.assert_exit_code(1).text().contains("not idempotent"));
 
     // Without a content type, as curl sends it.
-    let report = client.post("/v1/tables/stats/dry-run", read_module(BY_KEY)).assert_status(200);
-    assert_eq!(report.json_body()["candidate"]["laws"]["verdict"], "unlawful");
+    for candidate in [read_module(BY_KEY), br#"{"reconciler":"by-key"}"#.to_vec()] {
+        let report = client.post("/v1/tables/stats/dry-run", candidate).assert_status(200);
+        assert_eq!(report.json_body()["candidate"]["laws"]["verdict"], "unlawful");
+    }
     let replay = |key| {
         let file = prebuilt_module_path(BY_KEY);
         node.cli(&["reconciler", "replay", &file, "stats", key, "--json"]).json()["value"].clone()

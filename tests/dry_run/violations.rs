@@ -89,7 +89,8 @@ fn audit_reports_a_violation_through_every_node_until_the_module_is_replaced() {
     let failures = node.cli(&["reconciler", "failures", "orders"]).assert_code_only(0);
     assert!(failures.text().contains("earlier violation"), "{}", failures.text());
     cluster.nodes[1].kill9();
-    node.cli(&["reconciler", "failures", "orders"]).assert_stderr_contains("node b is unreachable");
+    let failures = node.cli(&["reconciler", "failures", "orders"]).assert_code_only(6);
+    failures.assert_stderr_contains("node b is unreachable");
 }
 
 #[test]

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use hyper::header::{HeaderValue, VARY};
 use hyper::{Response, StatusCode};
 use kinfold_cluster::access::{Action, Scope};
-use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo, Table};
+use kinfold_cluster::catalog::{Catalog, Digest, Table};
 use kinfold_node::dry_run::comparison::{DEFAULT_EXAMPLE_COUNT, MAX_REQUESTED_EXAMPLES};
 use kinfold_node::dry_run::{
     CandidateModule, Coverage, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress,
@@ -125,7 +125,7 @@ async fn parse_plan(
         require_binary(&body)?;
         (CandidateModule::Uploaded(body), limit, examples)
     } else {
-        parse_json_request(&node.catalog(), json_body::parse_object(&body)?)?
+        parse_json_request(&node.catalog(), &table, json_body::parse_object(&body)?)?
     };
     LIMIT_PARAM.check(item_limit)?;
     EXAMPLES_PARAM.check(examples)?;
@@ -168,6 +168,7 @@ impl NumericParam {
 /// Parses a JSON body into the candidate module, the item limit and the number of examples.
 fn parse_json_request(
     catalog: &Catalog,
+    table: &Table,
     mut body: Map<String, Value>,
 ) -> Result<(CandidateModule, u64, u64), Problem> {
     const BODY_SYNTAX_HINT: &str = "the body is {\"reconciler\": NAME}, {\"digest\": \"sha256:…\"} or both, \
@@ -194,17 +195,20 @@ fn parse_json_request(
         .map(|text| text.parse())
         .transpose()
         .map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?;
-    let module_info: Option<&ModuleInfo> = match (&name, digest) {
+    let version = |name: &str| {
+        let reconciler = catalog.reconciler(name)?;
+        let module = reconciler.module(digest.unwrap_or(reconciler.current))?.clone();
+        Some(CandidateModule::Registered { name: name.into(), module })
+    };
+    let candidate = match (&name, digest) {
         (None, None) => return Err(Problem::bad_request(BODY_SYNTAX_HINT)),
-        (Some(name), digest) => catalog
-            .reconciler(name)
-            .and_then(|reconciler| reconciler.module(digest.unwrap_or(reconciler.current))),
-        (None, Some(digest)) => {
-            catalog.reconcilers().find_map(|(_, reconciler)| reconciler.module(digest))
+        (Some(name), _) => version(name),
+        (None, Some(_)) => {
+            let names = catalog.reconcilers().map(|(name, _)| name);
+            table.definition.reconciler.iter().chain(names).find_map(|name| version(name))
         }
     };
-    let info = module_info.cloned().ok_or_else(Problem::no_such_reconciler)?;
-    Ok((CandidateModule::Registered(info), limit, examples))
+    Ok((candidate.ok_or_else(Problem::no_such_reconciler)?, limit, examples))
 }
 
 /// Unwraps a dry run's result. A closed channel means that the node is shutting down.

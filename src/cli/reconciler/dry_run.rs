@@ -2,7 +2,7 @@
 //! items, before deployment.
 //!
 //! Guarantees: nothing is modified. The exit code is 0 only if every tested item reads the same
-//! with both modules and the candidate violates no law, and 7 (`EXIT_DIFFERS`) otherwise.
+//! with both modules, the candidate violates no law, and it passes the check of a deployment.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,17 +22,17 @@ use crate::cli::{GlobalArgs, item};
 use kinfold_base::logging;
 
 pub const EXAMPLES: &str = "\
-Changes nothing and does not store the module. Merges stored siblings with both this module
-and the table's current one, and shows differences side by side, marked with ≠. For a data
-type, every stored state must be readable. Each conflict is also merged reversed, repeated
-and regrouped.
+Changes nothing and does not store the module. Runs the check that deploying it would. Then
+merges stored items with both this module and the table's current one, and shows differences
+side by side, marked with ≠. Each conflict is also merged reversed, repeated and regrouped.
 
 Examples:
   kinfold reconciler dry-run my_merge.wasm --table carts
   kinfold reconciler dry-run cart-union --table wishes --limit 100
   kinfold reconciler dry-run sha256:4c5f… --table wishes --json
 
-Exit codes: 0 no differences, 7 an item differs, fails or cannot be read, or a law is violated.";
+Exit codes: 0 no differences, 7 an item differs, fails or cannot be read, a law is violated, or
+the deployment would fail or need confirmation.";
 
 /// Maximum time without data on the dry run's response stream. Once the current and candidate
 /// modules are compiled, the node reports progress several times per second.
@@ -47,7 +47,8 @@ pub struct DryRunArgs {
     /// Table whose items to test
     #[arg(long)]
     table: String,
-    /// Maximum number of items to test [default: 1000]
+    /// Maximum number of items to test; plain values without a conflict count separately
+    /// [default: 1000]
     #[arg(long)]
     limit: Option<u64>,
     /// The `reconciler_options` that the module receives, or none [default: the table's]
@@ -171,7 +172,7 @@ fn update_progress(bar: &ProgressBar, event: &Value) {
     });
 }
 
-/// Returns an error if the dry run found any differences or failures.
+/// Returns an error if the dry run found any differences or failures, or the deployment would stop.
 fn check_report(report: &Value, table: &str) -> Result<(), CliError> {
     let count = |key: &str| report[key].as_u64().unwrap_or_default();
     let parts: Vec<String> = [
@@ -185,7 +186,9 @@ fn check_report(report: &Value, table: &str) -> Result<(), CliError> {
     .map(|(key, label)| format!("{} {label}", count(key)))
     .collect();
     if parts.is_empty() {
-        return Ok(());
+        return report["rejection"].as_str().map_or(Ok(()), |reason| {
+            Err(CliError::DryRunRejected { table: table.to_owned(), reason: reason.to_owned() })
+        });
     }
     Err(CliError::DryRunDiffers {
         table: table.to_owned(),
@@ -255,6 +258,9 @@ fn print_report(output: &Output, report: &Value, module_label: &str) -> Result<(
         replicas.join(", "),
         cell(&report["elapsed_ms"]),
     ))?;
+    if report["rejection"].is_string() {
+        output.line(&format!("rejected   {}", cell(&report["rejection"])))?;
+    }
     for note in array_field(report, "notes") {
         output.line(&format!("note       {}", cell(note)))?;
     }

@@ -2,8 +2,8 @@
 //! laws that it violates on real conflicts.
 //!
 //! Guarantees: the command scans stored items, so through any node it also finds items that have
-//! not been read since the module changed. Nothing is modified. The exit code is 0 only if no item
-//! fails.
+//! not been read since the module changed. Nothing is modified. The exit code is 0 only if every
+//! item was tested, and none fails.
 
 use clap::Args;
 use kinfold_client::path::segment;
@@ -11,13 +11,14 @@ use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
 use super::show::format_time;
-use super::{dry_run, reconciler_path, short_digest};
+use super::{dry_run, reconciler_path, rollback, short_digest};
 use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, cell};
 
 pub const EXAMPLES: &str = "\
-Runs the module on every conflicting item and every data type state in the tables that use it.
+Runs the module on the items of the tables that use it, up to 100,000 in each. That includes
+values without a conflict, which stay readable but would fail to merge at their next conflict.
 To fix a failing item, push a module version that accepts it, or run `kinfold reconciler
 rollback`. The item's siblings are all retained.
 
@@ -28,7 +29,7 @@ Examples:
   kinfold reconciler failures my-merge
   kinfold reconciler failures my-merge --table carts --json
 
-Exit codes: 0 no failures, 7 failures found.";
+Exit codes: 0 no failures, 6 none among the items that could be tested, 7 failures found.";
 
 /// Number of items tested per table. This is the maximum that a node allows in one dry run.
 const MAX_TESTED_ITEMS: u64 = 100_000;
@@ -53,13 +54,12 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
         Some(table) => vec![table],
         None => output::array_field(&module, "tables").iter().map(cell).collect(),
     };
-    let (mut failures, mut failed_count, mut tested_count, mut is_complete) =
-        (Vec::new(), 0, 0, true);
+    let (mut failures, mut failed_count, mut tested_count) = (Vec::new(), 0, 0);
+    let mut gaps = Vec::new();
     let mut violations = output::array_field(&module, "violations").to_vec();
     violations.retain(|violation| !is_one_table || tables.contains(&cell(&violation["table"])));
     for node in output::array_field(&module, "unreachable_nodes") {
-        output::warn(&format!("node {} is unreachable, so its violations are unknown", cell(node)));
-        is_complete = false;
+        gaps.push(format!("node {} is unreachable and its violations are unknown", cell(node)));
     }
     for table in &tables {
         let Some(report) = dry_run_table(&client, &module, table).await? else {
@@ -70,7 +70,11 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
         let count = |key: &str| report[key].as_u64().unwrap_or_default();
         failed_count += ["failed", "unresolved", "unreadable"].map(count).iter().sum::<u64>();
         tested_count += count("sibling_sets") + count("states");
-        is_complete &= report["complete"] == true;
+        if report["partitions"]["unread"].as_u64() > Some(0) {
+            gaps.push(format!("the nodes that have parts of {table} are down"));
+        } else if report["complete"] != true {
+            gaps.push(format!("{table} is too large to test completely"));
+        }
         let is_known =
             violations.iter().any(|known| known["table"] == *table && known["active"] == true);
         violations.extend(stored_violation(&module, table, &report).filter(|_| !is_known));
@@ -86,7 +90,7 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
             "digest": module["digest"],
             "tried": tested_count,
             "failed": failed_count,
-            "complete": is_complete,
+            "complete": gaps.is_empty(),
             "failures": failures,
             "violations": violations,
         }))?;
@@ -104,10 +108,15 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
         let hidden = "the counterexample is shown only to an access key with read permission";
         dry_run::print_counterexample(&output, violation["text"].as_str().unwrap_or(hidden))?;
     }
-    if !is_complete {
-        output.info("not all items were tested: a table is too large, or nodes are down")?;
+    let active_violation = violations.iter().find(|violation| violation["active"] == true);
+    if !gaps.is_empty() {
+        let gaps = gaps.join(", and ");
+        if failed_count == 0 && active_violation.is_none() {
+            return Err(CliError::PartlyTested { name: args.name, tried: tested_count, gaps });
+        }
+        output::warn(&format!("there may be more failures: {gaps}"));
     }
-    if let Some(violation) = violations.iter().find(|violation| violation["active"] == true) {
+    if let Some(violation) = active_violation {
         let (law, table) = (cell(&violation["law"]), cell(&violation["table"]));
         let advice = violation_remedy(&module, violation);
         return Err(CliError::UnlawfulOnTable { module: args.name, law, table, advice });
@@ -155,7 +164,7 @@ pub(super) fn describe_violation(violation: &Value) -> String {
 fn violation_remedy(module: &Value, violation: &Value) -> String {
     let (name, table) = (cell(&module["name"]), cell(&violation["table"]));
     let mut ways = vec!["push a fixed version".to_owned()];
-    if module["previous"].is_string() {
+    if rollback::has_effect(module) {
         ways.push(format!("run `kinfold reconciler rollback {name}`"));
     }
     if module["kind"] == "reconciler" {

@@ -61,7 +61,7 @@ pub struct UploadOptions {
 pub(crate) const FIRST_USE_TIMEOUT_MS: u64 = 60_000;
 
 /// Fails if `module` is unchecked, and the current version of `name` has passed the law check.
-fn ensure_stays_checked(
+pub(crate) fn ensure_stays_checked(
     catalog: &Catalog,
     name: &str,
     module: &ModuleInfo,

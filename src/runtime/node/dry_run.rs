@@ -1,12 +1,13 @@
 //! Dry runs: preview how a module would merge a table's stored items before it is deployed.
 //!
-//! A dry run scans each partition from one replica, and merges the items with both the candidate
-//! and the current module. It also checks the candidate's laws on each conflict.
+//! A dry run first runs the [`Preflight`] check that the deployment would. It then scans each
+//! partition from one replica, and merges the items with both the candidate and the current module.
+//! It also checks the candidate's laws on each conflict.
 //!
 //! Guarantees: nothing is written, and an uploaded candidate is not stored. Merges run in a
 //! separate thread and sandbox at a 50% duty cycle, so they do not delay requests. Memory use is
-//! two pages, the examples and a cost sample per item. The run stops when the client disconnects,
-//! at the item limit, or after [`MAX_DURATION`].
+//! the preflight check's sample, two pages, the examples and a cost sample per item. The run stops
+//! when the client disconnects, at the item limit, or after [`MAX_DURATION`].
 //!
 //! Not covered: conflicts that were already merged at write time, and items missing from the
 //! replicas that were read.
@@ -14,6 +15,7 @@
 pub mod comparison;
 pub mod operations;
 mod preflight;
+mod selection;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,11 +27,12 @@ use kinfold_base::clock::Clock;
 use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::catalog::{
-    Digest, LawCheckResult, ModuleInfo, ModuleKind, ModuleOptions, Table,
+    Catalog, Digest, LawCheckResult, ModuleInfo, ModuleKind, ModuleOptions, Table,
 };
-use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
-use kinfold_protocol::message::{Rejection, Response};
+use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::Rejection;
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
+use kinfold_reconcile::dry_run::DryRunSandbox;
 use kinfold_reconcile::laws::TableSamples;
 use kinfold_reconcile::registry::link_wasi;
 use tokio::runtime::Handle;
@@ -40,7 +43,10 @@ use self::comparison::{DryRunResults, ModuleComparator};
 use self::operations::OperationComparator;
 pub use self::preflight::Preflight;
 pub use self::preflight::coverage::Coverage;
+use self::preflight::deployment::Deployment;
 pub use self::preflight::validation::InvalidItem;
+use self::selection::Selection;
+use crate::admin::ensure_stays_checked;
 use crate::admin::error::map_join_error;
 use crate::{AdminError, ClusterState, ModuleRegistry, Readiness, Scans, host};
 
@@ -62,12 +68,15 @@ const MAX_PAGE_DELAY: Duration = Duration::from_millis(100);
 /// accumulate until they reach this length.
 const MIN_THROTTLE_SLEEP: Duration = Duration::from_millis(2);
 
+/// The name of an uploaded candidate for a table that has no reconciler.
+const UNNAMED_CANDIDATE: &str = "the candidate";
+
 /// The module that a dry run tests.
 #[derive(Clone, Debug)]
 pub enum CandidateModule {
-    /// A module that is already in the catalog.
-    Registered(ModuleInfo),
-    /// A module sent in the dry run request.
+    /// A version of the reconciler `name`.
+    Registered { name: Arc<str>, module: ModuleInfo },
+    /// A module sent in the dry run request, as the next version of the table's reconciler.
     Uploaded(Bytes),
 }
 
@@ -78,7 +87,8 @@ pub struct DryRunPlan {
     pub candidate: CandidateModule,
     /// The options that the candidate gets, or `None` for those of the table.
     pub options: Option<Option<ModuleOptions>>,
-    /// Maximum number of items to test, 1..=[`MAX_ITEM_LIMIT`].
+    /// Maximum number of items to test, 1..=[`MAX_ITEM_LIMIT`]. Plain values without a conflict
+    /// count separately.
     pub item_limit: u64,
     /// Maximum number of example items reported per comparison outcome (such as "different" or
     /// "failed"), 1..=[`comparison::MAX_REQUESTED_EXAMPLES`].
@@ -131,6 +141,8 @@ pub struct DryRunReport {
     pub items_scanned: u64,
     pub results: DryRunResults,
     pub stop_reason: Option<StopReason>,
+    /// The reason why deploying the candidate would fail or need confirmation.
+    pub rejection: Option<String>,
     pub elapsed_ms: u64,
 }
 
@@ -157,7 +169,9 @@ struct RowBatch {
 struct PreparedDryRun {
     comparator: ModuleComparator,
     candidate: ModuleInfo,
-    /// The seed and the items of the law check, which only an uploaded candidate or new options get.
+    deployment: Arc<Deployment>,
+    modules: ModuleSource,
+    /// The seed and the items of the law check, if the deployment would run one.
     law_check: Option<(u64, TableSamples)>,
     /// Semaphore permit held until the dry run ends, so that only one dry run executes at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
@@ -205,24 +219,31 @@ impl DryRuns {
         self.readiness.ensure_ready()?;
         let permit = self.dry_run_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| busy_error())?;
-        let modules = self.registry.clone();
+        let (registry, catalog) = (self.registry.clone(), self.cluster.catalog());
         let DryRunPlan { table, candidate, options, item_limit, max_examples } = plan;
         debug_assert!((1..=MAX_ITEM_LIMIT).contains(&item_limit));
         let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
         let mut changed_table = Table::clone(&table);
-        let has_other_options = options.is_some();
+        let needs_law_check = options.is_some()
+            || match &candidate {
+                CandidateModule::Uploaded(_) => true,
+                CandidateModule::Registered { module, .. } => {
+                    preflight::is_first_use(Some(&table), module, &table.definition)
+                }
+            };
         if let Some(options) = options {
             changed_table.definition.reconciler_options = options;
         }
-        let tables = [table.clone(), Arc::new(changed_table)];
         let mut law_check = None;
-        if is_upload || has_other_options {
-            let items = self.preflight.sample_for_law_check(&tables[1..]).await;
+        if needs_law_check {
+            let tables = [Arc::new(changed_table.clone())];
+            let items = self.preflight.sample_for_law_check(&tables).await;
             law_check = Some((self.cluster.clock.now().wall_us, items));
         }
+        let tables = (table.clone(), changed_table);
         let prepare_task = host::spawn_compilation(&self.runtime, move || {
             let mut prepared_run =
-                prepare_dry_run(&*modules, tables, candidate, law_check, permit)?;
+                prepare_dry_run(registry, &catalog, tables, candidate, law_check, permit)?;
             prepared_run.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared_run)
         });
@@ -268,35 +289,48 @@ fn invalid_module_error(error: kinfold_reconcile::dry_run::DryRunError) -> Admin
     AdminError::InvalidModule(error.to_string())
 }
 
-/// Returns a copy of the table that uses `module` as its reconciler.
-fn table_with_module(table: &Table, module: ModuleInfo) -> Arc<Table> {
-    let mut table = table.clone();
-    let reconciler_name = table.definition.reconciler.take();
-    table.definition.reconciler = Some(reconciler_name.unwrap_or_else(|| "the candidate".into()));
-    table.module = Some(module);
-    table.reconciler_deleted = false;
-    Arc::new(table)
+/// The modules that a check can load.
+#[derive(Clone)]
+struct ModuleSource {
+    registry: Arc<dyn ModuleRegistry>,
+    /// The candidate of a dry run, if it is not in the registry.
+    upload: Option<(Digest, Bytes)>,
+}
+
+impl ModuleSource {
+    /// Compiles a module in `sandbox`. Blocks the calling thread.
+    fn prepare(&self, sandbox: &mut DryRunSandbox, digest: Digest) -> Result<(), AdminError> {
+        let bytes = match &self.upload {
+            Some((uploaded, bytes)) if *uploaded == digest => bytes.clone(),
+            _ => load_module_bytes(&*self.registry, digest)?,
+        };
+        sandbox.prepare(&bytes).map(drop).map_err(invalid_module_error)
+    }
 }
 
 /// Compiles the candidate module and the table's current module in a new sandbox. `table` has
 /// the candidate's options. Blocks the calling thread.
 fn prepare_dry_run(
-    modules: &dyn ModuleRegistry,
-    [current_table, table]: [Arc<Table>; 2],
+    registry: Arc<dyn ModuleRegistry>,
+    catalog: &Catalog,
+    (current_table, table): (Arc<Table>, Table),
     candidate: CandidateModule,
     law_check: Option<(u64, TableSamples)>,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> Result<PreparedDryRun, AdminError> {
-    let mut sandbox = modules.new_dry_run_sandbox()?;
-    let candidate = match candidate {
+    let mut sandbox = registry.new_dry_run_sandbox()?;
+    let mut modules = ModuleSource { registry, upload: None };
+    let (name, candidate) = match candidate {
         CandidateModule::Uploaded(bytes) => {
             let linked = link_wasi(bytes).map_err(|error| invalid_module_error(error.into()))?;
-            sandbox.prepare(&linked.bytes).map_err(invalid_module_error)?
+            let module = sandbox.prepare(&linked.bytes).map_err(invalid_module_error)?;
+            modules.upload = Some((module.digest, linked.bytes));
+            let name = table.definition.reconciler.clone();
+            (name.unwrap_or_else(|| UNNAMED_CANDIDATE.into()), module)
         }
-        CandidateModule::Registered(info) => {
-            let bytes = load_module_bytes(modules, info.digest)?;
-            sandbox.prepare(&bytes).map_err(invalid_module_error)?;
-            info
+        CandidateModule::Registered { name, module } => {
+            modules.prepare(&mut sandbox, module.digest)?;
+            (name, module)
         }
     };
     if let Some(reason) = candidate.incompatibility(&table.definition) {
@@ -321,20 +355,21 @@ fn prepare_dry_run(
     }
     let current_digest = table.module.as_ref().map(|module| module.digest);
     if let Some(digest) = current_digest.filter(|digest| *digest != candidate.digest) {
-        let bytes = load_module_bytes(modules, digest)?;
-        sandbox.prepare(&bytes).map_err(invalid_module_error)?;
+        modules.prepare(&mut sandbox, digest)?;
     }
-    let candidate_table = table_with_module(&table, candidate.clone());
+    let deployment = Deployment::new(catalog, (current_table.clone(), table), name, &candidate);
+    let candidate_table = deployment.new_table().clone();
     Ok(PreparedDryRun {
         comparator: ModuleComparator {
             operations: OperationComparator::new(&sandbox, &current_table, &candidate_table),
             sandbox,
             candidate_table,
             current_table,
-            test_single_values: false,
             max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
         },
         candidate,
+        deployment: Arc::new(deployment),
+        modules,
         law_check,
         permit,
     })
@@ -436,16 +471,17 @@ impl BatchMerger {
     }
 }
 
-/// Returns the sibling sets that a module would process: only items with conflicts, or all items if
-/// the table uses a data type (CRDT) module.
-fn testable_sibling_sets(items: Vec<PageItem>, is_data_type: bool) -> Vec<(ItemKey, SiblingSet)> {
-    let sets = items.into_iter().filter_map(|item| match item.response {
-        Response::Siblings { set, .. } => Some((item.key, set)),
-        _ => None,
-    });
-    // Skip plain values that have no conflict, because they are never passed to the merge module.
-    let is_testable = |(_, set): &(ItemKey, SiblingSet)| is_data_type || set.len() > 1;
-    sets.filter(is_testable).collect()
+/// Returns whether a deployment's check has failed only because it could not test every item.
+fn is_inconclusive(error: &AdminError) -> bool {
+    matches!(error, AdminError::BreakingChange { reports, .. }
+        if reports.iter().all(|report| !report.results.is_breaking()))
+}
+
+/// Returns the error of a deployment's check without its advice, which is for whoever deploys.
+fn describe_rejection(error: &AdminError) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.rfind("; nothing was changed").unwrap_or(text.len()));
+    text
 }
 
 /// Scans the table's partitions for a dry run and feeds the merge thread.
@@ -462,6 +498,8 @@ impl DryRunScanner {
     async fn run(mut self, prepared_run: PreparedDryRun) -> Result<DryRunReport, AdminError> {
         let start_ms = self.runs.cluster.now_ms();
         let deadline_ms = start_ms + MAX_DURATION.as_millis() as u64;
+        let (deployment, modules) = (prepared_run.deployment.clone(), &prepared_run.modules);
+        let check = self.runs.preflight.check_deployment(&deployment, modules).await;
         let is_data_type =
             prepared_run.candidate.kind.takes_operations() || self.table.is_data_type();
         // Buffer one batch while another is being merged.
@@ -489,17 +527,17 @@ impl DryRunScanner {
             items_scanned: 0,
             results: DryRunResults::default(),
             stop_reason: None,
+            rejection: None,
             elapsed_ms: 0,
         };
         self.publish_progress(&report, 0);
-        let mut items_selected = 0;
+        let mut selection = Selection::new(is_data_type, self.item_limit);
         for partition in (0..partition_count).map(Partition) {
             if report.stop_reason.is_none() {
                 self.scan_partition(
                     partition,
-                    is_data_type,
                     &mut report,
-                    &mut items_selected,
+                    &mut selection,
                     &batch_sender,
                     deadline_ms,
                 )
@@ -508,9 +546,18 @@ impl DryRunScanner {
         }
         drop(batch_sender);
         let (results, candidate) = map_join_error(merge_task.await.and_then(|result| result))?;
-        if results.items_tested() < items_selected {
+        if results.items_tested() < selection.count() {
             report.stop_reason = Some(StopReason::Timeout);
+        } else if selection.has_skipped {
+            report.stop_reason.get_or_insert(StopReason::ItemLimit);
         }
+        let mut error =
+            check.err().filter(|error| !(report.is_complete() && is_inconclusive(error)));
+        if self.is_upload && error.is_none() {
+            let catalog = self.runs.cluster.catalog();
+            error = ensure_stays_checked(&catalog, &deployment.name, &candidate, &[]).err();
+        }
+        report.rejection = error.as_ref().map(describe_rejection);
         report.candidate = Some(candidate);
         report.results = results;
         let now_ms = self.runs.cluster.now_ms();
@@ -531,9 +578,8 @@ impl DryRunScanner {
     async fn scan_partition(
         &mut self,
         partition: Partition,
-        is_data_type: bool,
         report: &mut DryRunReport,
-        items_selected: &mut u64,
+        selection: &mut Selection,
         batch_sender: &mpsc::Sender<RowBatch>,
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
@@ -545,7 +591,7 @@ impl DryRunScanner {
                 report.stop_reason = Some(StopReason::Timeout);
                 return Ok(());
             }
-            if *items_selected >= self.item_limit {
+            if selection.is_full() {
                 // Stop at the item limit, without checking whether any items remain.
                 report.stop_reason = Some(StopReason::ItemLimit);
                 return Ok(());
@@ -553,12 +599,12 @@ impl DryRunScanner {
             let start_us = clock.now().wall_us;
             let Some(page) = self.read_page(&cursor, partition).await? else {
                 report.partitions_unread += 1;
-                self.publish_progress(report, *items_selected);
+                self.publish_progress(report, selection.count());
                 return Ok(());
             };
             let (scanned_count, replica) =
                 (page.items.len() as u64, page.source_node.unwrap_or(NodeId::UNSPECIFIED));
-            let mut rows = testable_sibling_sets(page.items, is_data_type);
+            let rows = selection.select(page.items);
             let (replica_partition_count, replica_item_count) =
                 report.reads_by_replica.entry(replica).or_default();
             *replica_item_count += scanned_count;
@@ -567,29 +613,20 @@ impl DryRunScanner {
                 last_replica = Some(replica);
             }
             report.items_scanned += scanned_count;
-            let remaining_items =
-                usize::try_from(self.item_limit - *items_selected).unwrap_or(usize::MAX);
-            let is_truncated = rows.len() > remaining_items;
-            rows.truncate(remaining_items);
-            *items_selected += rows.len() as u64;
             if !rows.is_empty() && batch_sender.send(RowBatch { replica, rows }).await.is_err() {
                 // The merge thread has exited because it reached the deadline.
                 report.stop_reason = Some(StopReason::Timeout);
-                return Ok(());
-            }
-            if is_truncated {
-                report.stop_reason = Some(StopReason::ItemLimit);
                 return Ok(());
             }
             // Throttle the scan too, to leave disk and network capacity for clients.
             tokio::time::sleep(elapsed_since(&*clock, start_us).min(MAX_PAGE_DELAY)).await;
             let Some(next_position) = page.next_position else {
                 report.partitions_read += 1;
-                self.publish_progress(report, *items_selected);
+                self.publish_progress(report, selection.count());
                 return Ok(());
             };
             cursor = next_position;
-            self.publish_progress(report, *items_selected);
+            self.publish_progress(report, selection.count());
         }
     }
 

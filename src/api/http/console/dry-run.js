@@ -213,9 +213,10 @@ function renderExamples(title, count, examples = []) {
 function renderSummary(report) {
   const { sibling_sets: sets, states, different, failed, unresolved, unreadable } = report;
   const testedCount = sets + states;
-  if (testedCount === 0)
-    return statusBadge('idle', 'No item has siblings, so there was nothing to merge.');
   if (different + failed + unresolved + unreadable === 0) {
+    if (report.rejection)
+      return statusBadge('bad', `The deployment would stop: ${report.rejection}.`);
+    if (testedCount === 0) return statusBadge('idle', 'There was no item to test.');
     return statusBadge('good', `${pluralize(testedCount, 'item')} tested: no differences.`);
   }
   const parts = [

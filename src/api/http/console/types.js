@@ -147,7 +147,7 @@
  *   items: number, sibling_sets: number, states: number, deleted: number, same: number,
  *   different: number, failed: number, unresolved: number, unreadable: number,
  *   newly_folded?: number, complete: boolean, stopped: string | null, elapsed_ms?: number,
- *   failures?: { reason: string, count: number }[], notes?: string[],
+ *   failures?: { reason: string, count: number }[], notes?: string[], rejection?: string | null,
  *   costs?: { present: { calls: number, fuel: Percentiles, time_us: Percentiles } | null,
  *     candidate: { calls: number, fuel: Percentiles, time_us: Percentiles } | null },
  *   differences?: Example[], failed_examples?: Example[], unresolved_examples?: Example[],

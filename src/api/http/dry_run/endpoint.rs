@@ -23,9 +23,9 @@ impl Endpoint {
     "tags": ["reconcilers"], "operationId": "dryRun",
     "summary": "Dry-run a module on a table's stored items",
     "description": [
-      "Merges the table's stored sibling sets with the candidate and with the current module,",
-      "and reports what clients would get of each. For data types every stored state is tested,",
-      "which needs `define` as well as `read`.",
+      "Runs the check that deploying the candidate would. Then merges the table's items with the",
+      "candidate and with the current module, and reports what clients would get of each.",
+      "A table with a data type needs `define` as well as `read`.",
       "The candidate's laws are checked on each sibling set.",
       "Name the candidate, or send it as the body, which is not stored. A node executes",
       "one dry run at a time."

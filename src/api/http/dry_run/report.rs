@@ -31,13 +31,15 @@ pub struct Report {
     complete: bool,
     #[schemars(extend("enum" = ["limit", "time", null]))]
     stopped: Option<&'static str>,
+    /// Why deploying the candidate to this table would fail or need confirmation.
+    rejection: Option<String>,
     partitions: Partitions,
     replicas: Vec<ReplicaReads>,
     /// Items scanned.
     items: u64,
     /// Tested items with several siblings.
     sibling_sets: u64,
-    /// Tested items with a single state, if either module is a data type.
+    /// Tested items with a single value or state.
     states: u64,
     /// Of those, tombstones only.
     deleted: u64,
@@ -47,7 +49,7 @@ pub struct Report {
     newly_folded: u64,
     failed: u64,
     unresolved: u64,
-    /// Single states that the candidate cannot render or merge.
+    /// Single values or states that the candidate cannot render or merge.
     unreadable: u64,
     /// Failed, unresolved and unreadable items for which reads currently return a value.
     lost: u64,
@@ -192,6 +194,7 @@ impl Report {
                 StopReason::ItemLimit => "limit",
                 StopReason::Timeout => "time",
             }),
+            rejection: report.rejection.clone(),
             partitions: Partitions {
                 all: report.partition_count,
                 read: report.partitions_read,

@@ -270,9 +270,6 @@ pub(super) struct ModuleComparator {
     pub candidate_table: Arc<Table>,
     /// Compares operations, or `None` to compare only reads.
     pub operations: Option<OperationComparator>,
-    /// Whether to run the merge function on conflict-free values too. This finds values that the
-    /// candidate module would fail on once a conflict occurs.
-    pub test_single_values: bool,
     /// Maximum number of example items kept per comparison outcome (such as "different" or
     /// "failed").
     pub max_examples: usize,
@@ -307,6 +304,14 @@ pub(super) fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) 
 
 /// A read result and the cost of the module call, if there was one.
 type MeasuredRead = (ReadResult, Option<ModuleCost>);
+
+/// A candidate's failure to merge an item that has one sibling.
+struct SingleSiblingFailure {
+    candidate: ReadResult,
+    /// What a conflict of the item gives now, unless it is merged.
+    current: Option<ReadResult>,
+    fuel: u64,
+}
 
 impl ModuleComparator {
     /// Computes the result of reading the item with this table definition.
@@ -352,44 +357,46 @@ impl ModuleComparator {
             is_associative: false,
         };
         let (reply, cost) = self.sandbox.force_merge(&request);
-        let merge_result = match reply {
-            ModuleResponse::Done { value: None, .. } => ReadResult::Failed(
-                "returns a deletion when merging this state alone".to_owned(),
-                None,
-            ),
-            ModuleResponse::Unresolved => {
-                ReadResult::Failed("declines to merge this state alone".to_owned(), None)
-            }
-            reply => to_read_result(siblings, reply),
-        };
-        (merge_result, Some(cost))
+        (to_read_result(siblings, reply), Some(cost))
     }
 
-    /// Tests whether the candidate module can merge an item that has one sibling. Returns the
-    /// failure and the fuel consumed, or `None` if the merge succeeds or the test is skipped.
+    /// Tests whether the candidate module can merge an item that has one sibling. Returns `None` if
+    /// it can, or if it merely declines a value that the current module does not merge either.
     fn single_sibling_failure(
         &self,
         key: &ItemKey,
         siblings: &[ModuleSibling],
         results: &mut DryRunResults,
-    ) -> Option<(ReadResult, u64)> {
-        let candidate_digest = self.candidate_table.module.as_ref()?.digest;
-        if !self.candidate_table.is_data_type() {
-            // Test a plain value only if the current module accepts it. Otherwise a failure of the
-            // candidate is not a regression.
-            let current_digest = self.current_table.module.as_ref()?.digest;
-            let would_regress = self.test_single_values
-                && self
-                    .merge_single_sibling((&self.current_table, current_digest), key, siblings)
-                    .0
-                    .is_merged();
-            would_regress.then_some(())?;
-        }
-        let (merge_result, cost) =
-            self.merge_single_sibling((&self.candidate_table, candidate_digest), key, siblings);
+    ) -> Option<SingleSiblingFailure> {
+        let merge = |table: &Table| {
+            Some(self.merge_single_sibling((table, table.module.as_ref()?.digest), key, siblings))
+        };
+        let (result, cost) = merge(&self.candidate_table)?;
         let cost = cost.unwrap_or_default();
         results.candidate_costs.add(cost);
-        (!merge_result.is_merged()).then_some((merge_result, cost.fuel))
+        let has_failed = matches!(result, ReadResult::Failed(..));
+        let candidate = match result {
+            ReadResult::Value { .. } => return None,
+            ReadResult::Deleted => {
+                ReadResult::Failed("returns a deletion when merging this state alone".into(), None)
+            }
+            ReadResult::Unresolved => {
+                ReadResult::Failed("declines to merge this state alone".into(), None)
+            }
+            failure => failure,
+        };
+        let mut failure = SingleSiblingFailure { candidate, current: None, fuel: cost.fuel };
+        if self.candidate_table.is_data_type() {
+            return Some(failure);
+        }
+        // A plain value stays readable, so the failure is a regression only if a conflict merges now.
+        failure.current = match merge(&self.current_table) {
+            Some((ReadResult::Value { .. }, _)) => None,
+            _ if !has_failed => return None,
+            Some((result, _)) if !result.is_merged() => Some(result),
+            _ => Some(ReadResult::Siblings),
+        };
+        Some(failure)
     }
 
     /// Returns whether a plain value differs from the candidate's document only in form, such as the
@@ -472,8 +479,9 @@ impl ModuleComparator {
             // Also check that the candidate can merge this single sibling. Otherwise the item would
             // become unreadable at its first conflict.
             let failure = self.single_sibling_failure(key, &module_siblings(set), results);
-            if let Some((reason, fuel_used)) = failure {
-                (candidate_result, fuel) = (reason, fuel_used);
+            if let Some(failure) = failure {
+                (candidate_result, fuel) = (failure.candidate, failure.fuel);
+                current_result = failure.current.unwrap_or(current_result);
             }
         }
         let module_output = self.sandbox.take_output();

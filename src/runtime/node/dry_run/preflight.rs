@@ -8,6 +8,7 @@
 //! if every item was tested, because the rolled-back version is no fallback.
 
 pub(super) mod coverage;
+pub(super) mod deployment;
 mod law_samples;
 mod options;
 mod sampling;
@@ -24,15 +25,13 @@ use kinfold_cluster::catalog::{Catalog, CatalogChange, ChangeOrigin, Table};
 use tokio::runtime::Handle;
 
 use self::coverage::Coverage;
+pub(super) use self::law_samples::is_first_use;
 use self::sampling::{
     ItemSample, MAX_SAMPLED_CONFLICTS, MAX_SAMPLED_NON_CONFLICTS, SampleRequest, in_test_order,
 };
 use super::comparison::{DEFAULT_EXAMPLE_COUNT, DryRunResults, ModuleComparator};
 use super::operations::OperationComparator;
-use super::{
-    DryRunReport, DutyCycleThrottle, StopReason, elapsed_since, invalid_module_error,
-    load_module_bytes,
-};
+use super::{DryRunReport, DutyCycleThrottle, ModuleSource, StopReason, elapsed_since};
 use crate::admin::error::map_join_error;
 use crate::{AdminError, ClusterState, ModuleRegistry, Scans, host};
 
@@ -93,8 +92,18 @@ impl Preflight {
     pub async fn check(&self, change: &CatalogChange, name: &str) -> Result<Coverage, AdminError> {
         // Do not request a confirmation for a change that older nodes rule out.
         self.cluster.machine().membership().check_members_support(change)?;
-        let mut changes =
-            TableChange::affected_tables(&self.cluster.catalog(), change, &self.origin());
+        let changes = TableChange::affected_tables(&self.cluster.catalog(), change, &self.origin());
+        let modules = ModuleSource { registry: self.registry.clone(), upload: None };
+        self.check_tables(changes, name, &modules).await
+    }
+
+    /// Runs [`Preflight::check`] for the tables that a change affects.
+    async fn check_tables(
+        &self,
+        mut changes: Vec<TableChange>,
+        name: &str,
+        modules: &ModuleSource,
+    ) -> Result<Coverage, AdminError> {
         let validation_changes: Vec<_> =
             changes.iter().filter(|change| change.adds_validation()).cloned().collect();
         changes.retain(TableChange::affects_reads);
@@ -109,8 +118,9 @@ impl Preflight {
             }
         }
         let mut coverage = Coverage::default();
-        let reports = self.find_breaking_changes(changes, &mut coverage).await?;
-        let validation = self.validate_stored_items(validation_changes, name, &mut coverage).await;
+        let reports = self.find_breaking_changes(changes, modules, &mut coverage).await?;
+        let validation =
+            self.validate_stored_items(validation_changes, name, modules, &mut coverage).await;
         if reports.is_empty() {
             return validation.map(|()| coverage);
         }
@@ -140,6 +150,7 @@ impl Preflight {
     async fn find_breaking_changes(
         &self,
         changes: Vec<TableChange>,
+        modules: &ModuleSource,
         coverage: &mut Coverage,
     ) -> Result<Vec<DryRunReport>, AdminError> {
         if changes.is_empty() {
@@ -154,9 +165,9 @@ impl Preflight {
         let is_unreadable =
             samples.iter().all(|sample| sample.pages_read == 0 && !sample.is_complete);
 
-        let (modules, clock) = (self.registry.clone(), self.cluster.clock.clone());
+        let (modules, clock) = (modules.clone(), self.cluster.clock.clone());
         let task = host::spawn_compilation(&self.runtime, move || {
-            let comparisons = compare_samples(&*modules, &changes, &samples, &*clock)?;
+            let comparisons = compare_samples(&modules, &changes, &samples, &*clock)?;
             let tables = comparisons.into_iter().zip(changes.iter().zip(&samples));
             let reports =
                 tables.map(|(comparison, (change, sample))| comparison.into_report(change, sample));
@@ -261,7 +272,7 @@ impl TableChange {
 
 /// Runs the old and the new module of each table on its sample. Blocks the calling thread.
 fn compare_samples(
-    modules: &dyn ModuleRegistry,
+    modules: &ModuleSource,
     changes: &[TableChange],
     samples: &[ItemSample],
     clock: &dyn Clock,
@@ -274,9 +285,9 @@ fn compare_samples(
     if digests.is_empty() {
         return Ok(comparisons);
     }
-    let mut sandbox = modules.new_dry_run_sandbox()?;
+    let mut sandbox = modules.registry.new_dry_run_sandbox()?;
     for digest in digests {
-        sandbox.prepare(&load_module_bytes(modules, digest)?).map_err(invalid_module_error)?;
+        modules.prepare(&mut sandbox, digest)?;
     }
 
     let mut operations_by_table = BTreeMap::new();
@@ -297,7 +308,6 @@ fn compare_samples(
             sandbox,
             current_table: old_table.clone(),
             candidate_table: new_table.clone(),
-            test_single_values: true,
             max_examples: DEFAULT_EXAMPLE_COUNT,
         };
 
@@ -341,6 +351,7 @@ impl TableComparison {
             items_scanned: sample.items_scanned,
             results: self.results,
             stop_reason,
+            rejection: None,
             elapsed_ms: self.elapsed.as_millis() as u64,
         }
     }
@@ -352,7 +363,7 @@ fn describe_impact(report: &DryRunReport) -> String {
     if !report.results.is_breaking() {
         return format!(
             "only {} items of the table {} could be tested, and others may become unwritable \
-             (`kinfold reconciler dry-run` tests more)",
+             (`kinfold reconciler dry-run --limit` tests more)",
             report.results.items_tested(),
             report.table.name
         );

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_causality::random::Rng;
-use kinfold_cluster::catalog::{CatalogChange, LawCheckResult, Table};
+use kinfold_cluster::catalog::{CatalogChange, LawCheckResult, ModuleInfo, Table, TableDefinition};
 use kinfold_protocol::machine::module_siblings;
 use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use kinfold_reconcile::laws::{ItemSamples, StoredItem, TableSamples};
@@ -72,16 +72,7 @@ impl Preflight {
             reconciler.module(definition.reconciler_digest.unwrap_or(reconciler.current))
         });
         let Some(module) = module else { return Ok(Vec::new()) };
-        let is_unchanged = self.cluster.tables().get(name).is_some_and(|table| {
-            table.module.as_ref().is_some_and(|current| current.digest == module.digest)
-                && table.definition.reconciler_options == definition.reconciler_options
-        });
-        // A restore brings back a table that has used the module before.
-        if is_unchanged
-            || module.built_in
-            || definition.restoring.is_some()
-            || matches!(module.law_check, LawCheckResult::Unlawful { .. })
-        {
+        if !is_first_use(self.cluster.tables().get(name).map(Arc::as_ref), module, definition) {
             return Ok(Vec::new());
         }
 
@@ -94,7 +85,7 @@ impl Preflight {
             let Some(bytes) = modules.bytes(digest)? else {
                 return Ok(vec![
                     "the module has not arrived on this node, so the law check was not run with this \
-                     table; `kinfold reconciler dry-run` runs it on a module file"
+                     table; `kinfold reconciler dry-run` runs it"
                         .to_owned(),
                 ]);
             };
@@ -103,6 +94,23 @@ impl Preflight {
         });
         map_join_error(task.await)?
     }
+}
+
+/// Returns whether `module` needs a law check before `table`, if it exists, gets `definition`.
+pub(in crate::dry_run) fn is_first_use(
+    table: Option<&Table>,
+    module: &ModuleInfo,
+    definition: &TableDefinition,
+) -> bool {
+    let is_unchanged = table.is_some_and(|table| {
+        table.module.as_ref().is_some_and(|current| current.digest == module.digest)
+            && table.definition.reconciler_options == definition.reconciler_options
+    });
+    // A restore brings back a table that has used the module before.
+    !(is_unchanged
+        || module.built_in
+        || definition.restoring.is_some()
+        || matches!(module.law_check, LawCheckResult::Unlawful { .. }))
 }
 
 /// Returns one item for each of the largest groups of a table, or a generic one if it is empty.

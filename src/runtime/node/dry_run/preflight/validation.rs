@@ -19,10 +19,8 @@ use super::sampling::{ItemSample, SampleRequest, in_test_order};
 use super::{Coverage, SAMPLING_TIMEOUT, TableChange};
 use crate::admin::error::map_join_error;
 use crate::dry_run::comparison::DEFAULT_EXAMPLE_COUNT;
-use crate::dry_run::{
-    DutyCycleThrottle, Preflight, elapsed_since, invalid_module_error, load_module_bytes,
-};
-use crate::{AdminError, ModuleRegistry, host};
+use crate::dry_run::{DutyCycleThrottle, ModuleSource, Preflight, elapsed_since};
+use crate::{AdminError, host};
 
 /// Time budget for validating the sampled items of all tables. Other table changes wait meanwhile.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,6 +54,7 @@ impl Preflight {
         &self,
         changes: Vec<TableChange>,
         name: &str,
+        modules: &ModuleSource,
         coverage: &mut Coverage,
     ) -> Result<(), AdminError> {
         if changes.is_empty() {
@@ -74,9 +73,9 @@ impl Preflight {
             }
         }
 
-        let (modules, clock) = (self.registry.clone(), self.cluster.clock.clone());
+        let (modules, clock) = (modules.clone(), self.cluster.clock.clone());
         let task = host::spawn_compilation(&self.runtime, move || {
-            SampleChecker::default().check_samples(&*modules, &changes, &samples, &*clock)
+            SampleChecker::default().check_samples(&modules, &changes, &samples, &*clock)
         });
         let findings = map_join_error(task.await)??;
 
@@ -134,7 +133,7 @@ impl SampleChecker {
     /// Compiles the new validator, and the data type that renders the table's views.
     fn compile_modules(
         &mut self,
-        modules: &dyn ModuleRegistry,
+        modules: &ModuleSource,
         change: &TableChange,
     ) -> Result<(), AdminError> {
         let table = &change.new_table;
@@ -145,9 +144,9 @@ impl SampleChecker {
             }
             let sandbox = match &mut self.sandbox {
                 Some(sandbox) => sandbox,
-                empty => empty.insert(modules.new_dry_run_sandbox()?),
+                empty => empty.insert(modules.registry.new_dry_run_sandbox()?),
             };
-            sandbox.prepare(&load_module_bytes(modules, digest)?).map_err(invalid_module_error)?;
+            modules.prepare(sandbox, digest)?;
             self.compiled_digests.push(digest);
         }
         Ok(())
@@ -156,7 +155,7 @@ impl SampleChecker {
     /// Validates sampled items until [`VALIDATION_TIMEOUT`], and returns each table's findings.
     fn check_samples(
         &mut self,
-        modules: &dyn ModuleRegistry,
+        modules: &ModuleSource,
         changes: &[TableChange],
         samples: &[ItemSample],
         clock: &dyn Clock,
