@@ -1,7 +1,7 @@
 //! `kinfold config`: validates a node's config, shows its effective settings, and compares it with
 //! a cluster.
 
-mod deploy;
+pub(super) mod deploy;
 
 use std::path::PathBuf;
 
@@ -17,8 +17,9 @@ use super::serve::{NodeArgs, NodeConfigArgs};
 use crate::config::{Config, Setting, SettingSource, flag_and_variable};
 
 const CHECK_HELP: &str = "\
-Flags and KINFOLD_… variables apply as for `kinfold serve`. The exit code is 0 if the config
-is valid, and 2 otherwise.";
+If the file, a flag or a KINFOLD_… variable names a node, checks the config as `kinfold serve`
+would use it. Otherwise, checks the tables and modules as `kinfold config apply` would read them.
+The exit code is 0 if the config is valid, and 2 otherwise.";
 
 const SHOW_HELP: &str = "\
 Accepts the same flags and variables as `kinfold serve`. Tables can also be changed at run
@@ -50,25 +51,29 @@ pub struct CheckArgs {
 pub async fn run(global_args: &GlobalArgs, command: ConfigCommand) -> Result<(), CliError> {
     let output = global_args.output();
     match command {
-        ConfigCommand::Check(args) => {
-            check(&output, &NodeConfigArgs::new(args.file, args.node).load()?)
-        }
+        ConfigCommand::Check(args) => check(&output, args),
         ConfigCommand::Show(config_args) => print_settings(&output, &config_args.load()?),
         ConfigCommand::Diff(args) => deploy::diff(global_args, &args).await,
         ConfigCommand::Apply(args) => deploy::apply(global_args, &args).await,
     }
 }
 
-fn check(output: &Output, config: &Config) -> Result<(), CliError> {
-    config.check_relative_paths()?;
-    crate::server::check_config_files(config)
-        .and_then(|()| crate::server::check_module_files(config))
-        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
+fn check(output: &Output, args: CheckArgs) -> Result<(), CliError> {
+    let (config, is_for_node) = match NodeConfigArgs::new(args.file.clone(), args.node).load() {
+        Err(error) if error.is_missing_name() => (&Config::load_definitions(&args.file)?, false),
+        result => (&result?, true),
+    };
+    let bad_config = |source| CliError::BadConfig { file: config.file.clone(), source };
+    if is_for_node {
+        config.check_relative_paths()?;
+        crate::server::check_config_files(config).map_err(bad_config)?;
+    }
+    crate::server::check_module_files(config).map_err(bad_config)?;
     let warnings = [config.warnings.clone(), missing_module_warnings(config)].concat();
     if output.json {
         return output.json(&json!({
             "file": config.file,
-            "node": *config.node.name,
+            "node": is_for_node.then_some(&*config.node.name),
             "tables": config.tables.keys().collect::<Vec<_>>(),
             "reconcilers": config.reconcilers.keys().collect::<Vec<_>>(),
             "warnings": warnings,
@@ -77,7 +82,7 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
     for warning in &warnings {
         logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
     }
-    if let Some(problem) = crate::server::certificate_problem(config) {
+    if is_for_node && let Some(problem) = crate::server::certificate_problem(config) {
         logging::print_to_stderr(&format!("kinfold: warning: {problem}"));
     }
     let tables = match config.tables.len() {
@@ -86,7 +91,11 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
         count => format!("{count} tables"),
     };
     let (file, node) = (&config.file, &config.node.name);
-    output.line(&format!("{file}: valid, for node {node} with {tables}"))
+    output.line(&if is_for_node {
+        format!("{file}: valid, for node {node} with {tables}")
+    } else {
+        format!("{file}: valid for `kinfold config apply`, with {tables}; to check it for a node, add --name")
+    })
 }
 
 /// Returns a warning for each module that a table needs and that only an upload can provide.
@@ -97,7 +106,7 @@ fn missing_module_warnings(config: &Config) -> Vec<String> {
             if !is_built_in(name) && !config.reconcilers.contains_key(name) {
                 warnings.push(format!(
                     "tables.{table} uses the module {name:?}, which is not built in and has no \
-                     [reconcilers.{name}] section; the table waits until that module is uploaded"
+                     [reconcilers.{name}] section; the table cannot use it until it is uploaded"
                 ));
             }
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use hyper::StatusCode;
 use kinfold_client::{Access, Client, DEFAULT_TIMEOUT};
+use kinfold_cluster::catalog::QuorumSize;
 use kinfold_net::Listener;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -17,8 +18,9 @@ use tokio::task::JoinSet;
 
 use super::GlobalArgs;
 use super::access::{DevCredentials, DevSecurityFiles};
+use super::config::deploy;
 use super::error::CliError;
-use super::output::{Output, array_field};
+use super::output::{self, Output, array_field};
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
@@ -90,10 +92,14 @@ Tables: documents (json), carts (or-cart), profiles (lww), people (lww-map), cou
 (lww, 30-minute TTL), accounts (strict). --json prints the endpoints as one line when the nodes
 are ready.
 
+--config deploys a file's tables and modules instead, as `kinfold config apply` does, and ignores
+its other sections. It lowers an n, r or w that exceeds the number of nodes.
+
 Examples:
   kinfold dev
   kinfold dev --nodes 1                fastest startup, for tests
   kinfold dev --empty                  without the example tables
+  kinfold dev --config tables.toml     with your own tables and modules
   kinfold dev --sites 2                two linked clusters, on ports 8101-8106
   kinfold dev --data-dir ./play
   kinfold dev --secure                 with authentication and TLS
@@ -106,7 +112,7 @@ pub struct DevArgs {
     /// Number of nodes per cluster, from 1 to 3
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = value_parser!(u16).range(1..=3))]
     nodes: u16,
-    /// Number of clusters, 1 or 2; two clusters replicate the example tables
+    /// Number of clusters, 1 or 2; two clusters replicate their tables
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u16).range(1..=2))]
     sites: u16,
     /// Port of the first node; 0 picks free ports
@@ -118,6 +124,9 @@ pub struct DevArgs {
     /// Do not create the example tables
     #[arg(long)]
     empty: bool,
+    /// Deploy this config file's tables and modules instead of the example tables
+    #[arg(long, value_name = "FILE", conflicts_with = "empty")]
+    config: Option<PathBuf>,
     /// Enable authentication and TLS, with a generated access key and certificates
     #[arg(long)]
     secure: bool,
@@ -126,6 +135,12 @@ pub struct DevArgs {
     origin: Vec<String>,
     #[command(flatten)]
     log: LogArgs,
+}
+
+impl DevArgs {
+    fn has_example_tables(&self) -> bool {
+        !self.empty && self.config.is_none()
+    }
 }
 
 /// Validates the value of `--origin`.
@@ -137,6 +152,7 @@ pub(super) fn parse_origin(text: &str) -> Result<String, String> {
 pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
     let output = global_args.output();
     args.log.init_logging("warn")?;
+    let project = args.config.as_deref().map(|file| load_project(file, args.nodes)).transpose()?;
     // The temporary directory is deleted when this variable is dropped, after the nodes have
     // stopped.
     let temp_dir_guard;
@@ -157,7 +173,7 @@ pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError
         let security_files =
             args.secure.then(|| DevSecurityFiles::create(&access_dir)).transpose()?;
         // The second site gets its tables through replication.
-        let is_empty = args.empty || !sites.is_empty();
+        let is_empty = !args.has_example_tables() || !sites.is_empty();
         for (name, listener) in layout.nodes.into_iter().zip(listeners) {
             let mut config = node_config(name, listener.address(), &addresses, data_dir, is_empty)?;
             if let Some(security_files) = &security_files {
@@ -195,7 +211,7 @@ pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError
 
     let outcome = tokio::select! {
         Some(join_result) = nodes.join_next() => flatten_join_result(join_result),
-        outcome = announce_and_wait(&output, sites, data_dir, &args) => outcome,
+        outcome = announce_and_wait(&output, sites, project, data_dir, &args) => outcome,
     };
     // Stop all nodes after a shutdown signal or the failure of any node.
     serve::exit_on_second_signal();
@@ -206,6 +222,25 @@ pub async fn run(global_args: &GlobalArgs, args: DevArgs) -> Result<(), CliError
     }
     outcome?;
     results.into_iter().collect()
+}
+
+/// Loads the file of `--config`. Lowers the replica counts to the number of nodes, because requests
+/// would otherwise wait for nodes that do not exist.
+fn load_project(file: &Path, node_count: u16) -> Result<Config, CliError> {
+    let (mut config, node_count) = (deploy::load(file)?, u32::from(node_count));
+    for (name, table) in &mut config.tables {
+        if table.is_strict() || table.n <= node_count {
+            continue;
+        }
+        table.n = node_count;
+        config.explicit_table_settings.entry(name.clone()).or_default().insert("n".to_owned());
+        for quorum in [&mut table.r, &mut table.w] {
+            if let QuorumSize::Count(count) = quorum {
+                *count = node_count.min(*count);
+            }
+        }
+    }
+    Ok(config)
 }
 
 fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
@@ -354,11 +389,12 @@ async fn with_ready_timeout<T>(
     })
 }
 
-/// Waits until the sites are ready and linked, prints the endpoints and examples, and waits for a
-/// shutdown signal.
+/// Waits until the sites are ready, deploys the `project`, and links the sites. Then prints the
+/// endpoints and examples, and waits for a shutdown signal.
 async fn announce_and_wait(
     output: &Output,
     starting_sites: Vec<StartingSite>,
+    project: Option<Config>,
     data_dir: &Path,
     args: &DevArgs,
 ) -> Result<(), CliError> {
@@ -366,6 +402,16 @@ async fn announce_and_wait(
         let mut sites = Vec::new();
         for site in starting_sites {
             sites.push(site.wait_until_ready().await?);
+        }
+        if let Some(project) = project {
+            let result = deploy::apply_unconfirmed(output, &sites[0].client()?, project).await;
+            if result.is_err() && args.data_dir.is_some() {
+                output::warn(
+                    "if a change needs confirmation, start with --empty in place of --config, and \
+                     run `kinfold config apply`",
+                );
+            }
+            result?;
         }
         if let ([first, second], false) = (&sites[..], args.empty) {
             let linking = replication::link(first, second, data_dir);
@@ -408,14 +454,14 @@ fn announcement(sites: &[ReadySite], data_dir: &Path, args: &DevArgs) -> String 
     text += &format!("data in {} ({retention}); Ctrl-C stops them\n", data_dir.display());
     text += &format!("web console: {}/console\n", first.endpoints[0]);
     text += &match sites {
-        _ if args.empty => {
+        _ if !args.has_example_tables() => {
             format!("\n# List the tables.\n{curl} {}/v1/tables\n", first.endpoints[0])
         }
         [_, second] => replication::example_commands(first, second),
         _ => example_commands(&first.endpoints).replace("curl ", &format!("{curl} ")),
     };
     if args.secure && sites.len() == 1 {
-        let command = if args.empty { "table list" } else { "get profiles alice" };
+        let command = if args.has_example_tables() { "get profiles alice" } else { "table list" };
         text += &format!("\n# The same with the CLI.\nkinfold {command} {}\n", first.cli_options());
     }
     text

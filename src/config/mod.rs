@@ -65,6 +65,10 @@ pub const BOOTSTRAP_ONLY_KEYS: [&str; 2] = ["cluster.partitions", "cluster.repli
 /// The default listen address.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:8101";
 
+/// The error message for a config without `node.name`.
+const MISSING_NAME: &str =
+    "a node needs a unique name; set it with --name, KINFOLD_NAME or name = \"a\" under [node]";
+
 /// The validated configuration of a node.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Config {
@@ -261,6 +265,13 @@ pub enum ConfigError {
     Invalid { location: String, key: String, reason: String },
 }
 
+impl ConfigError {
+    /// Returns whether neither the file, a flag nor a variable has named the node.
+    pub fn is_missing_name(&self) -> bool {
+        matches!(self, ConfigError::Invalid { reason, .. } if reason == MISSING_NAME)
+    }
+}
+
 /// The deserialized config file, before validation.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
@@ -300,6 +311,16 @@ impl Config {
                 Config::parse(&text, &path.display().to_string(), overrides)
             }
         }
+    }
+
+    /// Loads a file for its tables and modules. It need not have a node's name or listen address.
+    pub fn load_definitions(path: &Path) -> Result<Config, ConfigError> {
+        let node = NodeSettings {
+            name: Some("any".to_owned()),
+            listen: Some(DEFAULT_LISTEN.to_owned()),
+            ..NodeSettings::default()
+        };
+        Config::load(Some(path), node)
     }
 
     /// Parses and validates config text. `file` is its path, for error messages and relative paths.
@@ -491,11 +512,7 @@ fn check_seeds(configured: &[String]) -> Result<Vec<Address>, InvalidSetting> {
 
 fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
     let Some(name) = settings.name else {
-        return Err(invalid_setting(
-            &["node", "name"],
-            "a node needs a unique name; set it with --name, KINFOLD_NAME or name = \"a\" under \
-             [node]",
-        ));
+        return Err(invalid_setting(&["node", "name"], MISSING_NAME));
     };
     check_node_name(&name).map_err(|reason| invalid_setting(&["node", "name"], reason))?;
 

@@ -133,3 +133,23 @@ fn config_check_and_show_work_offline() {
     let stderr = error_output.stderr;
     assert_eq!(stderr.matches("No such file").count(), 1, "{stderr}");
 }
+
+#[test]
+fn config_check_accepts_a_file_that_names_no_node() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("tables.toml");
+    let check = |text: &str, flags: &[&str]| {
+        fs::write(&file, text).expect("written");
+        run_offline(&[&["config", "check", file.to_str().expect("text")], flags].concat())
+    };
+    let tables = "[tables.t]\nn = 3\n";
+    let shared =
+        format!("{tables}[node]\nlisten = \"0.0.0.0:1\"\n[access]\nsecret_file = \"none\"\n");
+    for text in [tables, &shared] {
+        let report = check(text, &["--json"]).assert_exit_code(0).json();
+        assert_eq!((&report["node"], &report["tables"]), (&json!(null), &json!(["t"])));
+    }
+    check(&shared, &["--name", "a", "--listen", "127.0.0.1:1"]).assert_fails(2, "No such file");
+    check("[tables.t]\nw = 4\n", &[]).assert_fails(2, "line 2: tables.t.w");
+    check("[reconcilers.m]\npath = \"none.wasm\"\n", &[]).assert_fails(2, "none.wasm");
+}

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{CommandOutput, cli_command};
 use crate::common::{
     DevCluster, HttpClient, ResponseExt, cancel_kill_on_exit, item_url, kill_on_exit,
-    kinfold_command, run_offline, signals, wait_for_child, wait_until,
+    kinfold_command, prebuilt_module_path, run_offline, signals, wait_for_child, wait_until,
 };
 
 /// Runs `test` against a single dev node.
@@ -171,4 +171,29 @@ fn dev_rejects_data_dir_of_larger_cluster() {
     let data_dir = dir.path().to_str().expect("text");
     let arguments = ["dev", "--nodes", "1", "--port-base", "0", "--data-dir", data_dir];
     run_offline(&arguments).assert_code_only(2).assert_stderr_contains("--nodes 2");
+}
+
+#[test]
+fn dev_deploys_the_tables_and_modules_of_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("tables.toml");
+    let options = ["--config", file.to_str().expect("text")];
+    std::fs::copy(prebuilt_module_path("cart-union.wasm"), dir.path().join("mine.wasm")).unwrap();
+    let tables = "[tables.bags]\nreconciler = \"mine\"\nn = 3\nw = 3\n\
+                  [tables.locks]\nconsistency = \"strict\"\n[tables.plain]\n";
+    std::fs::write(&file, format!("{tables}[reconcilers.mine]\npath = \"mine.wasm\"\n")).unwrap();
+    with_one_node(dir.path(), &options, |node| {
+        for table in ["bags", "locks", "plain"] {
+            node.put(&item_url(table, "ann"), r#"{"fig":1}"#).assert_status(204);
+        }
+        node.put(&item_url("bags", "ann"), r#"{"nut":1}"#).assert_status(204);
+        let bag = node.get(&item_url("bags", "ann")).assert_status(200).json_body();
+        assert_eq!(bag, json!({"fig": 1, "nut": 1}));
+        node.get("/v1/tables/profiles").assert_status(404);
+    });
+
+    // The command fails rather than start without a table.
+    std::fs::write(&file, tables).unwrap();
+    let command = [&["dev", "--nodes", "1", "--port-base", "0"], &options[..]].concat();
+    run_offline(&command).assert_fails(2, "the cluster has no module mine");
 }

@@ -22,7 +22,7 @@ use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, Output};
 use crate::cli::reconciler::{expect_change_applied, push, reconciler_path};
 use crate::cli::table::{set, table_path};
-use crate::config::{Config, DEFAULT_LISTEN, NodeSettings};
+use crate::config::Config;
 
 pub const DIFF_HELP: &str = "\
 Compares the tables, settings and modules that the file specifies, and the settings that it has
@@ -47,6 +47,13 @@ pub struct DiffArgs {
 pub struct ApplyArgs {
     /// The config file
     file: PathBuf,
+    #[command(flatten)]
+    confirmations: Confirmations,
+}
+
+/// The tables and modules whose changes the operator has confirmed.
+#[derive(Args, Debug, Default)]
+struct Confirmations {
     /// Confirm all changes that may delete, alter or invalidate stored data
     #[arg(long)]
     yes: bool,
@@ -55,7 +62,7 @@ pub struct ApplyArgs {
     confirm: Vec<String>,
 }
 
-impl ApplyArgs {
+impl Confirmations {
     fn is_confirmed(&self, name: &str) -> bool {
         self.yes || self.confirm.iter().any(|confirmed| confirmed == name)
     }
@@ -69,7 +76,7 @@ impl ApplyArgs {
 /// Prints the differences, and fails if there are any.
 pub async fn diff(global_args: &GlobalArgs, args: &DiffArgs) -> Result<(), CliError> {
     let output = global_args.output();
-    let comparison = Comparison::new(&global_args.client()?, &args.file).await?;
+    let comparison = Comparison::new(&global_args.client()?, load(&args.file)?).await?;
     if !output.json {
         for difference in &comparison.differences {
             output.line(&output::escape_controls(&difference.to_string()))?;
@@ -87,11 +94,31 @@ pub async fn diff(global_args: &GlobalArgs, args: &DiffArgs) -> Result<(), CliEr
 pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), CliError> {
     let output = global_args.output();
     let client = global_args.client_with_timeout(Some(push::UPLOAD_TIMEOUT_MS))?;
-    let comparison = Comparison::new(&client, &args.file).await?;
+    let comparison = Comparison::new(&client, load(&args.file)?).await?;
+    apply_differences(&output, &client, &comparison, &args.confirmations).await?;
+    comparison.print_result(&output)
+}
+
+/// Deploys the tables and modules of `config`, and fails if a change needs confirmation.
+pub async fn apply_unconfirmed(
+    output: &Output,
+    client: &Client,
+    config: Config,
+) -> Result<(), CliError> {
+    let comparison = Comparison::new(client, config).await?;
+    apply_differences(output, client, &comparison, &Confirmations::default()).await
+}
+
+async fn apply_differences(
+    output: &Output,
+    client: &Client,
+    comparison: &Comparison,
+    confirmations: &Confirmations,
+) -> Result<(), CliError> {
     let file = &comparison.file;
     let is_declared =
         |name: &str| file.tables.contains_key(name) || comparison.has_module_file(name);
-    if let Some(name) = args.confirm.iter().find(|name| !is_declared(name)) {
+    if let Some(name) = confirmations.confirm.iter().find(|name| !is_declared(name)) {
         return Err(CliError::Usage(format!(
             "--confirm is {name:?}, but {} has no such table or module; nothing was changed",
             file.path
@@ -99,7 +126,7 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
     }
     for ConfigModule { name, path, digest, .. } in &file.modules {
         if comparison.earlier_versions.contains(&(name.clone(), *digest))
-            && !args.is_confirmed(name)
+            && !confirmations.is_confirmed(name)
         {
             return Err(CliError::Usage(format!(
                 "{0} is an earlier version of the module {name}, so nothing was changed; replace it \
@@ -126,53 +153,47 @@ pub async fn apply(global_args: &GlobalArgs, args: &ApplyArgs) -> Result<(), Cli
         if !section.definition().module_names().any(is_upload)
             && let Some((request, Some(_))) = comparison.table_change(name)?
         {
-            let reply =
-                client.send(args.confirm(request, name).query("check_only", "true")).await?;
+            let reply = client
+                .send(confirmations.confirm(request, name).query("check_only", "true"))
+                .await?;
             if reply.status != StatusCode::OK {
                 output::warn(&format!("nothing was changed because of table {name}"));
-                expect_change_applied(&output, reply)?;
+                expect_change_applied(output, reply)?;
             }
         }
     }
 
     for ConfigModule { name, path, bytes, digest } in &uploads {
         let request = push::upload_request(name, bytes.clone())?;
-        let reply = client.send(args.confirm(request, name)).await?;
-        let upload = push::expect_uploaded(&output, reply, name, path)?;
+        let reply = client.send(confirmations.confirm(request, name)).await?;
+        let upload = push::expect_uploaded(output, reply, name, path)?;
         if upload["laws"]["cut_short"] == true {
             output::warn(&format!("module {name}: {}", output::cell(&upload["laws"]["text"])));
         }
         output.report(&format!("uploaded module {name} ({digest})"))?;
-        push::warn_about_pinned_tables(&client, name).await;
+        push::warn_about_pinned_tables(client, name).await;
     }
     for name in file.tables.keys() {
         let Some((request, description)) = comparison.table_change(name)? else { continue };
-        let reply = client.send(args.confirm(request, name)).await?;
-        let reply = expect_change_applied(&output, reply)
+        let reply = client.send(confirmations.confirm(request, name)).await?;
+        let reply = expect_change_applied(output, reply)
             .inspect_err(|_| output::warn(&format!("stopped at table {name}")))?;
         if let Some(description) = description {
             output.report(&description)?;
             set::print_warnings(&reply.json()?);
         }
     }
-    comparison.print_result(&output)
+    Ok(())
 }
 
-fn read_file(path: &Path) -> Result<(Config, ConfigFile), CliError> {
-    // A file that all nodes share leaves the name and addresses to flags.
-    let node = NodeSettings {
-        name: Some("any".to_owned()),
-        listen: Some(DEFAULT_LISTEN.to_owned()),
-        ..NodeSettings::default()
-    };
-    let config = Config::load(Some(path), node)?;
+/// Loads a file for its tables and modules, and prints its warnings.
+pub fn load(path: &Path) -> Result<Config, CliError> {
+    let config = Config::load_definitions(path)?;
     config.warnings.iter().for_each(|warning| output::warn(warning));
     if config.tables.is_empty() && config.reconcilers.is_empty() {
         output::warn(&format!("{} has no [tables] or [reconcilers] to compare", config.file));
     }
-    let file = crate::server::config_file(&config)
-        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
-    Ok((config, file))
+    Ok(config)
 }
 
 /// A config file, and the cluster's versions of what it mentions.
@@ -193,8 +214,9 @@ struct ClusterTable {
 }
 
 impl Comparison {
-    async fn new(client: &Client, path: &Path) -> Result<Self, CliError> {
-        let (config, file) = read_file(path)?;
+    async fn new(client: &Client, config: Config) -> Result<Self, CliError> {
+        let file = crate::server::config_file(&config)
+            .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
         let (mut tables, mut modules) = (BTreeMap::new(), BTreeMap::new());
         let (mut earlier_versions, mut differences) = (BTreeSet::new(), Vec::new());
         for module in &file.modules {
