@@ -13,8 +13,10 @@ export interface Node {
 }
 
 export interface NodeOptions {
-  /** The tables to create. Defaults to the tables of `kinfold dev`. */
+  /** The tables to create. Without `tables` and `config`, the node has those of `kinfold dev`. */
   tables?: Tables;
+  /** A config file with the tables and modules to deploy. */
+  config?: string | URL;
   /** Path of the kinfold binary. Defaults to KINFOLD_BIN, then the `kinfold-server` package, then
    * the PATH. */
   program?: string;

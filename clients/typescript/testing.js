@@ -4,6 +4,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { accessSync, constants } from "node:fs";
 import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
 
 import { Client } from "kinfold-client";
 
@@ -13,15 +14,21 @@ const TMPFS = "/dev/shm";
 /** How long to wait for a graceful shutdown. */
 const SHUTDOWN_TIMEOUT_MS = 10_000;
 
-export async function startNode({ tables, program } = {}) {
+export async function startNode({ tables, config, program } = {}) {
   const name = program ?? process.env.KINFOLD_BIN ?? (await packagedBinary()) ?? "kinfold";
-  const { line, log, stop } = await start(name);
-  if (!line) throw new Error(`${name} failed to start:\n${log}`);
-  const endpoints = JSON.parse(line).nodes.map(({ endpoint }) => endpoint);
+  const file = config instanceof URL ? fileURLToPath(config) : config;
+  const { nodes, stop } = await start(name, file ? ["--config", file] : tables ? ["--empty"] : []);
+  const endpoints = nodes.map(({ endpoint }) => endpoint);
   const client = new Client(endpoints);
-  const definitions = tables ? adaptSettings(tables) : await client.tables();
+  const definitions = { ...(await client.tables()), ...adaptSettings(tables ?? {}) };
   const reset = async () => {
-    const names = Object.keys({ ...(await client.tables()), ...definitions });
+    const existing = await client.tables();
+    for (const [table, settings] of Object.entries(existing)) {
+      if (settings.deletion_protection) {
+        await client.ensureTable(table, { deletion_protection: false });
+      }
+    }
+    const names = Object.keys({ ...existing, ...definitions });
     await Promise.all(names.map((table) => client.dropTable(table)));
     const creations = Object.entries(definitions).map(([table, settings]) =>
       client.makeTable(table, settings),
@@ -49,9 +56,9 @@ function adaptSettings(tables) {
   return Object.fromEntries(all);
 }
 
-/** Starts the binary and waits until it prints its endpoints or exits. */
-async function start(name) {
-  const node = spawn(name, ["dev", "--nodes", "1", "--port-base", "0", "--json"], {
+/** Starts the binary and waits until it prints its endpoints. Throws if it exits instead. */
+async function start(name, options) {
+  const node = spawn(name, ["dev", "--nodes", "1", "--port-base", "0", "--json", ...options], {
     env: { ...process.env, ...(isWritable(TMPFS) ? { TMPDIR: TMPFS } : {}) },
     stdio: ["ignore", "pipe", "pipe"],
   });
@@ -76,7 +83,11 @@ async function start(name) {
     await exited;
     clearTimeout(killTimer);
   };
-  return { line, log, stop };
+  // The counterexample of a rejected module takes the place of the endpoints.
+  const { nodes } = JSON.parse(line ?? "{}");
+  if (nodes) return { nodes, stop };
+  await stop();
+  throw new Error(`${name} failed to start:\n${log}${line ?? ""}`);
 }
 
 function isWritable(directory) {

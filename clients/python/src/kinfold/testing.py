@@ -36,10 +36,16 @@ Tables = Mapping[str, Mapping[str, Any]]
 
 
 class Node:
-    """A temporary node that runs until `stop()` or interpreter exit. `tables` defaults to the
-    tables of `kinfold dev`."""
+    """A temporary node that runs until `stop()` or interpreter exit. It has `tables`, and the
+    tables and modules of the file `config`. With neither, it has the tables of `kinfold dev`."""
 
-    def __init__(self, tables: Tables | None = None, program: str | None = None) -> None:
+    def __init__(
+        self,
+        tables: Tables | None = None,
+        program: str | None = None,
+        *,
+        config: str | os.PathLike[str] | None = None,
+    ) -> None:
         name = program or os.environ.get("KINFOLD_BIN") or "kinfold"
         # pip installs binaries next to the interpreter, which may not be on the PATH.
         directories = (sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath))
@@ -49,24 +55,20 @@ class Node:
                 f"binary {name} not found: install kinfold-server or set KINFOLD_BIN"
             )
         self._log_file = tempfile.TemporaryFile()  # noqa: SIM115
-        self._process = self._start(binary)
+        options = [] if tables is None else ["--empty"]
+        self._process = self._start(binary, ["--config", os.fspath(config)] if config else options)
         line = self._read_ready_line()
-        if not line:
+        # The counterexample of a rejected module takes the place of the endpoints.
+        if "nodes" not in json.loads(line or "{}"):
             self._terminate()
             with self._log_file:
-                log = self._log().decode(errors="replace")
+                log = (self._log() + line).decode(errors="replace")
             raise RuntimeError(f"{binary} failed to start:\n{log}")
         self.endpoints: list[str] = [node["endpoint"] for node in json.loads(line)["nodes"]]
         self.client = Client(self.endpoints)
-        existing = self.client.tables()
-        self._tables = (
-            existing
-            if tables is None
-            else {name: self._adapt_settings(tables[name]) for name in tables}
-        )
-        if tables is not None:
-            for table in existing:
-                self.client.drop_table(table)
+        self._tables = self.client.tables()
+        if tables:
+            self._tables |= {name: self._adapt_settings(tables[name]) for name in tables}
             self.reset()
 
     def reset(self) -> None:
@@ -103,11 +105,11 @@ class Node:
     def _create_table(self, table: str) -> None:
         self.client.make_table(table, **self._tables[table])
 
-    def _start(self, program: str) -> subprocess.Popen[bytes]:
+    def _start(self, program: str, options: list[str]) -> subprocess.Popen[bytes]:
         memory = {"TMPDIR": str(TMPFS)} if os.access(TMPFS, os.W_OK) else {}
         atexit.register(self._terminate)
         return subprocess.Popen(
-            [program, "dev", "--nodes", "1", "--port-base", "0", "--json"],
+            [program, "dev", "--nodes", "1", "--port-base", "0", "--json", *options],
             env={**os.environ, **memory},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -131,9 +133,17 @@ def kinfold_tables() -> Tables | None:
 
 
 @pytest.fixture(scope="session")
-def kinfold_node(kinfold_tables: Tables | None) -> Iterator[Node]:
+def kinfold_config() -> str | os.PathLike[str] | None:
+    """A config file with the tables and modules to deploy. Override this fixture to name one."""
+    return None
+
+
+@pytest.fixture(scope="session")
+def kinfold_node(
+    kinfold_tables: Tables | None, kinfold_config: str | os.PathLike[str] | None
+) -> Iterator[Node]:
     """A node shared by all tests in the process."""
-    node = Node(kinfold_tables)
+    node = Node(kinfold_tables, config=kinfold_config)
     try:
         yield node
     finally:
