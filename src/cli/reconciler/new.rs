@@ -156,19 +156,19 @@ pub fn run(global_args: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     };
     let flags = table_flags(kind);
     let source_path = args.lang.source_path();
-    let (tests, test_command) = if args.lang == Language::Rust {
-        (", its tests,", "cargo test                           # your tests, and the law check\n  ")
-    } else {
-        ("", "")
+    let (test_command, tests) = match args.lang {
+        Language::Rust => ("cargo test", "your tests, and the law check"),
+        Language::TypeScript | Language::JavaScript => ("npm test", "your tests"),
+        Language::Go => ("go test", "your tests"),
     };
     output.line(&format!(
-        "created {dir_name}: {template_kind}{tests} and the SDK of kinfold {version}\n\n  \
+        "created {dir_name}: {template_kind}, its tests, and the SDK of kinfold {version}\n\n  \
          {dir_name}/{source_path:<14}your code\n  \
          {dir_name}/README.md     instructions\n  \
          {dir_name}/kinfold       the SDK: do not edit\n\n\
          next:\n  \
          cd {dir_name}\n  \
-         {test_command}\
+         {test_command:<37}# {tests}\n  \
          kinfold reconciler build             # compiles {name}.wasm\n  \
          kinfold reconciler check {name}.wasm\n  \
          kinfold reconciler push {name}.wasm\n  \

@@ -25,6 +25,7 @@ pub const TEMPLATES: &[(&str, &str)] = &[
     ("README.md", include_str!("template/readme.md")),
     (".gitignore", "/*.wasm\n"),
     (SOURCE_PATH, include_str!("template/merge.go")),
+    ("merge_test.go", include_str!("template/merge_test.go")),
 ];
 const MANIFEST: &str = "go.mod";
 

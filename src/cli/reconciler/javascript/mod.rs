@@ -31,11 +31,16 @@ const TOOLCHAIN: &str = "Node.js 26 or later, with npm";
 /// Returns the paths and templates of a new project's files. The extension of `source_path` selects
 /// the language.
 pub fn templates(kind: ModuleKind, source_path: &str) -> Vec<(&str, &'static str)> {
-    let source = match (kind, source_path.ends_with(".ts")) {
+    let is_typescript = source_path.ends_with(".ts");
+    let source = match (kind, is_typescript) {
         (ModuleKind::Validator, true) => include_str!("template/validator.ts"),
         (ModuleKind::Validator, false) => include_str!("template/validator.js"),
         (_, true) => include_str!("template/merge.ts"),
         (_, false) => include_str!("template/merge.js"),
+    };
+    let test = match kind {
+        ModuleKind::Validator => include_str!("template/tests/validator.js"),
+        _ => include_str!("template/tests/merge.js"),
     };
     vec![
         ("package.json", include_str!("template/package.json")),
@@ -43,6 +48,7 @@ pub fn templates(kind: ModuleKind, source_path: &str) -> Vec<(&str, &'static str
         ("README.md", include_str!("template/readme.md")),
         (".gitignore", "/node_modules\n/*.wasm\n"),
         (source_path, source),
+        (if is_typescript { "test/index.test.ts" } else { "test/index.test.js" }, test),
     ]
 }
 
