@@ -76,9 +76,7 @@ pub enum CliError {
     #[error("deploying this module to {table} would fail or need confirmation: {reason}")]
     DryRunRejected { table: String, reason: String },
     /// `reconciler failures` found nothing, but could not look everywhere.
-    #[error(
-        "{name} accepts the {tried} items that were tested, but {gaps}, so it may fail on others"
-    )]
+    #[error("{name} fails on none of {tried} tested items, but the check is incomplete: {gaps}")]
     PartlyTested { name: String, tried: u64, gaps: String },
     /// A dry run found stored items that a module cannot merge or read. The items have already been
     /// printed.

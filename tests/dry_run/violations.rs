@@ -134,4 +134,11 @@ fn validator_receives_the_options_of_its_reconciler() {
     client.put(&path, r#"{"amount":10}"#).assert_status(204);
     client.put(&path, r#"{"amount":12}"#).assert_error(422, "value_refused");
     set(&["--reconciler-options", r#"{"limit":5}"#]).assert_stderr_contains("the limit is 5");
+    let preview =
+        ["reconciler", "dry-run", "bids", "--table", "bids", "--options", r#"{"limit":5}"#];
+    cluster.nodes[0].cli(&preview).assert_code_only(7).assert_stderr_contains("fail validation");
+
+    client.create_table("offers", json!({"n": 1, "validator": "bids"}));
+    let failures = cluster.nodes[0].cli(&["reconciler", "failures", "bids", "--table", "offers"]);
+    failures.assert_code_only(6).assert_stderr_contains("offers uses it only as a validator");
 }

@@ -63,8 +63,8 @@ pub async fn run(global_args: &GlobalArgs, args: FailuresArgs) -> Result<(), Cli
     }
     for table in &tables {
         let Some(report) = dry_run_table(&client, &module, table).await? else {
-            output.info(&format!(
-                "{table} uses {0} only as a validator; `kinfold reconciler logs {0}` shows its failures", args.name))?;
+            let logs = format!("`kinfold reconciler logs {}`", args.name);
+            gaps.push(format!("{table} uses it only as a validator, whose failures {logs} shows"));
             continue;
         };
         let count = |key: &str| report[key].as_u64().unwrap_or_default();
