@@ -129,6 +129,10 @@ const FILE_OPEN_PATTERNS: &[&str] = &[
 /// Closing any descriptor of a database releases the whole process's SQLite locks, so databases must
 /// be opened through `SharedFile`.
 const MAY_OPEN_FILES: &[(&str, &str)] = &[
+    (
+        "src/tools/backup/erasure.rs",
+        "a backup, for writing; it is closed after the only connection",
+    ),
     ("src/runtime/store/sqlite/files/peek.rs", "the directory's lock"),
     ("src/runtime/store/sqlite/files/disk_full_marker.rs", "an empty marker file"),
     ("src/runtime/store/sqlite/files/wal.rs", "WAL files, on which SQLite has no locks"),

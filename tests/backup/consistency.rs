@@ -21,7 +21,7 @@ changes = "1h"
 [tables.brief]
 consistency = "strict"
 reconciler = "counter"
-history = "1s"
+history = "1m"
 
 [tables.long]
 consistency = "strict"

@@ -86,7 +86,8 @@ fn erasure_procedure_leaves_no_copy_in_any_file() {
 #[test]
 fn backup_file_has_no_bytes_of_the_values_that_have_expired() {
     const ITEMS: u64 = 3_000;
-    let cluster = Cluster::start(1, ClusterConfig::from_toml("[tables.t]\nreconciler = \"lww\"\n"));
+    let cluster =
+        Cluster::start(1, ClusterConfig::from_toml("[tables.t]\nn = 1\nreconciler = \"lww\"\n"));
     let (http, fixture) = (cluster.client(0), BackupFixture::new(&cluster));
     let mut rng = SeededRng::from_seed(1);
     let markers = |bytes: &[u8]| -> std::collections::BTreeSet<String> {

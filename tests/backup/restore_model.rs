@@ -397,8 +397,13 @@ fn backups_of_single_tables_leave_no_false_restore_points() {
     let finished = query(&scenario.fixture.backup_path(), "SELECT max(finished_at) FROM backups");
     assert_eq!(scenario.restore(&["--at", &finished[0]]).0, None);
 
-    // Without `--keep`, this run replaces the item that the first run's history needs.
+    // This run replaces the item that the first run's history needs, but the file keeps it.
     scenario.fixture.run(&["backup", "all.backup", "--table", "source"], 0);
+    assert_eq!(scenario.restore(&["--at", &before.at]).0, before.state);
+    scenario.fixture.run(&["backup", "all.backup", "--keep", "0s"], 0);
+    assert!(
+        query(&scenario.fixture.backup_path(), "SELECT 1 FROM backups WHERE backup = 1").is_empty()
+    );
     let (restored, stderr) = scenario.restore(&["--at", &before.at]);
     assert!(restored.is_none() && stderr.contains("that time"), "{stderr}");
 }

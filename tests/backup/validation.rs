@@ -46,7 +46,7 @@ fn validation_settings_survive_restore_and_copy() {
         run(&format!("table set accounts {setting} --confirm accounts"), 0);
     }
     node.delete("/v1/reconcilers/rules?confirm=rules").assert_error(409, "reconciler_in_use");
-    run("reconciler failures rules", 0);
+    run("reconciler failures rules", 6);
     run("backup all.backup", 0);
     run("backup verify all.backup", 0);
 

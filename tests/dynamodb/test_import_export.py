@@ -250,6 +250,7 @@ def test_checkpoint_of_a_table_that_was_created_again_is_ignored(cluster, run, t
     assert "was rejected" in run(*command, fails=True)
     http(f"{cluster.endpoints[0]}/v1/tables/fresh?confirm=fresh", None, "DELETE")
     create("new", "old")
+    run("put", "fresh", "unrelated", '{"state":"new"}')
     assert json.loads(run(*command))["before"] == 0
     assert http(f"{cluster.endpoints[0]}/v1/tables/fresh/items/a")[0] == 200
 

@@ -38,6 +38,8 @@ use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::replication::description::promotion_change;
 use crate::{ApiRequest, ApiResult, dry_run, headers, json_body, path};
 
+/// The header by which `kinfold import` tells a table from an earlier one of the same name.
+pub const TABLE_ID_HEADER: &str = "x-kinfold-table-id";
 /// Maximum size of a table definition, enough for the largest `json_schema` with indentation.
 const MAX_DEFINITION_BYTES: u64 = 512 << 10;
 
@@ -251,7 +253,9 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
             let mut document = describe_table(&name, &table.definition);
             document.insert("folds_with".into(), active_module_json(table));
             document.extend(declaration_field(node, &name, request));
-            Ok(crate::json_response(StatusCode::OK, &Value::Object(document)))
+            let mut response = crate::json_response(StatusCode::OK, &Value::Object(document));
+            response.headers_mut().insert(TABLE_ID_HEADER, table.id.0.into());
+            Ok(response)
         }
     }
 }

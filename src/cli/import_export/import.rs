@@ -156,6 +156,12 @@ async fn has_items(client: &Client, table: &str) -> Option<bool> {
     (has_items || page["cursor"].is_null()).then_some(has_items)
 }
 
+/// Returns the id of a table, which changes when the table is created again.
+async fn find_table_id(client: &Client, table: &str) -> Result<Option<String>, CliError> {
+    let reply = client.get(&table_path(table)).await?;
+    Ok(reply.header(kinfold_api::tables::TABLE_ID_HEADER).map(str::to_owned))
+}
+
 pub async fn run(global_args: &GlobalArgs, mut args: ImportArgs) -> Result<(), CliError> {
     // The flag is no part of the checkpoint's task, so that adding it resumes the import.
     let allows_loss = std::mem::take(&mut args.allow_loss);
@@ -177,10 +183,13 @@ pub async fn run(global_args: &GlobalArgs, mut args: ImportArgs) -> Result<(), C
         Progress::check_no_other_operations(&checkpoint)?;
     }
     let mut progress = Progress::resume(&checkpoint, table_exists);
-    if has_items == Some(false) {
+    let table_id = find_table_id(&client, &args.table).await?;
+    let is_other_table = progress.table_id.is_some() && progress.table_id != table_id;
+    if has_items == Some(false) || is_other_table {
         // The table has been emptied or created again, so it lacks what the checkpoint has.
         progress = Progress::start(progress.creates_table);
     }
+    progress.table_id = table_id;
     let target = match (&table, &definition) {
         (_, Some(definition)) if progress.creates_table && !args.has_native_flags() => {
             Target::DynamoDb(DynamoDbTarget { schema: definition.schema()?, is_new: true })
@@ -201,8 +210,9 @@ pub async fn run(global_args: &GlobalArgs, mut args: ImportArgs) -> Result<(), C
     }
     if already_imported > 0 {
         summary.warnings.push(format!(
-            "skipping the first {already_imported} records, which an earlier run has written; if the table \
-             was created again since, import them again"
+            "skipping the first {already_imported} records, which an earlier run has written; to import \
+             them again, delete {}",
+            load.checkpoint.path.display()
         ));
     }
     print_warnings(&args.table, &summary.warnings);

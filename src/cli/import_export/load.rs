@@ -38,6 +38,9 @@ pub struct Progress {
     run: u64,
     /// Whether this import creates the table, and is responsible for its TTL and indexes.
     pub creates_table: bool,
+    /// The id of the table that has received the items, if the server has told it.
+    #[serde(default)]
+    pub table_id: Option<String>,
     /// Whether the records are operations, which count again under other idempotency keys.
     #[serde(default)]
     has_operations: bool,
@@ -74,6 +77,7 @@ impl Progress {
             items: 0,
             run: kinfold_base::clock::SeededRng::from_system().next_u64(),
             creates_table,
+            table_id: None,
             has_operations: false,
             rejections: Rejections::new(),
             last_round: None,

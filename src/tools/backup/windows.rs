@@ -81,10 +81,7 @@ impl RecoveryWindow {
     /// Returns whether the history record at `position` had been fetched by the end of the run.
     /// Later records may follow a gap, or belong to a recreated table.
     pub fn has_record(&self, table: &str, key: &ItemKey, position: i64) -> bool {
-        let (_, partition_key, _) = key.parts();
-        let group =
-            RingPosition::from_key(table, &partition_key).partition(self.cursors.len() as u32);
-        position.cast_unsigned() <= self.cursors[group.0 as usize].0
+        was_fetched(&self.cursors, table, key, position)
     }
 
     /// Writes the window to the file.
@@ -119,6 +116,11 @@ impl RecoveryWindow {
         };
         Ok(Some(window).filter(|window| !window.cursors.is_empty()))
     }
+}
+
+fn was_fetched(cursors: &[Version], table: &str, key: &ItemKey, position: i64) -> bool {
+    let group = RingPosition::from_key(table, &key.partition_key()).partition(cursors.len() as u32);
+    position.cast_unsigned() <= cursors[group.0 as usize].0
 }
 
 /// Returns a table's windows in the completed runs, oldest first.
@@ -197,6 +199,31 @@ pub fn carry_forward(
     connection.execute(&sql, (table, run_number)).map(drop)
 }
 
+/// Deletes the records of the histories that only pruned runs had, and returns their number. They
+/// may be more recent than the margin of a later history, which does not need them.
+fn delete_ended_histories(connection: &Connection, schema: &str) -> rusqlite::Result<u64> {
+    let mut ended = connection.prepare(&format!(
+        "SELECT table_name, places FROM {schema}.histories AS ended WHERE NOT EXISTS (
+             SELECT 1 FROM {schema}.histories JOIN {schema}.tables USING (table_name, backup)
+             WHERE table_name = ended.table_name AND (shelf = ended.shelf OR backup <= ended.backup))"
+    ))?;
+    let mut records = connection.prepare(&format!(
+        "SELECT id, item_key, place FROM {schema}.history WHERE table_name = ?1"
+    ))?;
+    let mut ids: Vec<i64> = Vec::new();
+    for window in ended.query_map([], |row| <(String, String)>::try_from(row))? {
+        let (table, cursors) = window?;
+        let cursors: Vec<Version> = serde_json::from_str(&cursors).unwrap_or_default();
+        for record in records.query_map([&table], |row| <(i64, Vec<u8>, i64)>::try_from(row))? {
+            let (id, key, position) = record?;
+            let key = ItemKey::decode(&key).filter(|_| !cursors.is_empty());
+            ids.extend(key.filter(|key| was_fetched(&cursors, &table, key, position)).map(|_| id));
+        }
+    }
+    let mut delete = connection.prepare(&format!("DELETE FROM {schema}.history WHERE id = ?1"))?;
+    ids.iter().map(|id| Ok(delete.execute([id])? as u64)).sum()
+}
+
 /// Removes the restore points that are older than both `keep_since_us` and the table's history
 /// retention. Then deletes the windows of pruned runs, and the records that no window needs. Returns
 /// the number of deleted records.
@@ -218,6 +245,7 @@ pub fn prune(
             narrow.execute((&table.name, keep_since_us as i64, retention_ms as i64 * 1_000))?;
         }
     }
+    let ended_count = delete_ended_histories(connection, schema)?;
     connection.execute_batch(&format!(
         "DELETE FROM {schema}.histories WHERE (table_name, backup) NOT IN
              (SELECT table_name, backup FROM {schema}.tables);
@@ -228,7 +256,7 @@ pub fn prune(
              SELECT id FROM {schema}.history LEFT JOIN needed USING (table_name)
              WHERE since_us IS NULL OR at_us < since_us);"
     ))?;
-    let deleted_count = connection.changes();
+    let deleted_count = ended_count + connection.changes();
     for table in ["history_settings", "late_changes"] {
         if connection.table_exists(Some(schema), table)? {
             connection.execute_batch(&format!(

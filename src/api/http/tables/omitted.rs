@@ -71,9 +71,23 @@ pub fn resets(old: &TableDefinition, new: &TableDefinition, body: &SettingsPatch
             resets.extend(dropped.map(|name| format!("index {name}")));
         } else if body.get(&setting).is_none_or(Value::is_null) {
             resets.push(setting);
+        } else if let Some(old_value) = old.to_json().get(&setting) {
+            push_dropped_fields(&setting, old_value, &new_value, &mut resets);
         }
     }
     resets
+}
+
+/// Appends the path of each field of the object `old` that `new` lacks, at any depth.
+fn push_dropped_fields(path: &str, old: &Value, new: &Value, dropped: &mut Vec<String>) {
+    let (Value::Object(old), Value::Object(new)) = (old, new) else { return };
+    for (name, old_value) in old.iter().filter(|(_, value)| !value.is_null()) {
+        let path = format!("{path}.{name}");
+        match new.get(name).filter(|value| !value.is_null()) {
+            Some(new_value) => push_dropped_fields(&path, old_value, new_value, dropped),
+            None => dropped.push(path),
+        }
+    }
 }
 
 /// Adds the `resets` of an unconfirmed PUT to the result of the other checks. One confirmation

@@ -100,7 +100,7 @@ impl Deployment {
         self.publish(CatalogChange::SetTable {
             name: "t".into(),
             definition,
-            base: None,
+            base: self.cluster.nodes[0].catalog().table("t").cloned().map(Box::new),
             file_edit: None,
         })
         .await;

@@ -12,8 +12,9 @@ const ITEM_PATH: &str = "/v1/tables/{table}/items/{partition_key}";
 
 /// Routes omitted from the OpenAPI document: `/` is the DynamoDB API, which AWS documents, and
 /// the others serve only backups.
-const UNDOCUMENTED_PATHS: [&str; 5] = [
+const UNDOCUMENTED_PATHS: [&str; 6] = [
     "/",
+    "/v1/history-holds",
     "/v1/tables/{table}/records",
     "/v1/tables/{table}/settings-log",
     "/v1/tables/{table}/standby-barrier",

@@ -129,9 +129,9 @@ async fn creation_keeps_the_settings_of_a_table_that_arrives_meanwhile() {
         cluster.advance_until(|node| node.admin.table_edit_lock().try_lock().is_ok()).await;
     };
     let (response, ()) = tokio::join!(server.put(PATH, &[], r#"{"n":2}"#), deliver_table);
-    response.assert_status(200);
+    response.assert_problem(409, "needs_confirm");
     let definition = cluster.definition("orders").unwrap();
-    assert_eq!((definition.n, definition.max_siblings), (2, 7));
+    assert_eq!((definition.n, definition.max_siblings), (3, 7));
 }
 
 #[tokio::test]
@@ -144,4 +144,16 @@ async fn patch_with_generated_nulls_is_rejected_but_the_output_of_a_get_is_not()
     server.send(Method::PATCH, path, &[], generated).await.assert_problem(422, "invalid_table");
     server.send(Method::PATCH, path, &[], table.body).await.assert_status(200);
     assert_eq!(server.get(path).await.json()["expire_after"], "1h");
+}
+
+#[tokio::test]
+async fn put_that_omits_a_part_of_a_setting_needs_confirmation() {
+    let server = serve().await;
+    let creation = r#"{"limits":{"reads_per_second":100}}"#;
+    server.put(PATH, &[], creation).await.assert_status(201);
+    let both = r#"{"limits":{"reads_per_second":200,"writes_per_second":50}}"#;
+    server.put(PATH, &[], both).await.assert_status(200);
+    let response = server.put(PATH, &[], creation).await;
+    response.assert_problem(409, "needs_confirm");
+    assert!(response.json()["detail"].to_string().contains("limits.writes_per_second"));
 }

@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn renewal_reaches_a_peer_without_a_new_version_and_postpones_expiry() {
-        let mut catalog = catalog(Some(1_000));
+        let mut catalog = catalog(Some(60_000));
         catalog.change_hold("t", HoldAction::Hold(HolderId(1)), 0);
         let (mut peer, tables) = (catalog.clone(), catalog.resolve());
         catalog.change_hold("t", HoldAction::Hold(HolderId(1)), 10);

@@ -92,6 +92,8 @@ enum PublishPhase {
         catalog_delta: Box<Catalog>,
         /// The catalog revision that must be durable locally.
         revision: u64,
+        /// The nodes of the layout in which the turn was granted. A majority of them must commit it.
+        voters: Vec<NodeId>,
         change_outcome: ChangeOutcome,
     },
 }
@@ -139,6 +141,10 @@ impl PublisherContext<'_> {
 
     fn send(&mut self, to: NodeId, message: Message) {
         self.io().send(to, message);
+    }
+
+    fn layout_nodes(&self) -> &[NodeId] {
+        self.cluster.membership.layout().map_or(&[], |layout| layout.nodes())
     }
 
     /// Returns the members that take part in catalog changes, including this node.
@@ -308,32 +314,34 @@ impl CatalogPublisher {
         ctx: &PublisherContext<'_>,
         pending_change: &PendingCatalogChange,
     ) -> (u32, u32) {
-        let layout = ctx.cluster.membership.layout();
-        let nodes = layout.map_or(&[][..], |layout| layout.nodes());
-        let has_acked = |node: &&NodeId| {
-            let is_local = **node == ctx.node_state.me;
-            match (&pending_change.phase, &pending_change.turn) {
-                (PublishPhase::AwaitTurn { .. }, turn) => {
-                    turn.as_ref().is_some_and(|turn| turn.is_granted_by(**node))
+        let progress = |nodes: &[NodeId], has_acked: &dyn Fn(NodeId) -> bool| {
+            let skips_majority = is_planted(PlantedBug::PublishedWithoutQuorum)
+                || !pending_change.change.needs_majority();
+            let required_acks = match skips_majority {
+                true => 1,
+                false if pending_change.has_reserved_name => nodes.len().div_ceil(2),
+                false => nodes.len() / 2 + 1,
+            };
+            (nodes.iter().filter(|node| has_acked(**node)).count() as u32, required_acks as u32)
+        };
+        let turn = pending_change.turn.as_ref();
+        let done_locally = match &pending_change.phase {
+            PublishPhase::DistributeModules { digests } => ctx.modules.are_all_loaded(digests),
+            PublishPhase::AwaitTurn { .. } => {
+                let is_granted_by = |node| turn.is_some_and(|turn| turn.is_granted_by(node));
+                return progress(ctx.layout_nodes(), &is_granted_by);
+            }
+            PublishPhase::ReplicateCatalog { revision, voters, .. } => {
+                let commits = turn.map(|turn| progress(voters, &|node| turn.is_committed_by(node)));
+                if let Some(commits) = commits.filter(|(count, required)| count < required) {
+                    return commits;
                 }
-                (PublishPhase::ReplicateCatalog { .. }, Some(turn)) => turn.is_committed_by(**node),
-                (PublishPhase::DistributeModules { digests }, _) if is_local => {
-                    ctx.modules.are_all_loaded(digests)
-                }
-                (PublishPhase::ReplicateCatalog { revision, .. }, None) if is_local => {
-                    self.durable_revision >= *revision
-                }
-                _ => pending_change.acked_by.contains(node),
+                self.durable_revision >= *revision
             }
         };
-        let skips_majority = is_planted(PlantedBug::PublishedWithoutQuorum)
-            || !pending_change.change.needs_majority();
-        let required_acks = match skips_majority {
-            true => 1,
-            false if pending_change.has_reserved_name => nodes.len().div_ceil(2),
-            false => nodes.len() / 2 + 1,
-        };
-        (nodes.iter().filter(has_acked).count() as u32, required_acks as u32)
+        progress(ctx.layout_nodes(), &|node| {
+            pending_change.acked_by.contains(&node) || node == ctx.node_state.me && done_locally
+        })
     }
 
     /// Once a quorum has acknowledged the current phase of a catalog change, starts the next phase
@@ -388,7 +396,7 @@ impl CatalogPublisher {
         let PublishPhase::AwaitTurn { digests: offered_digests } = &pending_change.phase else {
             unreachable!("a change is applied only once")
         };
-        let change = &pending_change.change;
+        let (change, voters) = (&pending_change.change, ctx.layout_nodes().to_vec());
         let membership = &mut ctx.cluster.membership;
         let origin = ChangeOrigin {
             // A point-in-time restore compares this time with the cluster time of history records.
@@ -425,6 +433,7 @@ impl CatalogPublisher {
                 pending_change.phase = PublishPhase::ReplicateCatalog {
                     catalog_delta: Box::new(membership.catalog().delta_for(change)),
                     revision: membership.revision(),
+                    voters,
                     change_outcome,
                 };
                 pending_change.straggler_deadline_ms = (ctx.node_state.now.monotonic_ms

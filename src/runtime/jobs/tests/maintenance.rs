@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, TableId};
-use kinfold_cluster::catalog::{CatalogChange, HOLD_TTL_MS, HoldAction, HolderId};
+use kinfold_cluster::catalog::{HOLD_TTL_MS, HoldAction, HolderId};
 use kinfold_memory_cluster::{START_TIME_MS, VirtualClock, modules};
 use kinfold_node::strict_client::{SystemTable, table_request};
 use kinfold_protocol::strict_tables::derivations;
@@ -92,8 +92,10 @@ async fn completion_record_of_release_0_6_keeps_its_encoding() {
     let node = &cluster.nodes[0];
     let record = node.strict().record(SystemTable::JobPositions, "index_cleanup/orders");
     let item = record.get().await.expect("a read").expect("a record");
-    let table_id = node.tables()["orders"].id.0;
-    assert_eq!(item.value, format!(r#"[["{table_id:016x}/0/2",null],"completed"]"#));
+    let table = &node.tables()["orders"];
+    let (table_id, version) =
+        (table.id.0, table.creation_versions.as_ref().expect("a history").entry_version);
+    assert_eq!(item.value, format!(r#"[["{table_id:016x}/0/{version}",null],"completed"]"#));
 }
 
 #[tokio::test(start_paused = true)]

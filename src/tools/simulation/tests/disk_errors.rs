@@ -40,8 +40,9 @@ fn set_n_and_w(sim: &mut Simulation, n: u32, w: u32) {
     let table = sim.machine(0).expect("up").tables()[RAW_TABLE].clone();
     let (r, w) = (QuorumSize::Count(1), QuorumSize::Count(w));
     let definition = TableDefinition { n, r, w, ..table.definition.clone() };
+    let base = Some(Box::new(table.definition.clone()));
     let change =
-        CatalogChange::SetTable { name: RAW_TABLE.into(), definition, base: None, file_edit: None };
+        CatalogChange::SetTable { name: RAW_TABLE.into(), definition, base, file_edit: None };
     sim.publish(0, change, TIMEOUT_MS);
     sim.run(10_000);
     wait_until(sim, "the new n is in effect", Simulation::is_stable);

@@ -60,10 +60,8 @@ fn is_healthy(sim: &Simulation, node: usize) -> bool {
 
 fn set_table(sim: &mut Simulation, n: u32) {
     let definition = TableDefinition { n, ..TableDefinition::default() };
-    publish(
-        sim,
-        CatalogChange::SetTable { name: TABLE.into(), definition, base: None, file_edit: None },
-    );
+    let base = machine(sim, 0).catalog().table(TABLE).cloned().map(Box::new);
+    publish(sim, CatalogChange::SetTable { name: TABLE.into(), definition, base, file_edit: None });
 }
 
 fn publish(sim: &mut Simulation, change: CatalogChange) {

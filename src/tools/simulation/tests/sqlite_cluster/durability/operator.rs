@@ -114,9 +114,9 @@ impl Run {
     pub(super) fn set_table(&mut self, name: &str, definition: TableDefinition) -> Outcome {
         let n = definition.n;
         log(format_args!("the table {name} gets n = {n}"));
-        self.tables.insert(name.to_owned(), definition.clone());
+        let base = self.tables.insert(name.to_owned(), definition.clone()).map(Box::new);
         let change =
-            CatalogChange::SetTable { name: name.into(), definition, base: None, file_edit: None };
+            CatalogChange::SetTable { name: name.into(), definition, base, file_edit: None };
         self.wait_for(|run| {
             let members = run.sim.members();
             let n_at = |node| Some(run.sim.machine(node)?.tables().get(name)?.definition.n);
