@@ -242,7 +242,7 @@ fn print_acknowledgement(output: &Output, response: &Value) -> Result<(), CliErr
     for node in array_field(response, "unreachable_nodes") {
         let node = cell(node);
         logging::print_to_stderr(&format!(
-            "kinfold: warning: {node} did not respond, and keeps its record"
+            "kinfold: warning: {node} did not respond; it will report any loss that the others have not seen"
         ));
     }
     Ok(())

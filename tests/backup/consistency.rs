@@ -96,6 +96,9 @@ fn backup_has_whole_transactions_across_tables_with_any_history() {
     back_up(&mut fixture);
     let (total, volume) = restored_sums(&cluster, &fixture, 2, &[]);
     assert!(total == 0 && volume != first_volume, "{total}, {volume}");
+    let finished =
+        query(&fixture.backup_path(), "SELECT finished_at FROM backups WHERE backup = 1");
+    assert_eq!(restored_sums(&cluster, &fixture, 3, &["--at", &finished[0]]), (0, first_volume));
 }
 
 #[test]

@@ -59,9 +59,10 @@ fn erasure_procedure_leaves_no_copy_in_any_file() {
     for table in TABLES {
         fixture.run(&["delete", table, "u17"], 0);
     }
-    for history in [json!(null), json!("7d")] {
-        let path = "/v1/tables/accounts?confirm=accounts";
-        http.patch(path, json!({"history": history}).to_string()).assert_status(200);
+    // This backup fetches the record of the deletion, which has the last value.
+    fixture.run(&["backup", "all.backup"], 0);
+    for history in ["never", "7d"] {
+        fixture.run(&["table", "set", "accounts", "--history", history], 0);
     }
     cluster.wait_no_hints();
     for keep in ["0s", "0s", "30d"] {

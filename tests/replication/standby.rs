@@ -274,3 +274,36 @@ fn promoted_standby_rejects_the_retries_that_it_cannot_deduplicate() {
     assert_eq!(standby.send(first).assert_status(200).text(), "4");
     standby.send(add_one("local", false, &[key])).assert_status(200);
 }
+
+#[test]
+fn promoted_standby_rejects_the_retry_of_a_dynamodb_transaction() {
+    let (east, west) = (start_site(1, 4, ""), start_site(1, 4, ""));
+    let (to_east, primary, standby) = (Link::to(&east), east.client(0), west.client(0));
+    create_orders(primary);
+    let key = json!({"pk": {"S": "a"}, "sk": {"S": "b"}});
+    let transact = |http: &HttpClient, token: &str, attempt: u32| {
+        let update = json!({
+            "TableName": "orders", "Key": key, "UpdateExpression": "ADD v :one",
+            "ExpressionAttributeValues": {":one": {"N": "1"}},
+        });
+        let body = json!({"ClientRequestToken": token, "TransactItems": [{"Update": update}]});
+        let request = Request::post("/v1/dynamodb", body.to_string());
+        let request = with_header(request, "content-type", "application/x-amz-json-1.0");
+        let request = with_header(request, "x-amz-target", "DynamoDB_20120810.TransactWriteItems");
+        let request = with_header(request, "amz-sdk-invocation-id", token);
+        http.send(with_header(request, "amz-sdk-request", &format!("attempt={attempt}")))
+    };
+    transact(primary, "old", 1).assert_status(200);
+    add(standby, "dr", &to_east, &["orders"]).assert_status(201);
+    wait_caught_up(standby, "dr");
+    promote(standby, "dr", false).assert_status(200);
+
+    transact(standby, "old", 2).assert_status(500);
+    transact(standby, "new", 1).assert_status(200);
+    let item = dynamodb(
+        standby,
+        "GetItem",
+        json!({"TableName": "orders", "Key": key, "ConsistentRead": true}),
+    );
+    assert_eq!(item["Item"]["v"]["N"], "2");
+}

@@ -14,6 +14,7 @@ use kinfold_attributes::{Attributes, size_of_item};
 use kinfold_causality::sha256::hash_parts;
 use kinfold_node::strict_client::SystemTable;
 use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_protocol::strict_tables::promotion::may_predate_promotion;
 use kinfold_strict::request::{
     Condition, ExpiryPolicy, Rejection, RequestAttempt, RequestKind, Response,
 };
@@ -176,7 +177,7 @@ async fn transact(
     context: &RequestContext<'_>,
     parts: Vec<TransactionPart>,
     action_count: usize,
-    attempt: Option<RequestAttempt>,
+    (attempt, may_restart): (Option<RequestAttempt>, bool),
 ) -> Result<TransactionResult> {
     let (partition, key) = (parts[0].partition, parts[0].key.clone());
     let kind = RequestKind::Transact(Box::new(Transaction { parts }));
@@ -187,7 +188,7 @@ async fn transact(
         .execute_strict(StrictItemRequest { attempt, ..request.clone() })
         .await;
     let was_restarted =
-        attempt.is_some() && response == Response::Rejected(Rejection::DedupRecordExpired);
+        may_restart && response == Response::Rejected(Rejection::DedupRecordExpired);
     if was_restarted {
         // Start over with a new request id. The idempotency token still prevents a second commit.
         response = context.node.requests.execute_strict(request).await;
@@ -232,11 +233,16 @@ pub async fn write_atomically(
     let parts = parts.chain(token.as_ref().map(|token| token.put_if_absent(context)));
     let attempt =
         context.invocation().map(|invocation| invocation.attempt(&writes[0].location.key));
+    // A promoted standby lacks the tokens of its source's transactions.
+    let may_restart = attempt.is_some()
+        && !writes.iter().any(|write| may_predate_promotion(&write.location.table, 0, now_us));
     let may_be_resubmitted = token.as_ref().is_some_and(|token| token.is_client_token);
     let call_error =
         |error| if may_be_resubmitted { retries::with_unknown_outcome(error) } else { error };
     let TransactionResult { is_committed, mut responses, was_restarted } =
-        transact(context, parts.collect(), writes.len(), attempt).await.map_err(call_error)?;
+        transact(context, parts.collect(), writes.len(), (attempt, may_restart))
+            .await
+            .map_err(call_error)?;
     let check_still_writable =
         || writes.iter().try_for_each(|write| write.check_still_writable(context));
     if let (false, Some(token)) = (is_committed, token)
@@ -315,7 +321,7 @@ pub async fn read_snapshot(
     let _reads = context.reserve_reads(locations.len()).await?;
     let parts = locations.iter().map(|location| transaction_part(location, RequestKind::Get));
     let TransactionResult { is_committed, responses, .. } =
-        transact(context, parts.collect(), locations.len(), None).await?;
+        transact(context, parts.collect(), locations.len(), (None, false)).await?;
     if !is_committed {
         return Err(cancellation_error(
             responses.into_iter().map(|response| response.map(response_error)),

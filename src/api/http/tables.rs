@@ -38,7 +38,7 @@ use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use crate::replication::description::promotion_change;
 use crate::{ApiRequest, ApiResult, dry_run, headers, json_body, path};
 
-/// The header by which `kinfold import` tells a table from an earlier one of the same name.
+/// The header by which `kinfold import` distinguishes a table from an earlier one of the same name.
 pub const TABLE_ID_HEADER: &str = "x-kinfold-table-id";
 /// Maximum size of a table definition, enough for the largest `json_schema` with indentation.
 const MAX_DEFINITION_BYTES: u64 = 512 << 10;

@@ -38,7 +38,7 @@ pub struct Progress {
     run: u64,
     /// Whether this import creates the table, and is responsible for its TTL and indexes.
     pub creates_table: bool,
-    /// The id of the table that has received the items, if the server has told it.
+    /// The id of the table that has received the items, if the server has reported it.
     #[serde(default)]
     pub table_id: Option<String>,
     /// Whether the records are operations, which count again under other idempotency keys.

@@ -497,8 +497,9 @@ pub enum Rejection {
     /// The request is older than the deduplication window, so it is unknown whether an earlier
     /// attempt was executed.
     #[error(
-        "this request was first sent too long ago, and its outcome is no longer known; nothing \
-         was done now: read the item to check whether it was applied"
+        "this request may have been first sent too long ago, or before a promotion, so its outcome is \
+         not known; nothing was done now: read the item to check whether it was applied. Mark a new \
+         request as its first attempt"
     )]
     DedupRecordExpired,
     /// The request id was already used for a different request.

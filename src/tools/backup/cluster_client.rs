@@ -374,7 +374,7 @@ impl ClusterClient {
         self.send(operation, request.content_type("application/json")?).map(drop)
     }
 
-    /// Returns whether the cluster reports a loss of data that nobody has acknowledged.
+    /// Returns whether the cluster reports an unacknowledged loss of data.
     pub fn has_data_loss(&self) -> Result<bool, BackupError> {
         let status = self.send_for_json("checking for lost data", Request::get("/v1/cluster"))?;
         Ok(status["data_loss"].as_array().is_some_and(|losses| !losses.is_empty()))

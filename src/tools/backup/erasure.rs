@@ -54,7 +54,7 @@ pub fn plan(
     }
 }
 
-/// Carries out the erasure of a committed run.
+/// Performs the erasure of a committed run.
 pub fn run(path: &Path, run_number: i64, erasure: Erasure) -> Result<(), BackupError> {
     if erasure == Erasure::Nothing {
         return Ok(());

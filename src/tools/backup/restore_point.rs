@@ -42,7 +42,16 @@ pub fn select(
     let finished_us = finished_run
         .filter(|run| previous.as_ref().is_some_and(|backup| run.0 == backup.recorded_in_run))
         .and_then(|run| parse_time_us(&run.1));
-    if let Some(at_us) = at_us
+    let run_window = previous.as_ref().and_then(|backup| {
+        windows
+            .iter()
+            .chain(&held_windows)
+            .find(|window| window.run_number == backup.recorded_in_run)
+    });
+    let has_cut = run_window.map(|window| window.has_cut(file, table)).transpose()? == Some(true);
+    // All tables of a selected run are restored to its cut, whether they have a history or not.
+    let selects_cut = has_cut && at_us == finished_us;
+    if let Some(at_us) = at_us.filter(|_| !selects_cut)
         && let Some(mut backup) = rewind(file, table, &windows, at_us, previous.as_ref())?
     {
         match standby::inconsistency(file, table, &backup)? {
@@ -81,10 +90,9 @@ pub fn select(
             backup.finished_at
         ));
     }
-    let mut windows = windows.into_iter().chain(held_windows);
-    if let Some(window) = windows.find(|window| window.run_number == backup.recorded_in_run) {
-        let (at_us, is_cut) = (window.until_us, window.has_cut(file, table)?);
-        if !window.is_held() && window.contains(at_us) {
+    if let Some(window) = run_window.cloned() {
+        let (at_us, is_cut) = (window.until_us, has_cut);
+        if !is_cut && window.contains(at_us) {
             backup.finished_at = rfc3339(at_us);
         }
         if is_cut || window.contains(at_us) {

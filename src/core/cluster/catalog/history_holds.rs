@@ -1,6 +1,6 @@
 //! Holds, which make strict tables record their history while a backup reads them.
 //!
-//! A hold lasts until its last backup releases it, or until nobody has renewed it for
+//! A hold lasts until its last backup releases it, or until no backup has renewed it for
 //! [`HOLD_TTL_MS`]. It is kept in hidden settings, so it never appears in a table's definition.
 
 use std::sync::Arc;

@@ -126,7 +126,7 @@ impl CatalogPublisher {
         }
     }
 
-    /// Grants this member's turn, if it is free and somebody waits for it.
+    /// Grants this member's turn, if it is free and a coordinator waits for it.
     pub(super) fn grant_next_turn(&mut self, ctx: &mut PublisherContext<'_>) {
         let now_ms = ctx.now_ms();
         let new_token = || GrantToken(ctx.node_state.next_id());
