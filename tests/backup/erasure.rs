@@ -97,7 +97,8 @@ fn backup_file_has_no_bytes_of_the_values_that_have_expired() {
     };
     // Values that grow and shrink make SQLite move rows between pages.
     for round in 0..6 {
-        let numbers = Vec::from_iter((0..ITEMS).filter(|_| round == 0 || rng.next_u64() % 3 == 0));
+        let numbers =
+            Vec::from_iter((0..ITEMS).filter(|_| round == 0 || rng.next_u64().is_multiple_of(3)));
         for numbers in numbers.chunks(100) {
             let requests = numbers.iter().map(|number| {
                 let value =
