@@ -300,6 +300,8 @@ fn leave_that_fills_the_disks_is_cancelled_or_finished_by_a_new_node() {
                 site.wait_for_success(0, &put).await;
                 run.items.push(path);
             }
+            // The third replica of the last writes must be stored before the disks shrink.
+            tokio::time::sleep(std::time::Duration::from_secs(20)).await;
             site.wait_for_success(3, &Request::new("POST", "/v1/cluster/leave")).await;
             (0..3).for_each(|node| site.cluster.disk(node).set_free_bytes(Some(3 << 20)));
             let names_remedy = |status: &Value| status["warnings"].to_string().contains("--cancel");
