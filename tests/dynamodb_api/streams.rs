@@ -198,7 +198,8 @@ fn restored_table_has_a_new_stream() {
     let close_and_open = || {
         for restoring in [json!("run"), Value::Null] {
             let body = merge_objects(definition.clone(), json!({"restoring": restoring}));
-            let response = send(Request::put(path, body.to_string()));
+            let response =
+                send(Request::put(path, body.to_string()).query("confirm", "restored_stream"));
             assert!(response.status.is_success(), "{response:?}");
         }
     };

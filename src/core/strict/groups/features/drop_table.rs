@@ -216,6 +216,11 @@ impl PurgeScheduler {
     /// Schedules a purge of the group and a garbage collection pass.
     pub fn schedule_purge(&mut self, group: Partition) {
         self.groups.insert(group);
+        self.schedule_garbage_collection();
+    }
+
+    /// Schedules a garbage collection pass of the store.
+    pub fn schedule_garbage_collection(&mut self) {
         (self.needs_gc, self.due_ms) = (true, self.last_run_ms + PURGE_INTERVAL_MS);
     }
 

@@ -38,6 +38,10 @@ const MIN_RETENTION_US: u64 = 10_000_000;
 /// How often a node checks its deduplication tables, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 1_000;
 
+/// The size of a node's records up to which it counts as idle. Above it, new records make the store
+/// delete the expired ones soon enough, and a pass over all of them would be costly.
+const MAX_IDLE_BYTES: usize = 1 << 20;
+
 /// The size of a group's deduplication records, per time bucket and in total.
 #[derive(Debug, Default)]
 pub(crate) struct DedupUsage {
@@ -88,11 +92,22 @@ impl DedupUsage {
 pub(crate) struct DedupLimiter {
     pub max_bytes: usize,
     next_check_ms: u64,
+    next_idle_check_ms: u64,
+    /// The wrapping sum of the groups' horizons at the last such check that found the node idle.
+    horizon_sum: u64,
+    /// Whether that check found newly expired records, which the store knows of by the next one.
+    has_garbage: bool,
 }
 
 impl DedupLimiter {
     pub fn new(max_bytes: usize) -> Self {
-        DedupLimiter { max_bytes, next_check_ms: 0 }
+        DedupLimiter {
+            max_bytes,
+            next_check_ms: 0,
+            next_idle_check_ms: 0,
+            horizon_sum: 0,
+            has_garbage: false,
+        }
     }
 
     /// Expires the oldest deduplication records if they are overdue or exceed the node's size
@@ -113,7 +128,18 @@ impl DedupLimiter {
             }
         }
         let group_sizes = groups.values().map(|group| group.dedup_usage.total_bytes);
-        if group_sizes.sum::<usize>() <= self.max_bytes {
+        let total_bytes: usize = group_sizes.sum();
+        if total_bytes <= MAX_IDLE_BYTES && now_ms >= self.next_idle_check_ms {
+            // Expired records can hold the values of items that were deleted since.
+            if self.has_garbage {
+                ctx.purge_scheduler.schedule_garbage_collection();
+            }
+            let horizons = groups.values().map(|group| group.core.state.dedup_horizon_us);
+            let horizon_sum = horizons.fold(0, u64::wrapping_add);
+            self.has_garbage = std::mem::replace(&mut self.horizon_sum, horizon_sum) != horizon_sum;
+            self.next_idle_check_ms = now_ms + DEDUP_EXPIRY_INTERVAL_US / 1_000;
+        }
+        if total_bytes <= self.max_bytes {
             return;
         }
         // Records from a clock that was ahead cannot be evicted, and must not displace all others.

@@ -92,5 +92,12 @@ fn idle_group_expires_dedup_records_and_quiesces() {
         let messages_before = cluster.message_count;
         cluster.run_until(cluster.now_ms + 15 * MINUTE_MS);
         assert_eq!(cluster.message_count, messages_before);
+        let passes = |cluster: &TestCluster| {
+            Vec::from_iter(cluster.nodes.iter().map(|node| node.store.garbage_collections))
+        };
+        let passes_before = passes(&cluster);
+        assert!(!passes_before.contains(&0), "{passes_before:?}");
+        cluster.run_until(cluster.now_ms + 15 * MINUTE_MS);
+        assert_eq!(passes(&cluster), passes_before);
     }
 }

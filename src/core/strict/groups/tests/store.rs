@@ -35,6 +35,8 @@ pub struct StoredReplica {
 #[derive(Clone, Debug, Default)]
 pub struct SimulatedStore {
     pub store_id: u64,
+    /// The number of garbage collection passes, which delete expired records from a real disk.
+    pub garbage_collections: u64,
     bootstrap_record: Option<Bytes>,
     pub groups: BTreeMap<Partition, StoredReplica>,
     /// The submitted writes that are not durable yet, with their job ids.
@@ -154,7 +156,10 @@ impl SimulatedStore {
                 }
                 Ok(())
             }
-            StrictStoreRequest::CollectGarbage => Ok(()),
+            StrictStoreRequest::CollectGarbage => {
+                self.garbage_collections += 1;
+                Ok(())
+            }
             other => panic!("{other:?} is not a write"),
         }
     }
