@@ -477,7 +477,7 @@ fn is_inconclusive(error: &AdminError) -> bool {
         if reports.iter().all(|report| !report.results.is_breaking()))
 }
 
-/// Returns the error of a deployment's check without its advice, which is for whoever deploys.
+/// Returns the error of a deployment's check without its advice, which applies only to a deployment.
 fn describe_rejection(error: &AdminError) -> String {
     let mut text = error.to_string();
     text.truncate(text.rfind("; nothing was changed").unwrap_or(text.len()));
