@@ -1,8 +1,8 @@
 """Runs the proxy configurations in `deploy/proxies/`, and sends requests through them.
 
-Only the addresses and paths are replaced. Each launcher adds the process settings that a distribution's main
-configuration would have. `KINFOLD_PROXIES` is a directory with the unpacked Debian packages (see
-`.ci/run`); by default, the installed proxies are used.
+Only the addresses and paths are replaced. Each launcher adds the recipe to Debian's default
+configuration, and turns on compression wherever a recipe can inherit it. `KINFOLD_PROXIES` is a
+directory with the unpacked Debian packages (see `.ci/run`); by default, the installed proxies are used.
 """
 
 import gzip
@@ -23,40 +23,71 @@ from authenticated_node import signed_request
 from helpers import WAIT_TIMEOUT, client, create_table, expect_error, http, item, wait_until
 
 RECIPES = Path(__file__).parents[2] / "deploy/proxies"
-USR = Path(os.environ.get("KINFOLD_PROXIES", "/")) / "usr"
+ROOT = Path(os.environ.get("KINFOLD_PROXIES", "/"))
+USR, ETC = ROOT / "usr", ROOT / "etc"
+# The media types that the tests read. Debian compresses the first in nginx, and the second too in
+# Apache.
+COMPRESSED_TYPES = ("text/html", "text/plain", "application/json", "application/x-ndjson")
+# The modules that Debian's package enables when it is installed, and those that the recipe names.
+APACHE_MODULES = """
+    mpm_event authz_core authz_host authn_core auth_basic access_compat authn_file authz_user alias
+    dir autoindex env mime negotiation setenvif filter deflate status reqtimeout proxy proxy_http
+"""
+
+
+def debian_config(path, *omitted):
+    """Returns a default configuration file without the lines that start with one of `omitted`. Those
+    refer to the machine's users, ports or directories."""
+    if not (ETC / path).exists():
+        pytest.skip(f"{ETC / path} is not installed")
+    lines = (ETC / path).read_text().splitlines(keepends=True)
+    return "".join(line for line in lines if not line.strip().startswith(omitted))
 
 
 def nginx(recipe, port):
     modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{module}_temp_path {module};" for module in modules)
+    compression = f"gzip_proxied any; gzip_types {' '.join(COMPRESSED_TYPES[1:])};"
     recipe = recipe.replace("listen 443", f"listen 127.0.0.1:{port}")
-    main = "daemon off; master_process off; pid pid; events {}"
-    config = f"{main} http {{ access_log off; {paths} {recipe} }}"
-    return config, "sbin/nginx -e stderr -p . -c config"
+    main = debian_config(
+        "nginx/nginx.conf", "#", "user", "pid", "error_log", "access_log", "include"
+    )
+    main = main.replace("http {", f"http {{ access_log off; {paths} {compression} {recipe}")
+    return f"daemon off; master_process off; pid pid; {main}", "sbin/nginx -e stderr -p . -c config"
 
 
 def haproxy(recipe, port):
-    return recipe.replace("bind :443", f"bind 127.0.0.1:{port}"), "sbin/haproxy -n 100 -f config"
+    process = ("log", "chroot", "stats", "user", "group", "daemon", "errorfile")
+    config = debian_config("haproxy/haproxy.cfg", *process)
+    config += f"\ncompression algo gzip\ncompression type {' '.join(COMPRESSED_TYPES)}\n"
+    config += recipe.replace("bind :443", f"bind 127.0.0.1:{port}")
+    return config, "sbin/haproxy -n 100 -f config"
 
 
 def apache(recipe, port):
-    modules = ("mpm_event", "authz_core", "proxy", "proxy_http")
-    lines = [
-        f'LoadModule {name}_module "{USR}/lib/apache2/modules/mod_{name}.so"' for name in modules
-    ]
-    lines += [f"Listen 127.0.0.1:{port}", "ServerName localhost", "User www-data", "Group www-data"]
-    lines += ["PidFile pid", "DefaultRuntimeDir .", "ErrorLog errors", "StartServers 1"]
+    lines = ["Define APACHE_RUN_DIR .", "Define APACHE_LOG_DIR .", "Define APACHE_PID_FILE pid"]
+    lines += ["Define APACHE_RUN_USER www-data", "Define APACHE_RUN_GROUP www-data"]
+    lines += [debian_config("apache2/apache2.conf", "#", "Include")]
+    for name in APACHE_MODULES.split():
+        lines += [f'LoadModule {name}_module "{USR}/lib/apache2/modules/mod_{name}.so"']
+    for name in APACHE_MODULES.split():
+        if (ETC / (path := f"apache2/mods-available/{name}.conf")).exists():
+            lines += [debian_config(path, "#", "TypesConfig")]
+    lines += [f"Listen 127.0.0.1:{port}", "ServerName localhost", "TypesConfig /dev/null"]
+    lines += [f"AddOutputFilterByType DEFLATE {' '.join(COMPRESSED_TYPES)}"]
     config = "\n".join([*lines, recipe.replace("*:80", f"*:{port}")])
     return config, "sbin/apache2 -D FOREGROUND -d . -f config"
 
 
 def caddy(recipe, port):
     config = "{\nadmin off\nauto_https off\n}\n"
+    # Debian's file has only another site, from which the recipe inherits nothing.
     config += recipe.replace(":443 {", f":{port} {{\nbind 127.0.0.1")
     return config, "bin/caddy run --adapter caddyfile --config config"
 
 
 def varnish(recipe, port):
+    # The recipe replaces Debian's file.
     paths = "-n {directory}/state -f {directory}/config"
     return recipe, f"sbin/varnishd -F -j none -T none -l 1m -a 127.0.0.1:{port} {paths}"
 
@@ -154,3 +185,43 @@ def test_websockets_are_forwarded(proxy, yjs_token):
         # A sync request with an empty state vector gets the document, which is empty.
         socket.send(bytes([0, 0, 1, 0]))
         assert socket.recv(WAIT_TIMEOUT) == bytes([0, 1, 2, 0, 0])
+
+
+@pytest.fixture(scope="module")
+def notes(server):
+    """The headers of a client that accepts gzip, and can use the strict table `notes`."""
+    key, _ = server.key("notes", "read,write,define,observe:*")
+    headers = {"Authorization": f"Bearer {key}", "Accept-Encoding": "gzip"}
+    settings = b'{"consistency": "strict", "n": 1, "changes": "1h"}'
+    url = f"{server.endpoint}/v1/tables/notes"
+    assert http(url, settings, "PUT", Content_Type="application/json", **headers)[0] == 201
+    wait_until(lambda: http(f"{url}/items/absent", **headers)[0] == 404)
+    return headers
+
+
+def test_etags_stay_valid(proxy, server, notes):
+    path, value = "/v1/tables/notes/items/plan", json.dumps("word " * 1000).encode()
+    for content_type in COMPRESSED_TYPES:
+        write = {**notes, "Content-Type": content_type}
+        assert http(proxy + path, value, "PUT", **write)[0] == 204
+        _, headers, body = http(proxy + path, **notes)
+        etag = headers["ETag"]
+        assert etag == http(server.endpoint + path, **notes)[1]["ETag"], content_type
+        assert (body, headers["Content-Type"]) == (value, content_type)
+        status, headers, _ = http(f"{proxy}{path}?wait=50ms", If_None_Match=etag, **notes)
+        assert (status, headers["ETag"]) == (304, etag)
+        assert http(proxy + path, value + b" ", "PUT", If_Match=etag, **write)[0] == 204
+        assert http(proxy + path, value, "PUT", If_Match=etag, **write)[0] == 412
+        assert http(f"{proxy}{path}?wait=30s", If_None_Match=etag, **notes)[0] == 200
+
+
+def test_stream_delivers_each_change_before_the_next(proxy, server, notes):
+    table = f"{proxy}/v1/tables/notes"
+    cursor = json.loads(http(f"{server.endpoint}/v1/tables/notes/changes", **notes)[2])["cursor"]
+    headers = {**notes, "Accept": "application/x-ndjson"}
+    request = urllib.request.Request(f"{table}/changes?cursor={cursor}&wait=30s", headers=headers)
+    # The stream does not end, so a proxy that waits for a full buffer delivers nothing.
+    with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as stream:
+        for key in ("first", "second"):
+            assert http(f"{table}/items/{key}", b"1", "PUT", **notes)[0] == 204
+            assert any(json.loads(line).get("partition_key") == key for line in stream)
