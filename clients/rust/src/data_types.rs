@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
+use crate::json::to_value;
 use crate::{Call, Client, ClientError, Context, Found, Item, Key, Problem, Table};
 
 /// The contents of a shopping cart: quantity by product.
@@ -228,7 +229,7 @@ impl Sets {
         key: impl Into<Key>,
         values: &[T],
     ) -> Result<Vec<T>, ClientError> {
-        operate(&self.0, key, json!({"add_all": values})).await
+        operate(&self.0, key, json!({"add_all": to_value(&values)?})).await
     }
 
     /// Removes values from a set.
@@ -237,7 +238,7 @@ impl Sets {
         key: impl Into<Key>,
         values: &[T],
     ) -> Result<Vec<T>, ClientError> {
-        operate(&self.0, key, json!({"remove_all": values})).await
+        operate(&self.0, key, json!({"remove_all": to_value(&values)?})).await
     }
 
     /// Applies up to 1,000 operations, such as `json!({"add": "red"})`, atomically and in order.

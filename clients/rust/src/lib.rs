@@ -26,6 +26,7 @@ mod hot_keys;
 mod index;
 mod item;
 mod item_json;
+mod json;
 mod lines;
 mod list;
 pub mod path;
@@ -37,6 +38,7 @@ mod retry_policy;
 mod ring;
 #[doc(hidden)]
 pub mod simulated;
+mod stored_fields;
 mod stored_numbers;
 mod table;
 mod transactions;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::value::RawValue;
+use crate::json::{elements, members};
 
 /// A stored JSON value, and what the caller's type writes for it.
 #[derive(Clone, Copy)]
@@ -28,11 +28,11 @@ pub(crate) struct Ambiguous<'a>(pub &'a str, pub &'a str);
 
 /// Returns the JSON text `new` with the stored digits of each float that is unchanged.
 pub(crate) fn restore<'a>(new: &'a str, versions: &[Version<'a>]) -> Result<String, Ambiguous<'a>> {
-    let mut restorer = Restorer::default();
-    versions.iter().for_each(|version| restorer.collect(*version));
-    if !restorer.would_change {
+    if !versions.iter().any(Version::has_respelled_float) {
         return Ok(new.to_owned());
     }
+    let mut restorer = Restorer::default();
+    versions.iter().for_each(|version| restorer.collect(*version));
     restorer.count(new);
     versions.iter().for_each(|version| _ = restorer.collect_containers(*version));
     let counterpart = match *versions {
@@ -51,19 +51,6 @@ pub(crate) fn restore<'a>(new: &'a str, versions: &[Version<'a>]) -> Result<Stri
     Ok(restored + &new[copied..])
 }
 
-/// Returns the members of an object, or none for any other value.
-fn members(json: &str) -> BTreeMap<String, &str> {
-    let parse = || serde_json::from_str::<BTreeMap<String, &RawValue>>(json).ok();
-    let members = json.starts_with('{').then(parse).flatten().unwrap_or_default();
-    members.into_iter().map(|(name, value)| (name, value.get())).collect()
-}
-
-/// Returns the elements of an array, or none for any other value.
-fn elements(json: &str) -> Vec<&str> {
-    let parse = || serde_json::from_str::<Vec<&RawValue>>(json).ok();
-    json.starts_with('[').then(parse).flatten().into_iter().flatten().map(RawValue::get).collect()
-}
-
 /// Returns the digits of a JSON number without its leading and trailing zeros.
 fn significant_digits(number: &str) -> String {
     let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
@@ -72,10 +59,16 @@ fn significant_digits(number: &str) -> String {
 
 impl<'a> Version<'a> {
     /// Returns whether `seen` is the stored number as an `f64` or an `f32`. Integers are exact.
-    fn is_float(&self) -> bool {
+    pub fn is_float(&self) -> bool {
         let narrowed = |number: &str| number.parse::<f64>().ok().map(|float| float as f32);
         self.seen.contains(['.', 'e'])
             && narrowed(self.seen).is_some_and(|seen| narrowed(self.stored) == Some(seen))
+    }
+
+    /// Returns whether the caller's type writes any stored float with other digits.
+    fn has_respelled_float(&self) -> bool {
+        self.stored != self.seen
+            && (self.is_float() || self.parts().any(|part| part.has_respelled_float()))
     }
 
     fn members(&self) -> BTreeMap<String, Self> {
@@ -87,11 +80,13 @@ impl<'a> Version<'a> {
         members(self.seen).into_iter().filter_map(pair).collect()
     }
 
-    fn parts(&self) -> impl Iterator<Item = Self> + use<'a> {
+    /// Pairs the members by name, and the elements by position.
+    pub fn parts(&self) -> impl Iterator<Item = Self> + use<'a> {
         self.members().into_values().chain(self.elements())
     }
 
-    fn elements(&self) -> Vec<Self> {
+    /// Pairs the elements by position.
+    pub fn elements(&self) -> Vec<Self> {
         let pairs = elements(self.stored).into_iter().zip(elements(self.seen));
         pairs.map(|(stored, seen)| Version { stored, seen }).collect()
     }
@@ -112,7 +107,6 @@ struct Restorer<'a> {
     /// The objects and arrays that have an ambiguous float, by the text that the caller's type writes.
     /// `None` marks a text that several distinct ones share.
     containers: BTreeMap<&'a str, Option<Version<'a>>>,
-    would_change: bool,
     /// The numbers of the new text to replace, each with the stored one.
     replacements: Vec<(&'a str, &'a str)>,
 }
@@ -123,7 +117,6 @@ impl<'a> Restorer<'a> {
             let float = self.floats.entry(version.seen).or_default();
             float.originals.insert(significant_digits(version.stored), version.stored);
             float.growth -= 1;
-            self.would_change |= version.stored != version.seen;
         }
         version.parts().for_each(|part| self.collect(part));
     }

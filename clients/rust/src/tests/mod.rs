@@ -10,6 +10,7 @@ mod raw;
 mod retries;
 mod transactions;
 mod typed;
+mod updates;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
