@@ -132,6 +132,14 @@ def test_decimals_round_trip_exactly(text: str) -> None:
     assert isinstance(float_item["value"], float)
 
 
+@pytest.mark.parametrize("key", [1, -1.5, 1e100, True, False, None])
+def test_keys_that_are_equal_in_json_are_rejected(key: Any) -> None:
+    name = json.dumps(key)
+    assert encode({key: 1})[0] == f'{{"{name}":1}}'.encode()
+    with pytest.raises(ValueError, match="use only string keys"):
+        encode([{"a": {name: 1, key: 2}}])
+
+
 def test_json_value_requires_json_content_type() -> None:
     with pytest.raises(TypeError, match="text/plain"):
         encode([1], "text/plain")

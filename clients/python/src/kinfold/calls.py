@@ -5,11 +5,12 @@ from __future__ import annotations
 import random
 import uuid
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from .delivery import Delivery
 from .errors import SORT_KEY_HINT, PreconditionFailed, Rejected, error_from_reply, json_body
-from .items import FieldConflict, Item, Written, parse_item, parse_write_result
+from .items import FieldConflict, Item, Written, parse_item, parse_write_result, raw_siblings
 from .keys import Key, item_path, parts, with_query
 from .messages import Pause, Reply, Request, RequestKind, Steps, T, check_headers
 from .options import Quorum
@@ -41,6 +42,16 @@ KIND_BY_METHOD = {
 Fold = Callable[[list[Any]], Any]
 
 
+@dataclass(frozen=True)
+class ItemForUpdate:
+    """An item that was read, with what a write needs to leave the rest of it unchanged."""
+
+    item: Item
+    numbers: StoredNumbers
+    content_types: list[str]
+    """The content type of each sibling."""
+
+
 class TableCalls:
     """Generates the I/O steps of single-item calls on one table."""
 
@@ -52,11 +63,12 @@ class TableCalls:
         reply = yield from self._read(key, {}, None, **options)
         return parse_item(reply, options.get("siblings", False))
 
-    def get_for_update(self, key: Key) -> Steps[tuple[Item, StoredNumbers]]:
-        """Reads an item, and the stored digits of its floats."""
+    def get_for_update(self, key: Key) -> Steps[ItemForUpdate]:
+        """Reads an item, its content types and the stored digits of its floats."""
         numbers = StoredNumbers()
         reply = yield from self._read(key, {}, None)
-        return parse_item(reply, parse_float=numbers.parse), numbers
+        item = parse_item(reply, parse_float=numbers.parse)
+        return ItemForUpdate(item, numbers, [body_type for _, body_type in raw_siblings(reply)])
 
     def get_if_changed(
         self, key: Key, if_none_match: str | Item | None, wait: str | None, **options: Any
@@ -237,7 +249,8 @@ class TableCalls:
                 )
         tries = 0
         while True:
-            item, numbers = yield from self.get_for_update(key)
+            read = yield from self.get_for_update(key)
+            item = read.item
             if fold and len(item.versions) > 1:
                 value = change(fold(list(item.versions)))
             else:
@@ -247,9 +260,9 @@ class TableCalls:
                     "change returned None, so nothing was written; return the new value or use "
                     "delete()"
                 )
-            exact_value = numbers.restore(value)
-            if content_type is None and len(item.versions) == 1:
-                body, body_type = encode_like(exact_value, item.value, item.content_type)
+            exact_value = read.numbers.restore(value)
+            if content_type is None:
+                body, body_type = encode_like(exact_value, item.versions, read.content_types)
             else:
                 body, body_type = encode(exact_value, content_type)
             try:

@@ -129,27 +129,29 @@ class HistoryRecord(Change):
     """An id shared by all changes of one transaction, or None for a single write."""
 
 
+def raw_siblings(reply: Reply, unmerged: bool = False) -> list[tuple[bytes, str]]:
+    """Returns the body and content type of each value in the response to a GET or an operation."""
+    if reply.status == 200 and not unmerged:
+        return [(reply.body, reply.headers.get("content-type", ""))]
+    if reply.status in (200, 300):
+        # A sibling without a value is a tombstone, which loses to concurrent writes.
+        return [
+            (base64.b64decode(sibling["value"]), sibling["content_type"])
+            for sibling in json.loads(reply.body)["siblings"]
+            if sibling["value"] is not None
+        ]
+    if reply.status == 204 or is_absent(reply.status, json_body(reply).get("code")):
+        return []
+    raise _item_error(reply)
+
+
 def parse_item(reply: Reply, unmerged: bool = False, parse_float: FloatParser = float) -> Item:
     """Parses the response to a GET or an operation. `unmerged` is for `siblings=true`."""
     headers = reply.headers
-    content_type = headers.get("content-type", "")
-    if reply.status == 200 and not unmerged:
-        versions = [decode(reply.body, content_type, parse_float)]
-    elif reply.status in (200, 300):
-        siblings = json.loads(reply.body)["siblings"]
-        # A sibling without a value is a tombstone, which loses to concurrent writes.
-        versions = [
-            decode(base64.b64decode(sibling["value"]), sibling["content_type"], parse_float)
-            for sibling in siblings
-            if sibling["value"] is not None
-        ]
-        content_type = ""
-    elif reply.status == 204 or is_absent(reply.status, json_body(reply).get("code")):
-        versions, content_type = [], ""
-    else:
-        raise _item_error(reply)
+    siblings = raw_siblings(reply, unmerged)
+    content_type = siblings[0][1] if reply.status == 200 and not unmerged else ""
     return Item(
-        versions=versions,
+        versions=[decode(body, body_type, parse_float) for body, body_type in siblings],
         context=headers.get("kinfold-context", ""),
         expires=parse_timestamp(headers.get("kinfold-expires")),
         etag=headers.get("etag", ""),

@@ -13,15 +13,14 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, overload
 
 from .batch import BatchRequest, Check, Delete, Operate, Put, is_noop, parse_result, request_fields
-from .calls import TableCalls, write_headers
+from .calls import ItemForUpdate, TableCalls, write_headers
 from .delivery import Delivery
 from .errors import PreconditionFailed, Rejected, error_from_reply, json_body
 from .items import Item, Written
 from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps, T, check_headers
-from .stored_numbers import StoredNumbers
 from .times import Expiry
-from .values import JSON, to_json
+from .values import JSON, encode_like, is_json, to_json
 
 MAX_RUNS = 5
 """Maximum number of times that a transaction function runs."""
@@ -80,12 +79,22 @@ class _Entry:
         return "if_none_match" not in self.fields and (etag == "*" or item.etag in etag)
 
 
+def _as_update(put: Put, original: ItemForUpdate) -> Put:
+    """Returns a put that keeps the digits and the content type of the item, as `update` does."""
+    value, content_type = original.numbers.restore(put.value), put.content_type
+    if content_type is None:
+        body, content_type = encode_like(value, original.item.versions, original.content_types)
+        if isinstance(value, str) and is_json(content_type):
+            value = body
+    return dataclasses.replace(put, value=value, content_type=content_type)
+
+
 class TransactionBuffer:
     """A transaction's read set and buffered writes."""
 
     def __init__(self) -> None:
         self._reads: dict[ItemId, Item] = {}
-        self._numbers: dict[ItemId, StoredNumbers] = {}
+        self._originals: dict[ItemId, ItemForUpdate] = {}
         self._writes: dict[ItemId, _Entry] = {}
 
     def put(
@@ -98,9 +107,9 @@ class TransactionBuffer:
         content_type: str | None = None,
         if_absent: bool = False,
     ) -> None:
-        """Writes a value on commit. An item that the transaction has read keeps its TTL, unless
-        `expires` is given. With `if_absent=True`, `transact` raises `PreconditionFailed` if the
-        item exists."""
+        """Writes a value on commit. An item that the transaction has read keeps its TTL and content
+        type, unless the options name others. With `if_absent=True`, `transact` raises
+        `PreconditionFailed` if the item exists."""
         self.write(Put(table, key, value, None, expires, content_type, if_absent=if_absent))
 
     def delete(self, table: str, key: Key) -> None:
@@ -122,9 +131,9 @@ class TransactionBuffer:
     def write(self, request: Put | Delete | Operate | Check) -> PendingResult[Any]:
         """Executes a request on commit, with its conditions and TTL. Return the `PendingResult`
         from the transaction function to read the result after the commit."""
-        numbers = self._numbers.get(to_item_id(request.table, request.key))
-        if numbers and isinstance(request, Put):
-            request = dataclasses.replace(request, value=numbers.restore(request.value))
+        original = self._originals.get(to_item_id(request.table, request.key))
+        if original and isinstance(request, Put):
+            request = _as_update(request, original)
         entry = _Entry(request)
         if entry.item_id in self._writes:
             raise ValueError(
@@ -142,13 +151,13 @@ class TransactionBuffer:
             )
         return self._reads.get(item_id)
 
-    def _record_read(self, table: str, key: Key, read: tuple[Item, StoredNumbers]) -> Item:
-        item, numbers = read
+    def _record_read(self, table: str, key: Key, read: ItemForUpdate) -> Item:
+        item = read.item
         if item.exists and item.version is None:
             detail = f"{table!r} is an eventual table: transactions require strict tables"
             raise Rejected(400, "not_strict", detail, table)
         item_id = to_item_id(table, key)
-        self._reads[item_id], self._numbers[item_id] = item, numbers
+        self._reads[item_id], self._originals[item_id] = item, read
         return item
 
     def _unmet_condition(self) -> PreconditionFailed | None:

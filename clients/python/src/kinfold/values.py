@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections.abc import Callable, Coroutine
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -20,6 +21,8 @@ TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
 # The default content type of `curl -d`.
 FORM = "application/x-www-form-urlencoded"
+PARAMETER = re.compile(r';\s*([^\s;=]+)=(?:"((?:[^"\\]|\\.)*)"|([^\s;]*))')
+"""Matches each parameter of a content type, and captures its name and its quoted or plain value."""
 
 FloatParser = Callable[[str], Any]
 """Converts the text of a JSON number that has a fraction or an exponent."""
@@ -41,10 +44,38 @@ def is_json(content_type: str) -> bool:
     return media_type == JSON or media_type.endswith("+json")
 
 
+def _charset(content_type: str) -> str:
+    """Returns the charset that a content type names, in lower case, or "utf-8" if it names none."""
+    for name, quoted, plain in PARAMETER.findall(content_type):
+        if name.lower() == "charset":
+            return str(quoted or plain).lower()
+    return "utf-8"
+
+
+def _is_utf8(content_type: str) -> bool:
+    """Returns whether text with this content type is UTF-8 or its subset ASCII."""
+    return _charset(content_type) in ("utf-8", "utf8", "us-ascii")
+
+
+def _charset_error(content_type: str) -> ValueError:
+    return ValueError(
+        f"strings and JSON are written as UTF-8, which {content_type!r} does not describe, so"
+        " nothing was written: write bytes, or pass a `content_type` with charset=utf-8"
+    )
+
+
+def _label(text: bytes, content_type: str) -> tuple[bytes, str]:
+    """Labels UTF-8 text with a content type. Raises if that names a charset that the text lacks."""
+    charset = _charset(content_type)
+    if not (text.isascii() if charset == "us-ascii" else charset in ("utf-8", "utf8")):
+        raise _charset_error(content_type)
+    return text, content_type
+
+
 def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
     """Returns a value's bytes and content type. Anything but strings and bytes becomes JSON."""
     if isinstance(value, str):
-        return utf8(value), content_type or TEXT
+        return _label(utf8(value), content_type) if content_type else (utf8(value), TEXT)
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), content_type or BYTES
     if content_type and not is_json(content_type):
@@ -56,18 +87,25 @@ def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
     content_type = content_type or JSON
     if has_decimals and not DECIMAL_PATTERN.search(content_type):
         content_type += f"; {DECIMAL}"
-    return text, content_type
+    return _label(text, content_type)
 
 
-def encode_like(value: object, stored: object, stored_type: str) -> tuple[bytes, str]:
-    """Encodes the new value of an item that was read as `stored`. A value of the same kind keeps
-    the item's content type."""
-    if _is_bytes(value) != _is_bytes(stored) or isinstance(value, str) != isinstance(stored, str):
-        return encode(value)
+def encode_like(
+    value: object, versions: Sequence[object], content_types: Sequence[str]
+) -> tuple[bytes, str]:
+    """Encodes the new value of an item whose siblings were read as `versions`. It keeps the content
+    type that they all have, if they are of the value's kind."""
+    for content_type in content_types:
+        if not (_is_bytes(value) or _is_utf8(content_type)):
+            raise _charset_error(content_type)
     # `encode` adds the parameter again if the value still has a `Decimal`.
-    stored_type = DECIMAL_PATTERN.sub("", stored_type)
+    stored_types = {DECIMAL_PATTERN.sub("", content_type) for content_type in content_types}
+    kinds = {(_is_bytes(version), isinstance(version, str)) for version in (value, *versions)}
+    if len(stored_types) != 1 or len(kinds) != 1:
+        return encode(value)
+    [stored_type] = stored_types
     if is_json(stored_type) and isinstance(value, str):
-        return to_json(value), stored_type
+        return _label(to_json(value), stored_type)
     is_verbatim = _is_bytes(value) or isinstance(value, str)
     keeps_type = is_json(stored_type) or (is_verbatim and _media_type(stored_type) != FORM)
     return encode(value, stored_type if keeps_type else None)
@@ -78,12 +116,12 @@ def _is_bytes(value: object) -> bool:
 
 
 def decode(body: bytes, content_type: str, parse_float: FloatParser = float) -> Any:
-    """Decodes JSON (including bodies sent by `curl -d`) and text. Returns the raw bytes for other
-    content types and for bodies that fail to decode."""
+    """Decodes JSON (including bodies sent by `curl -d`) and UTF-8 text. Returns the raw bytes for
+    other content types and charsets, and for bodies that fail to decode."""
     try:
         if is_json(content_type) or _media_type(content_type) == FORM:
             return from_json(body, Decimal if DECIMAL_PATTERN.search(content_type) else parse_float)
-        if _media_type(content_type).startswith("text/"):
+        if _media_type(content_type).startswith("text/") and _is_utf8(content_type):
             return body.decode()
     except ValueError:
         pass
@@ -134,6 +172,16 @@ _DECIMAL_MARKER = secrets.token_hex(16)
 """Marks strings that hold a number, to be unquoted later. `json` cannot emit raw numbers."""
 
 
+_CONVERTED_KEY = re.compile(r'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
+"""Matches each name that `json` may have made from a key that is not a string."""
+
+
+def _reject_repeated_names(members: list[tuple[str, object]]) -> None:
+    if len(dict(members)) < len(members):
+        name, _ = Counter(name for name, _ in members).most_common(1)[0]
+        raise ValueError(f"two keys of a dict are both {name!r} in JSON: use only string keys")
+
+
 def _dump(value: object) -> tuple[bytes, bool]:
     """Returns the value as JSON, and whether it contains a `Decimal`."""
     has_decimals = has_markers = False
@@ -157,11 +205,15 @@ def _dump(value: object) -> tuple[bytes, bool]:
             value,
             ensure_ascii=False,
             allow_nan=False,
+            check_circular=False,
             separators=(",", ":"),
             default=encode_decimal,
         )
     except RecursionError as error:
         raise ValueError("the value is nested too deeply for JSON or is circular") from error
+    names = _CONVERTED_KEY.findall(text)
+    if len(set(names)) < len(names):
+        json.loads(text, object_pairs_hook=_reject_repeated_names, parse_int=str, parse_float=str)
     if has_markers:
         text = re.sub(f'"{_DECIMAL_MARKER}([^"]*)"', r"\1", text)
     return utf8(text), has_decimals
