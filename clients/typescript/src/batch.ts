@@ -35,7 +35,17 @@ import {
   type Reply,
 } from "./replies.js";
 import { isRetryable, MAX_ATTEMPTS } from "./retry.js";
-import { encode, isJson, JSON_TYPE, toJson } from "./values.js";
+import {
+  type Encoded,
+  encode,
+  encodeOperation,
+  encodeUpdate,
+  isJson,
+  JSON_TYPE,
+  kindOf,
+  readBody,
+  toJson,
+} from "./values.js";
 import type { Written } from "./written.js";
 
 /** The server's limit on requests per batch. */
@@ -95,6 +105,16 @@ export type BatchResults<A extends readonly BatchRequest[]> = {
 /** The parsed result of one request in a batch or transaction. */
 export type RequestResult = Item<unknown> | Written | Rejected;
 
+/** A request of a batch or transaction. It shares no mutable value with the caller. */
+export interface EncodedRequest {
+  verb: string;
+  fields: Record<string, unknown>;
+  payload: Payload | undefined;
+}
+
+/** A put's value or an operation, as JSON text or as bytes, and the field that has it. */
+type Payload = { field: "value" | "body" } & ({ json: string } | { bytes: Encoded["body"] });
+
 interface PendingRequest {
   index: number;
   request: BatchRequest;
@@ -115,11 +135,15 @@ export async function batch(
     etag: "",
     version: undefined,
   }));
-  let pending = requests.flatMap((request, index): PendingRequest[] => {
-    if (isNoOp(request)) return [];
-    const text = encodeRequest(request);
-    return [{ index, request, text, isUncertain: false, quorumFailures: new Set() }];
-  });
+  const toSend = [...requests.entries()].filter(([, request]) => !isNoOp(request));
+  let pending = await Promise.all(
+    toSend.map(async ([index, request]): Promise<PendingRequest> => {
+      const encoded = encodeRequest(request);
+      if (encoded.verb !== "get") encoded.fields.idempotency_key ??= newIdempotencyKey();
+      const text = await requestText(encoded);
+      return { index, request, text, isUncertain: false, quorumFailures: new Set() };
+    }),
+  );
   for (let tries = 1; pending.length > 0; tries++) {
     const retries: PendingRequest[] = [];
     while (pending.length > 0) {
@@ -241,33 +265,43 @@ export function argumentsOf(
   return Object.values(request)[0];
 }
 
-/** Serializes one request of a batch as JSON. */
-function encodeRequest(request: BatchRequest): string {
-  const { verb, fields } = requestFields(request);
-  if (verb !== "get") fields.idempotency_key ??= newIdempotencyKey();
-  return toJson({ [verb]: fields });
+/** Serializes one request of a batch or transaction as JSON. */
+export async function requestText({ verb, fields, payload }: EncodedRequest): Promise<string> {
+  const object = toJson(fields);
+  if (!payload) return `{"${verb}":${object}}`;
+  const member =
+    "json" in payload
+      ? `"${payload.field}":${payload.json}`
+      : `"${payload.field}_base64":"${toBytes(await readBody(payload.bytes)).toBase64()}"`;
+  return `{"${verb}":${object.slice(0, -1)},${member}}}`;
 }
 
-/** Returns the verb and the JSON fields of a request in a batch or transaction. */
-export function requestFields(request: TransactionRequest): {
-  verb: string;
-  fields: Record<string, unknown>;
-} {
+/** Encodes a request of a batch or transaction. A put of an item that was `read` is encoded like an
+ * update. */
+export function encodeRequest(request: TransactionRequest, read?: Item<unknown>): EncodedRequest {
   const verb = ["get", "put", "delete", "operate", "check"].find((name) => name in request);
   if (!verb) throw new TypeError("a request is one of get, put, delete and operate");
   const options = argumentsOf(request);
   checkOptionNames(options, FIELDS);
   const { r, w, quorum } = options;
-  const fields = {
+  const fields: Record<string, unknown> = {
     ...keyFields(options),
     r,
     w,
     quorum,
     ...(verb !== "get" && writeFields(options)),
-    ...("put" in request && valueFields(request.put.value, request.put.contentType)),
-    ...("operate" in request && { body: request.operate.operation }),
   };
-  return { verb: verb === "operate" ? "operation" : verb, fields };
+  if ("operate" in request) {
+    const { body } = encodeOperation(request.operate.operation);
+    const contents = typeof body === "string" ? { json: body } : { bytes: body };
+    return { verb: "operation", fields, payload: { field: "body", ...contents } };
+  }
+  if (!("put" in request)) return { verb, fields, payload: undefined };
+  const { value, contentType } = request.put;
+  if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
+  const encoded = read ? encodeUpdate(value, read, contentType) : encode(value, contentType);
+  fields.content_type = encoded.contentType;
+  return { verb, fields, payload: valuePayload(value, encoded) };
 }
 
 /** Returns the JSON request fields that identify an item. */
@@ -292,11 +326,11 @@ function writeFields(write: PutOptions & Conditions) {
   };
 }
 
-/** Returns the JSON request fields for a value and its content type. */
-export function valueFields(value: unknown, type: string | undefined) {
-  const { body, contentType } = encode(value, type);
-  const isBytes = value instanceof Uint8Array || (typeof value === "string" && isJson(contentType));
-  return isBytes
-    ? { value_base64: toBytes(body).toBase64(), content_type: contentType }
-    : { value, content_type: contentType };
+/** Returns the payload of a put. A string that the caller has labelled as JSON may be anything, so
+ * it is sent as bytes. */
+function valuePayload(value: unknown, { body, contentType }: Encoded): Payload {
+  const field = "value";
+  if (kindOf(value) === "json") return { field, json: String(body) };
+  const isText = typeof body === "string" && !isJson(contentType);
+  return isText ? { field, json: toJson(body) } : { field, bytes: body };
 }

@@ -5,9 +5,18 @@ const encoder = new TextEncoder();
 const lenient = new TextDecoder("utf-8", { ignoreBOM: true });
 const strict = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
 
+/** Returns `text`. Throws if it has half a surrogate pair, which UTF-8 cannot represent. */
+export function wellFormed(text: string): string {
+  if (text.isWellFormed()) return text;
+  throw new TypeError(
+    "a key or string has an unpaired surrogate, which UTF-8 cannot represent: cut strings " +
+      "between code points, or call toWellFormed()",
+  );
+}
+
 /** Encodes a string as UTF-8. Returns bytes unchanged. */
 export function toBytes(data: string | Uint8Array): Uint8Array {
-  return typeof data === "string" ? encoder.encode(data) : data;
+  return typeof data === "string" ? encoder.encode(wellFormed(data)) : data;
 }
 
 /** Decodes UTF-8, replacing invalid sequences with U+FFFD. */

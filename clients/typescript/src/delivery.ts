@@ -150,7 +150,7 @@ class RequestGroup {
         const readFirst = () => {
           timer = setTimeout(resolve);
         };
-        timer = setTimeout(readFirst, ms);
+        timer = setTimeout(readFirst, Math.max(ms, 0));
       });
       clearTimeout(timer);
     }

@@ -1,11 +1,11 @@
 // Result types of reads, scans and the change feed, and their parsers.
 
-import { toText } from "./bytes.js";
+import { toExactText, toText } from "./bytes.js";
 import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
 import { errorFromReply, isAbsent, jsonBody, type Reply, writeWarning } from "./replies.js";
-import { decode, isJson } from "./values.js";
+import { decode, isJson, isUtf8 } from "./values.js";
 
 /** The undecoded body and content type of one sibling. */
 interface RawSibling {
@@ -79,10 +79,22 @@ export class Item<T> {
   }
 
   /** The undecoded value, which preserves numbers beyond 2^53 that JavaScript would round.
-   * @throws Conflict if the item has unmerged siblings. */
+   * @throws Conflict if the item has unmerged siblings.
+   * @throws TypeError if the value is not UTF-8. */
   get text(): string | undefined {
     this.#throwIfConflict();
-    return this.#siblings[0] && toText(this.#siblings[0].body);
+    const [sibling] = this.#siblings;
+    if (!sibling) return undefined;
+    const isReadable = isJson(sibling.contentType) || isUtf8(sibling.contentType);
+    const text = isReadable ? toExactText(sibling.body) : undefined;
+    if (text !== undefined) return text;
+    throw new TypeError("the item is not UTF-8 text: read its bytes from `value`");
+  }
+
+  /** The content type of each sibling.
+   * @internal */
+  get contentTypes(): string[] {
+    return this.#siblings.map(({ contentType }) => contentType);
   }
 
   /** The text of each sibling that was parsed as JSON, other than a string.

@@ -39,14 +39,14 @@ export async function sendIndividually(
   }
 }
 
-interface EncodedRequest {
+interface SerializedRequest {
   request: BatchRequest;
   text: string;
 }
 
 /** Sends oversized puts individually after one of them caused the whole batch to be rejected.
  * Returns their results, which are empty if the rejection had another cause. */
-export async function isolateOversized<S extends EncodedRequest>(
+export async function isolateOversized<S extends SerializedRequest>(
   delivery: Delivery,
   problem: Problem & { request?: number },
   chunk: readonly S[],

@@ -3,7 +3,7 @@
 import { toText } from "./bytes.js";
 import type { Delivery, Request } from "./delivery.js";
 import { type CallOptions, checkOptionNames } from "./options.js";
-import { encode } from "./values.js";
+import { encode, readBody } from "./values.js";
 
 export interface RequestOptions extends Pick<CallOptions, "signal"> {
   /** The body, which is encoded like an item's value. */
@@ -37,7 +37,7 @@ export async function sendRaw(
     method,
     path,
     headers: fields,
-    body: encoded?.body,
+    body: encoded && (await readBody(encoded.body)),
     sendOnce: method !== "GET",
     signal: options.signal,
   });

@@ -41,7 +41,7 @@ import {
 } from "./options.js";
 import { type Page, type PageOptions, page } from "./pages.js";
 import { errorFromReply, jsonBody, type Reply, SORT_KEY_HINT } from "./replies.js";
-import { encode, encodeUpdate, JSON_TYPE, toJson } from "./values.js";
+import { type Encoded, encode, encodeOperation, encodeUpdate, readBody, toJson } from "./values.js";
 import { parseWriteResult, type Written } from "./written.js";
 import { createToken, type YjsAccess, type YjsTokenOptions } from "./yjs.js";
 
@@ -162,7 +162,7 @@ export class Table<T = unknown> {
     return parseItem(await this.#put(key, value, options, "return=representation"), this.name);
   }
 
-  #put(
+  async #put(
     key: Key,
     value: unknown,
     options: PutOptions & Conditions,
@@ -172,7 +172,8 @@ export class Table<T = unknown> {
     const { expires, w, quorum, timeoutMs, signal } = options;
     const replace = options.replace || undefined;
     if (value instanceof Item) throw new TypeError("cannot store an Item: write its `value`");
-    const { body, contentType } = encode(value, options.contentType);
+    const encoded = encode(value, options.contentType);
+    const body = await readBody(encoded.body);
     const request: Request = {
       method: "PUT",
       kind: "write",
@@ -181,7 +182,7 @@ export class Table<T = unknown> {
         ...writeHeaders(options),
         ...conditionHeaders(options, body.length),
         ...(prefer && { prefer }),
-        "content-type": contentType,
+        "content-type": encoded.contentType,
       },
       hasGeneratedKey: options.idempotencyKey === undefined,
       body,
@@ -221,12 +222,13 @@ export class Table<T = unknown> {
    * In an `lww` table, concurrent updates can overwrite each other. Use a table without a
    * reconciler, or `json`, which merges by field, to avoid lost updates.
    *
-   * The item keeps its expiry time unless `expires` is given, and the numbers that `change` leaves
-   * alone keep their digits.
+   * The item keeps its expiry time and content type unless the options name others, and the numbers
+   * that `change` leaves alone keep their digits.
    *
    * @param change Receives undefined if the item does not exist. May be called more than once.
    * @throws Conflict if the item has siblings and `fold` is not given.
-   * @throws TypeError if a number could stand for several stored ones that JavaScript has rounded. */
+   * @throws TypeError if a number could stand for several stored ones that JavaScript has rounded,
+   * or if a string or JSON would replace a value whose charset is not UTF-8. */
   async update(
     key: Key,
     change: (value: T | undefined) => T | Promise<T>,
@@ -275,11 +277,7 @@ export class Table<T = unknown> {
     operation: unknown,
     options: ConditionalOperateOptions & { minimal?: boolean | undefined } = {},
   ): Promise<Item<T>> {
-    const encoded =
-      operation instanceof Uint8Array
-        ? encode(operation, undefined)
-        : { body: toJson(operation), contentType: JSON_TYPE };
-    return this.#operate(key, "POST", encoded, options);
+    return this.#operate(key, "POST", encodeOperation(operation), options);
   }
 
   /** Changes a JSON document and returns the result. An array is a JSON Patch (RFC 6902), whose
@@ -305,7 +303,7 @@ export class Table<T = unknown> {
   async #operate(
     key: Key,
     method: "POST" | "PATCH",
-    { body, contentType }: ReturnType<typeof encode>,
+    { body, contentType }: Encoded,
     options: ConditionalOperateOptions & { minimal?: boolean | undefined },
   ): Promise<Item<T>> {
     checkOptionNames(options, { ...OPERATE, minimal: true });
@@ -322,7 +320,7 @@ export class Table<T = unknown> {
         "content-type": contentType,
       },
       hasGeneratedKey: options.idempotencyKey === undefined,
-      body,
+      body: await readBody(body),
       signal,
     };
     return parseItem(await this.#send(key, request), this.name);

@@ -7,14 +7,16 @@
 import {
   argumentsOf,
   type BatchOptions,
+  type EncodedRequest,
+  encodeRequest,
   isNoOp,
   keyFields,
   parseResult,
   type RequestResult,
-  requestFields,
+  requestText,
   type TransactionRequest,
 } from "./batch.js";
-import { toBytes, toText } from "./bytes.js";
+import { toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { PreconditionFailed, Rejected } from "./errors.js";
 import type { Item } from "./items.js";
@@ -28,9 +30,8 @@ import {
   writeHeaders,
 } from "./options.js";
 import { errorFromReply, jsonBody, type Reply } from "./replies.js";
-import { restoreNumbers } from "./storednumbers.js";
 import { Table } from "./table.js";
-import { isJson, JSON_TYPE, toJson } from "./values.js";
+import { JSON_TYPE, toJson } from "./values.js";
 import type { Written } from "./written.js";
 
 /** Maximum number of times that a transaction function runs. */
@@ -64,11 +65,9 @@ export interface PendingResult<T> {
 }
 
 /** One request of a transaction, with its JSON fields and, after the commit, its result. */
-interface CommitEntry extends ReturnType<typeof requestFields> {
+interface CommitEntry extends EncodedRequest {
   request: TransactionRequest;
   result?: RequestResult;
-  /** The JSON of a buffered write's value or operation, which the caller may change later. */
-  snapshot?: { field: "value" | "body"; json: string };
 }
 
 interface ItemAccess {
@@ -107,8 +106,8 @@ export class Transaction {
     return access.read as Item<T>;
   }
 
-  /** Writes a value on commit. An item that the transaction has read keeps its TTL, unless
-   * `expires` is given. */
+  /** Writes a value on commit. An item that the transaction has read keeps its TTL and content
+   * type, unless the options name others. */
   put(table: string, key: Key, value: unknown, options: PutInTransaction = {}): void {
     const { expires, contentType } = options;
     const ifAbsent = options.ifAbsent || undefined;
@@ -132,26 +131,10 @@ export class Transaction {
   write<R extends Exclude<TransactionRequest, { get: object }>>(
     request: R,
   ): PendingResult<TransactionResult<R>> {
-    const entry = toEntry(request);
     const { table, key } = argumentsOf(request);
     const access = this.#access(table, key);
     if (access.write) throw new TypeError("cannot write an item twice in one transaction");
-    const { value, content_type: contentType } = entry.fields;
-    if (access.read && value !== undefined && isJson(String(contentType))) {
-      if (argumentsOf(request).contentType === undefined && isJson(access.read.contentType)) {
-        entry.fields.content_type = access.read.contentType;
-      }
-      // The numbers that the caller has left alone keep their digits, which needs a raw body.
-      const json = toJson(value);
-      const exact = restoreNumbers(json, access.read.rawTexts);
-      if (exact !== json) {
-        Object.assign(entry.fields, { value: undefined, value_base64: toBytes(exact).toBase64() });
-      }
-    }
-    const field = entry.verb === "operation" ? "body" : "value";
-    if (typeof entry.fields[field] === "object") {
-      entry.snapshot = { field, json: toJson(entry.fields[field]) };
-    }
+    const entry = toEntry(request, access.read);
     access.write = entry;
     return {
       get result() {
@@ -179,10 +162,9 @@ export class Transaction {
     if (accesses.length === 0) return true;
     const entries = accesses.map(({ table, key, read, write }) => {
       const entry = write && !unmet ? write : toEntry({ check: { table, key } });
-      restoreSnapshot(entry);
       if (read)
         Object.assign(entry.fields, read.exists ? { if_match: read.etag } : { if_none_match: "*" });
-      if (read?.exists && entry.verb === "put") entry.fields["expires"] ??= "keep";
+      if (read?.exists && entry.verb === "put") entry.fields.expires ??= "keep";
       return entry;
     });
     const { reply, errors } = await send(this.#delivery, entries, { signal: this.#signal });
@@ -199,17 +181,10 @@ export class Transaction {
   }
 }
 
-function toEntry(request: TransactionRequest): CommitEntry {
+function toEntry(request: TransactionRequest, read?: Item<unknown>): CommitEntry {
   if (isNoOp(request))
     throw new TypeError("a delete in a transaction has an empty context: pass that of a read");
-  return { request, ...requestFields(request) };
-}
-
-/** Undoes what the caller has done to a value since writing it. Parsing could round its numbers. */
-function restoreSnapshot({ fields, snapshot }: CommitEntry): void {
-  if (!snapshot || toJson(fields[snapshot.field]) === snapshot.json) return;
-  const { field, json } = snapshot;
-  Object.assign(fields, { [field]: undefined, [`${field}_base64`]: toBytes(json).toBase64() });
+  return { request, ...encodeRequest(request, read) };
 }
 
 /** Returns the error for a write whose condition is false for the item read, if any. */
@@ -235,7 +210,7 @@ async function send(
     path: `/v1/transaction${query({ timeout_ms: options.timeoutMs })}`,
     headers: { "content-type": JSON_TYPE, ...writeHeaders(options) },
     hasGeneratedKey: options.idempotencyKey === undefined,
-    body: toJson({ requests: entries.map(({ verb, fields }) => ({ [verb]: fields })) }),
+    body: `{"requests":[${(await Promise.all(entries.map(requestText))).join(",")}]}`,
     signal: options.signal,
   });
   if (!("answers" in jsonBody(reply))) throw errorFromReply(reply);
@@ -258,7 +233,7 @@ export async function atomicBatch(
 ): Promise<unknown> {
   checkOptionNames(options, { signal: true, timeoutMs: true, idempotencyKey: true });
   if (requests.length === 0) return [];
-  const entries = requests.map(toEntry);
+  const entries = requests.map((request) => toEntry(request));
   const { reply, errors } = await send(delivery, entries, options);
   if (reply.status !== 200) throw errors.find(Boolean) ?? errorFromReply(reply);
   return entries.map(({ result }) => result);

@@ -4,7 +4,7 @@ import type { Delivery } from "./delivery.js";
 import { tablePath } from "./keys.js";
 import { type CallOptions, checkOptionNames, type Ends, formatExpiry } from "./options.js";
 import { errorFromReply, jsonBody } from "./replies.js";
-import { JSON_TYPE } from "./values.js";
+import { JSON_TYPE, toJson } from "./values.js";
 
 /** What a room token allows. The edits of a reader are discarded. */
 export type YjsAccess = "read" | "write";
@@ -25,7 +25,7 @@ export async function createToken(
     method: "POST",
     path: `${tablePath(table)}/yjs-tokens`,
     headers: { "content-type": JSON_TYPE },
-    body: JSON.stringify({ ...grant, expires: formatExpiry(options.expires) }),
+    body: toJson({ ...grant, expires: formatExpiry(options.expires) }),
     signal: options.signal,
   });
   const { token } = jsonBody(reply) as { token?: string };

@@ -19,15 +19,16 @@ import {
 } from "../src/index.js";
 import { type Cluster, eventually, startCluster, tables } from "./cluster.js";
 
-type Bytes = string | { base64: string };
+type Bytes = string | { base64: string } | { utf16: number[] };
 
 interface Call {
   table: string;
   key?: Bytes;
   sort?: Bytes;
   json?: unknown;
-  text?: string;
+  text?: Bytes;
   base64?: string;
+  number?: string;
   expires?: string;
   operation?: unknown;
   idempotency_key?: string;
@@ -83,6 +84,8 @@ type Verb =
   | "delete"
   | "update"
   | "edit"
+  | "assign"
+  | "rewrite"
   | "clear"
   | "apply"
   | "operate"
@@ -114,6 +117,7 @@ type Step = { [verb in Verb]?: Call } & {
   eventually?: true;
   gives?: Expectation;
   fails?: string;
+  invalid?: string;
 };
 
 interface Cases {
@@ -158,6 +162,12 @@ for (const { name, steps } of cases) {
         );
         continue;
       }
+      if (step.invalid !== undefined) {
+        const isInvalid = (error: Error) =>
+          !(error instanceof Rejected) && error.message.includes(`${step.invalid}`);
+        await assert.rejects(run(step, ""), isInvalid, label);
+        continue;
+      }
       const times = step.times ?? 1;
       const runs = Array.from({ length: times }, (_, index) =>
         run(step, times > 1 ? `${index}` : ""),
@@ -195,6 +205,56 @@ test("a missing sort key error shows the key syntax", async () => {
   ]) {
     await assert.rejects(call, /^Rejected: [^{]*like \["ada", "0001"\][^{]*$/);
   }
+});
+
+test("every write stores a binary value as its bytes", async () => {
+  const [table, key, locks] = ["locks", "binary", client.table("locks")];
+  const padded = Uint8Array.of(9, 9, 0, 255, 9);
+  const bytes = padded.slice(2, 4);
+  const shared = new SharedArrayBuffer(2);
+  new Uint8Array(shared).set(bytes);
+  const views = [new DataView(padded.buffer, 2, 2), new Uint16Array(padded.buffer, 2, 1)];
+  const image = new File([bytes], "a.png", { type: "image/png" });
+  const writes: ((value: unknown) => Promise<unknown>)[] = [
+    (value) => locks.put(key, value),
+    (value) => locks.putAndGet(key, value),
+    (value) => locks.update(key, () => value),
+    (value) => client.batch([{ put: { table, key, value } }]),
+    (value) => client.atomicBatch([{ put: { table, key, value } }]),
+    (value) => client.transact((t) => t.get(table, key).then(() => t.put(table, key, value))),
+    (body) => client.request("PUT", `/v1/tables/${table}/items/${key}`, { body }),
+  ];
+  for (const write of writes) {
+    for (const value of [bytes.buffer, shared, ...views, new Blob([bytes]), image]) {
+      await locks.put(key, Uint8Array.of(1));
+      await write(value);
+      const item = await locks.get(key);
+      const type = value === image ? "image/png" : "application/octet-stream";
+      assert.deepEqual([item.value, item.contentType], [bytes, type], `${write} of ${value}`);
+    }
+  }
+});
+
+test("an operation can be any binary value", async () => {
+  // A Yjs update that inserts "a" into the text "t".
+  const update = Uint8Array.of(1, 1, 1, 0, 4, 1, 1, 116, 1, 97, 0);
+  const docs = client.table("docs");
+  await docs.operate("buffer", update.buffer);
+  await client.batch([{ operate: { table: "docs", key: "blob", operation: new Blob([update]) } }]);
+  for (const room of ["buffer", "blob"]) assert.deepEqual(await docs.yjsDocument(room), update);
+});
+
+test("a value that is not UTF-8 has no text, in a scan too", async () => {
+  const orders = client.table("orders");
+  const utf16 = Uint8Array.of(97, 0);
+  await orders.put(["charsets", "a"], utf16, { contentType: "text/plain; charset=utf-16le" });
+  await orders.put(["charsets", "b"], Uint8Array.of(252), { contentType: "text/plain" });
+  const { entries } = await orders.page("charsets");
+  assert.deepEqual(
+    entries.map(({ value }) => value),
+    [utf16, Uint8Array.of(252)],
+  );
+  for (const entry of entries) assert.throws(() => entry.text, /not UTF-8/);
 });
 
 test("an oversized value does not fail the batch", async () => {
@@ -327,6 +387,13 @@ async function run(step: Step, suffix: string): Promise<unknown> {
       });
     case "edit":
       return edit(call);
+    case "assign":
+      return table.update(keyIn(call), (old) => ({
+        ...(old as object),
+        number: Number(call.number),
+      }));
+    case "rewrite":
+      return table.update(keyIn(call), () => valueIn(call), optionsIn(call));
     case "clear":
       return client.cart(call.table).clear(keyIn(call), optionsIn(call));
     case "apply": {
@@ -526,11 +593,13 @@ function keyIn({ key = "", sort }: Call): Key {
 }
 
 function valueIn({ json, text, base64 }: Call): unknown {
-  return text ?? (base64 === undefined ? json : bytes({ base64 }));
+  if (text !== undefined) return bytes(text);
+  return base64 === undefined ? json : bytes({ base64 });
 }
 
 function bytes(encoded: Bytes): KeyPart {
-  return typeof encoded === "string"
-    ? encoded
+  if (typeof encoded === "string") return encoded;
+  return "utf16" in encoded
+    ? String.fromCharCode(...encoded.utf16)
     : new Uint8Array(Buffer.from(encoded.base64, "base64"));
 }

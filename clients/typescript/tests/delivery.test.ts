@@ -261,6 +261,23 @@ test("invalid argument errors include a hint", async () => {
   }
 });
 
+test("a pause while a request starts sets no negative timer", async (t) => {
+  let paused = 0;
+  const now = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => now() + paused);
+  const timers = t.mock.method(globalThis, "setTimeout");
+  const { table } = mockClient(() => {
+    paused = 1_000;
+    return problem(404, "not_found");
+  });
+  await table.get("k");
+  const delays = timers.mock.calls.map((call) => call.arguments[1] ?? 0);
+  assert.deepEqual(
+    delays.filter((delay) => delay < 0),
+    [],
+  );
+});
+
 test("an item can be passed as a context", async () => {
   const { client, table, sent } = mockClient(() => noContent());
   await table.put("k", 1, { context: { context: "read" } });

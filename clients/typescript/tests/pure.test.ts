@@ -1,7 +1,9 @@
 // Unit tests of the functions that perform no I/O.
 
 import assert from "node:assert/strict";
+import { Readable } from "node:stream";
 import { test } from "node:test";
+import { runInNewContext } from "node:vm";
 
 import { batchSize } from "../src/batch.js";
 import { durationMs } from "../src/changes.js";
@@ -101,6 +103,41 @@ test("values that JSON would silently lose are rejected", () => {
   }
   assert.throws(() => encode({}, "text/html"), /text and bytes/);
   assert.equal(encode({ at: new Date(0) }).body, '{"at":"1970-01-01T00:00:00.000Z"}');
+});
+
+test("only what JSON represents is accepted, at any depth", () => {
+  class Secret {
+    #pin = 1;
+    get pin() {
+      return this.#pin;
+    }
+  }
+  const binary = [new ArrayBuffer(1), new Blob(["a"]), new File(["a"], "a")];
+  const builtIn = [new Error("a"), /a/, new URLSearchParams("a=1"), new WeakMap(), [1].values()];
+  const streams = [new ReadableStream(), Readable.from([])];
+  const others = [new Secret(), () => 1, Symbol(), [undefined], new Array(1), "\ud83d"];
+  const foreign = runInNewContext("[new Map([[1, 2]]), new Date(NaN)]");
+  for (const part of [...binary, ...builtIn, ...streams, ...others, ...foreign, { "\ud83d": 1 }]) {
+    for (const value of [[part], { a: [{ part }] }]) assert.throws(() => encode(value), TypeError);
+  }
+  class Point {
+    x = 1;
+    label = undefined;
+  }
+  const accepted = [
+    new Point(),
+    Object.create(null),
+    runInNewContext("({})"),
+    new URL("a:b"),
+    "😀",
+  ];
+  assert.equal(encode(accepted).body, '[{"x":1},{},{},"a:b","😀"]');
+});
+
+test("a transferred buffer is not stored as an empty value", () => {
+  const bytes = Uint8Array.of(1);
+  bytes.buffer.transfer();
+  for (const value of [bytes, bytes.buffer]) assert.throws(() => encode(value), TypeError);
 });
 
 test("splitting JSON preserves the source text", () => {

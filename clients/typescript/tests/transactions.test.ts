@@ -103,8 +103,8 @@ test("a write keeps its value if the caller changes it", async () => {
     t.operate("t", "b", value);
     value.months.push(2);
   });
-  const [table, json] = ["t", btoa('{"months":[1]}')];
+  const [table, value] = ["t", { months: [1] }];
   const put = { table, partition_key_base64: btoa("a"), content_type: "application/json" };
-  const operation = { table, partition_key_base64: btoa("b"), body_base64: json };
-  assert.deepEqual(sent, [{ requests: [{ put: { ...put, value_base64: json } }, { operation }] }]);
+  const operation = { table, partition_key_base64: btoa("b"), body: value };
+  assert.deepEqual(sent, [{ requests: [{ put: { ...put, value } }, { operation }] }]);
 });
