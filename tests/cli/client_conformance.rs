@@ -11,7 +11,7 @@ use kinfold_client::{
     BatchRequest, BatchResult, Call, Client, ClientError, Context, Found, IndexQuery, Item, Key,
     Problem, Request, Transaction, Value as Bytes,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::http::runtime;
@@ -30,7 +30,16 @@ struct ConformanceSuite {
 #[derive(Deserialize)]
 struct ConformanceCase {
     name: String,
+    /// Whether the case applies only to libraries that distinguish strings from bytes.
+    #[serde(default)]
+    needs_strings: bool,
     steps: Vec<Value>,
+}
+
+/// The part of an object that an `assign` step knows.
+#[derive(Serialize, Deserialize)]
+struct Assigned {
+    number: f64,
 }
 
 fn text(field: &Value) -> String {
@@ -311,6 +320,13 @@ impl ConformanceRunner<'_> {
         Ok(Value::Null)
     }
 
+    async fn assign(&self, args: &Value) -> Result<Value, ClientError> {
+        let number = text(&args["number"]).parse().expect("a float");
+        let table = self.client.table(text(&args["table"]));
+        table.update(parse_key(args), |_| Assigned { number }).await?;
+        Ok(Value::Null)
+    }
+
     /// Applies an array of operations with the handle for the table's data type.
     async fn apply(&self, args: &Value) -> Result<Value, ClientError> {
         let (client, table, key) = (&self.client, text(&args["table"]), parse_key(args));
@@ -565,7 +581,8 @@ impl ConformanceRunner<'_> {
     async fn run_step(&mut self, step: &Value) {
         let fields = step.as_object().expect("a step");
         let is_verb = |name: &&String| {
-            !["gives", "fails", "times", "done", "within", "eventually"].contains(&name.as_str())
+            !["gives", "fails", "invalid", "times", "done", "within", "eventually"]
+                .contains(&name.as_str())
         };
         let verb = fields.keys().find(is_verb).expect("the step has a verb");
         let args = &step[verb];
@@ -585,6 +602,7 @@ impl ConformanceRunner<'_> {
                 // not allowed directly in an async task.
                 return tokio::task::block_in_place(|| node.start_and_wait());
             }
+            "assign" => self.assign(args).await,
             "changes" => Ok(self.changes(args, expected).await),
             _ if step["eventually"] == true => self.poll(verb, args, expected).await,
             _ => match step["times"].as_u64() {
@@ -609,6 +627,10 @@ impl ConformanceRunner<'_> {
                 }
             },
         };
+        if let Some(message) = step["invalid"].as_str() {
+            let error = result.expect_err(&step.to_string()).to_string();
+            return assert!(error.contains(message), "{step}: {error}");
+        }
         match (result, step["fails"].as_str()) {
             (Ok(result), None) => {
                 let expected = without_version(expected);
@@ -664,7 +686,7 @@ fn rust_client_passes_conformance_suite() {
             cursors: BTreeMap::new(),
             saved_contexts: RefCell::default(),
         };
-        for case in &cases {
+        for case in cases.iter().filter(|case| !case.needs_strings) {
             println!("{}", case.name);
             for step in &case.steps {
                 let timeout = step["within"].as_f64().unwrap_or(600.0);

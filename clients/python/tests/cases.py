@@ -29,7 +29,7 @@ from kinfold.keys import part
 from kinfold.times import parse_timestamp
 
 SUITE = json.loads((REPOSITORY / "clients/cases.json").read_text())
-STEP_MODIFIERS = ("gives", "fails", "times", "done", "within", "eventually")
+STEP_MODIFIERS = ("gives", "fails", "invalid", "times", "done", "within", "eventually")
 """Keys of a step that do not name its action."""
 POSITIONAL = ("table", "key", "sort", "json", "text", "base64", "operation", "keep", "return_item")
 """Arguments of an action that are not keyword options of the client."""
@@ -76,6 +76,9 @@ class CaseRunner:
             ]
             codes = [element.code for element in failed if isinstance(element, Rejected)]
             assert codes == [step["fails"]] * (len(calls) - step["done"]), failed
+        elif "invalid" in step:
+            with pytest.raises((TypeError, ValueError), match=step["invalid"]):
+                await action(params)
         elif "fails" in step:
             with pytest.raises(Rejected) as error:
                 await action(params)
@@ -204,6 +207,13 @@ class CaseRunner:
             return changed
 
         await self._caller.call(params["table"], "update", key(params), change)
+
+    async def _assign(self, params: dict[str, Any]) -> None:
+        fields = {"number": float(params["number"])}
+        await self._caller.call(params["table"], "update", key(params), lambda old: old | fields)
+
+    async def _rewrite(self, params: dict[str, Any]) -> None:
+        await self._call("update", params, lambda _: value(params))
 
     async def _clear(self, params: dict[str, Any]) -> Any:
         cart = await self._caller.clear(params["table"], key(params), **self._options(params))
@@ -367,11 +377,13 @@ def key(params: dict[str, Any]) -> Any:
 
 
 def data(params: Any) -> str | bytes:
-    """Decodes a string, or bytes given as `{"base64": ...}`."""
+    """Decodes a string, code units given as `{"utf16": ...}`, or bytes as `{"base64": ...}`."""
+    if isinstance(params, dict) and "utf16" in params:
+        return "".join(map(chr, params["utf16"]))
     return base64.b64decode(params["base64"]) if isinstance(params, dict) else params
 
 
 def value(params: dict[str, Any]) -> Any:
     if "base64" in params:
         return base64.b64decode(params["base64"])
-    return params["text"] if "text" in params else params["json"]
+    return data(params["text"]) if "text" in params else params["json"]
