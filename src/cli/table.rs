@@ -130,8 +130,12 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
 
 /// Formats a table setting for display. Nodes omit `consistency` for eventual tables.
 fn format_setting(table: &Value, key: &str) -> String {
+    // Without `observe`, the list of tables has only their names.
+    let has_settings = table.get("sort_keys").is_some();
     match &table[key] {
-        Value::Null if key == consistency::CONSISTENCY_SETTING => "eventual".to_owned(),
+        Value::Null if key == consistency::CONSISTENCY_SETTING && has_settings => {
+            "eventual".to_owned()
+        }
         Value::Null if key == "deletion_protection" && table["schema"]["is_protected"] == true => {
             cell(&Value::Bool(true))
         }
@@ -154,4 +158,18 @@ fn print_definition(output: &Output, table: &Value) -> Result<(), CliError> {
         .map(|name| vec![name.to_owned(), format_setting(table, name)])
         .collect();
     output.table(&["key", "value"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn type_is_shown_only_for_a_table_whose_settings_are_known() {
+        let type_of = |table| format_setting(&table, consistency::CONSISTENCY_SETTING);
+        assert_eq!(type_of(json!({"name": "carts", "sort_keys": false})), "eventual");
+        assert_eq!(type_of(json!({"name": "locks"})), cell(&Value::Null));
+    }
 }

@@ -131,7 +131,11 @@ impl Endpoint {
         "sort_key": {"type": "string"},
         "sort_key_base64": {"like": "partition_key_base64"},
         "r": {"$ref": "QuorumSize"}, "w": {"$ref": "QuorumSize"},
-        "quorum": {"type": "string", "enum": ["sloppy", "strict"]}
+        "quorum": {"type": "string", "enum": ["sloppy", "strict"]},
+        "base64": {
+          "type": "boolean",
+          "description": "Returns value_base64 for any value. Inline JSON loses its line breaks."
+        }
       },
       "required": ["table"], "additionalProperties": false
     },
@@ -164,6 +168,7 @@ impl Endpoint {
     "BatchDelete": {
       "like": "BatchGet", "description": "Deletes an item.",
       "properties": {
+        "base64": null,
         "context": {"type": ["string", "null"]},
         "idempotency_key": {"type": "string", "maxLength": 255},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"}
@@ -172,6 +177,7 @@ impl Endpoint {
     "BatchOperation": {
       "like": "BatchGet", "description": "Applies an operation to an item of a data type.",
       "properties": {
+        "base64": null,
         "body": {"description": "The operation, in the module's format."},
         "body_base64": {"type": "string", "description": "A binary operation, instead of `body`."},
         "content_type": {
@@ -232,7 +238,7 @@ async fn read_body(
     permit: &mut RequestPermit<'_>,
 ) -> Result<Bytes, Problem> {
     headers::require_content_type(&request.parts.headers, &[JSON])?;
-    items::reject_partial_content(request.header_flags, &request.parts.headers)?;
+    items::reject_partial_content(request.header_flags)?;
     if request.parts.headers.contains_key(headers::IDEMPOTENCY_KEY) {
         return Err(Problem::bad_request(
             "Idempotency-Key identifies one write, and a batch has many; give each of them an \

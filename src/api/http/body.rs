@@ -34,6 +34,10 @@ pub struct RequestBody {
     incoming: Option<Incoming>,
     /// Whether the client waits for `100 Continue` and sends nothing until then.
     expects_continue: bool,
+    /// Says whether the body has a coding that hyper has not decoded.
+    header_flags: HeaderFlags,
+    /// Whether the handler decodes `Content-Encoding` itself.
+    decodes_content: bool,
     hold: Option<Hold>,
 }
 
@@ -43,8 +47,30 @@ impl RequestBody {
         RequestBody {
             incoming: (!incoming.is_end_stream()).then_some(incoming),
             expects_continue: header_flags.has(HeaderFlags::EXPECTATION),
+            header_flags,
+            decodes_content: false,
             hold: None,
         }
+    }
+
+    /// Lets [`read`](Self::read) return a body with a `Content-Encoding`, which the caller must
+    /// decode or reject.
+    pub fn accept_content_coding(&mut self) {
+        self.decodes_content = true;
+    }
+
+    /// Fails if the body has a coding that nothing decodes.
+    fn check_codings(&self) -> Result<(), Problem> {
+        let detail = if self.header_flags.has(HeaderFlags::TRANSFER_CODING) {
+            "the body has a Transfer-Encoding other than chunked, or a Content-Transfer-Encoding, \
+             which is not decoded; send it unencoded"
+        } else if self.header_flags.has(HeaderFlags::CONTENT_CODING) && !self.decodes_content {
+            "Content-Encoding is neither decoded nor stored; send the body unencoded, or give a \
+             value a Content-Type that identifies the encoding"
+        } else {
+            return Ok(());
+        };
+        Err(Problem::new(ErrorCode::UnsupportedMediaType, detail))
     }
 
     /// Counts the bytes that will be read.
@@ -57,8 +83,10 @@ impl RequestBody {
         self.incoming.as_ref()?.size_hint().exact()
     }
 
-    /// Reads the entire body. Fails with 413 if it exceeds `limit_bytes`, and with 503 if there is no memory.
+    /// Reads the entire body. Fails with 413 if it exceeds `limit_bytes`, with 415 if it is encoded,
+    /// and with 503 if there is no memory.
     pub async fn read(&mut self, limit_bytes: u64) -> Result<Bytes, Problem> {
+        self.check_codings()?;
         let too_large = || {
             Problem::body_too_large(format_args!(
                 "the body exceeds the limit of {limit_bytes} bytes"

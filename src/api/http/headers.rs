@@ -4,7 +4,7 @@ use hyper::HeaderMap;
 use hyper::header::{
     AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY,
     CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
-    IF_UNMODIFIED_SINCE, ORIGIN,
+    IF_UNMODIFIED_SINCE, ORIGIN, TRANSFER_ENCODING,
 };
 
 use crate::problem::{ErrorCode, Problem};
@@ -34,14 +34,19 @@ const MAX_HEADER_VALUE_BYTES: usize = 1024;
 
 /// A bit set that records which uncommon headers a request has. Scanning the headers once is faster
 /// than looking up each of these usually absent headers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HeaderFlags(u16);
 
 impl HeaderFlags {
     /// The request has an `Expect` header.
     pub const EXPECTATION: HeaderFlags = HeaderFlags(1);
     pub const PRECONDITION: HeaderFlags = HeaderFlags(1 << 1);
-    pub const ENCODING_OR_RANGE: HeaderFlags = HeaderFlags(1 << 2);
+    /// The request has a `Content-Range` header.
+    pub const RANGE: HeaderFlags = HeaderFlags(1 << 2);
+    /// `Content-Encoding` names a coding.
+    pub const CONTENT_CODING: HeaderFlags = HeaderFlags(1 << 10);
+    /// `Transfer-Encoding` or `Content-Transfer-Encoding` names a coding that hyper does not decode.
+    pub const TRANSFER_CODING: HeaderFlags = HeaderFlags(1 << 11);
     pub const CONTEXT: HeaderFlags = HeaderFlags(1 << 3);
     pub const PREFERENCE: HeaderFlags = HeaderFlags(1 << 4);
     pub const REQUEST_ID: HeaderFlags = HeaderFlags(1 << 5);
@@ -57,7 +62,13 @@ impl HeaderFlags {
         let flags = headers.keys().map(|name| match *name {
             EXPECT => HeaderFlags::EXPECTATION.0,
             IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE => HeaderFlags::PRECONDITION.0,
-            CONTENT_ENCODING | CONTENT_RANGE => HeaderFlags::ENCODING_OR_RANGE.0,
+            CONTENT_RANGE => HeaderFlags::RANGE.0,
+            CONTENT_ENCODING if !is_one_of(headers, name, &["identity"]) => {
+                HeaderFlags::CONTENT_CODING.0
+            }
+            TRANSFER_ENCODING if !is_one_of(headers, name, &["chunked"]) => {
+                HeaderFlags::TRANSFER_CODING.0
+            }
             AUTHORIZATION => HeaderFlags::AUTHORIZATION.0,
             ORIGIN => HeaderFlags::BROWSER.0,
             _ => match name.as_str() {
@@ -66,6 +77,9 @@ impl HeaderFlags {
                 "x-request-id" => HeaderFlags::REQUEST_ID.0,
                 "idempotency-key" => HeaderFlags::IDEMPOTENCY_KEY.0,
                 "sec-fetch-site" => HeaderFlags::BROWSER.0,
+                "content-transfer-encoding" if !is_one_of(headers, name, &MIME_IDENTITIES) => {
+                    HeaderFlags::TRANSFER_CODING.0
+                }
                 other if is_unknown_kinfold_header(other) => HeaderFlags::UNKNOWN.0,
                 _ => 0,
             },
@@ -77,6 +91,15 @@ impl HeaderFlags {
     pub fn has(self, flag: HeaderFlags) -> bool {
         self.0 & flag.0 != 0
     }
+}
+
+/// The values of `Content-Transfer-Encoding` for a body that is not encoded (RFC 2045, section 6.2).
+const MIME_IDENTITIES: [&str; 3] = ["7bit", "8bit", "binary"];
+
+/// Returns whether the header occurs once, and has one of `values` in any case.
+fn is_one_of(headers: &HeaderMap, name: &HeaderName, values: &[&str]) -> bool {
+    matches!(get_single(headers, name), Ok(Some(given))
+        if values.iter().any(|value| given.as_bytes().eq_ignore_ascii_case(value.as_bytes())))
 }
 
 /// Returns true for an unrecognized `Kinfold-*` header. Response headers count as known, because
@@ -247,8 +270,9 @@ mod tests {
             (IF_MATCH, HeaderFlags::PRECONDITION),
             (IF_NONE_MATCH, HeaderFlags::PRECONDITION),
             (IF_UNMODIFIED_SINCE, HeaderFlags::PRECONDITION),
-            (CONTENT_ENCODING, HeaderFlags::ENCODING_OR_RANGE),
-            (CONTENT_RANGE, HeaderFlags::ENCODING_OR_RANGE),
+            (CONTENT_ENCODING, HeaderFlags::CONTENT_CODING),
+            (TRANSFER_ENCODING, HeaderFlags::TRANSFER_CODING),
+            (CONTENT_RANGE, HeaderFlags::RANGE),
             (CONTEXT, HeaderFlags::CONTEXT),
             (PREFER, HeaderFlags::PREFERENCE),
             (REQUEST_ID, HeaderFlags::REQUEST_ID),

@@ -73,15 +73,26 @@ fn is_safe_to_embed(json: &str) -> bool {
 #[derive(Debug, JsonSchema)]
 #[schemars(inline, with = "serde_json::Value")]
 pub enum InlineValue<'a> {
-    /// Raw JSON, with its original digits and possibly line breaks.
-    Json(&'a RawValue),
+    /// Raw JSON, with its original digits and possibly line breaks. `stored` also has the whitespace
+    /// around it.
+    Json {
+        json: &'a RawValue,
+        stored: &'a str,
+    },
     Text(&'a str),
+}
+
+impl<'a> InlineValue<'a> {
+    fn into_base64(self) -> Base64<'a> {
+        let (InlineValue::Json { stored, .. } | InlineValue::Text(stored)) = self;
+        Base64(stored.as_bytes())
+    }
 }
 
 impl Serialize for InlineValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            InlineValue::Json(json) => json.serialize(serializer),
+            InlineValue::Json { json, .. } => json.serialize(serializer),
             InlineValue::Text(text) => serializer.serialize_str(text),
         }
     }
@@ -96,7 +107,7 @@ fn inline_or_base64<'a>(
         Ok(text) if is_json(content_type) => serde_json::from_str::<&RawValue>(text)
             .ok()
             .filter(|json| is_safe_to_embed(json.get()))
-            .map(InlineValue::Json),
+            .map(|json| InlineValue::Json { json, stored: text }),
         Ok(text) => Some(InlineValue::Text(text)),
         Err(_) => None,
     };
@@ -376,6 +387,17 @@ impl<'a> ItemJson<'a> {
         let version = version.filter(|_| exists);
         self.etag = version.map(|version| EntityTag::for_version(key, version));
         self.siblings = None;
+    }
+
+    /// Replaces `value` with `value_base64`, which has the exact bytes, in the item and its siblings.
+    pub fn encode_values_as_base64(&mut self) {
+        let siblings = self.conflict.iter_mut().flatten();
+        let siblings = siblings.map(|sibling| (&mut sibling.value, &mut sibling.value_base64));
+        for (value, base64) in siblings.chain([(&mut self.value, &mut self.value_base64)]) {
+            if let Some(inline) = value.take() {
+                *base64 = Some(inline.into_base64());
+            }
+        }
     }
 
     /// Sets the value and the metadata that a GET would return.

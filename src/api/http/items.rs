@@ -377,7 +377,7 @@ async fn put(
     write_checks::ensure_accepts_values(&target.table)?;
     let content_type: Arc<str> =
         headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
-    reject_partial_content(header_flags, &parts.headers)?;
+    reject_partial_content(header_flags)?;
     let client_context = context_token::from_headers(header_flags, &parts.headers, &target.key)?;
     let replaces_value =
         client_context.as_ref().is_some_and(|it| !it.is_empty()) || target.table.is_editable();
@@ -505,7 +505,7 @@ async fn apply_operation(
     let (expires_text, expires) = expires::from_request(node, &query, &parts.headers)?;
     reject_conditional_write(header_flags, &parts.headers)?;
     let format = documents::check_operation(&target.table, request)?;
-    reject_partial_content(header_flags, &parts.headers)?;
+    reject_partial_content(header_flags)?;
     let operation = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
     let content_type = headers::content_type_or_empty(&parts.headers);
     let OperationBody { operation, fingerprint } =

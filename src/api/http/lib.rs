@@ -20,8 +20,7 @@
 //!   enforce preconditions, and ignoring them would lose data.
 //! - A value is returned with its stored content type unless `Accept` excludes it with `q=0`.
 //!   Sibling responses (300) use full content negotiation, including 406.
-//! - A PUT with `Content-Encoding` returns 415, because only the bytes and the content type are
-//!   stored.
+//! - A body with a coding other than `chunked` returns 415, because it would not be decoded.
 //! - Responses that contain stored values carry headers that stop browsers from running scripts in
 //!   them and isolate them from the node's origin. The bytes and content type are unchanged.
 //! - Only responses with an ETag are cacheable, and they must always be revalidated.
@@ -35,6 +34,7 @@ pub mod access;
 mod backup;
 pub mod batches;
 pub mod body;
+mod capabilities;
 pub mod change_feed;
 pub mod cluster;
 pub mod connection_timer;
@@ -143,6 +143,7 @@ impl Endpoint {
         Self::YJS_TOKENS,
         Self::TABLES,
         Self::TABLE,
+        Self::CAPABILITIES,
         Self::DRY_RUN,
         Self::RECONCILERS,
         Self::RECONCILER,

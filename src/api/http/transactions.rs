@@ -104,6 +104,7 @@ impl Endpoint {
       "like": "BatchGet",
       "description": "A condition that must hold for the transaction to commit.",
       "properties": {
+        "base64": null,
         "context": {"type": ["string", "null"]},
         "if_match": {"$ref": "BatchIfMatch"}, "if_none_match": {"$ref": "BatchIfNoneMatch"}
       }
@@ -123,7 +124,7 @@ async fn handle(
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     headers::require_content_type(&request.parts.headers, &[JSON])?;
-    items::reject_partial_content(request.header_flags, &request.parts.headers)?;
+    items::reject_partial_content(request.header_flags)?;
     let retry_info = RetryInfo::from_request(node, request)?;
     let idempotency_key =
         idempotency::key_from_headers(request.header_flags, &request.parts.headers)?;

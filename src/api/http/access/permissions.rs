@@ -112,6 +112,17 @@ impl AuthorizationRequest<'_> {
         }
     }
 
+    /// Requires any permission on the table in the path, or on some of its items.
+    pub fn authorize_any_action(&self) -> Result<(), Problem> {
+        let (caller, table) = (self.caller, self.resource_name());
+        let mut grants = caller.key().into_iter().flat_map(|key| &key.grants);
+        if grants.any(|grant| grant.matches_table(&table)) && !caller.is_stale {
+            Ok(())
+        } else {
+            self.authorize_table(Action::Read)
+        }
+    }
+
     /// Authorizes a request for a module's logs. Requires `read` on some items of a table that uses
     /// the module or, if the module is unused, of any table. The handler filters the entries.
     pub fn authorize_module_logs(&self) -> Result<(), Problem> {

@@ -125,6 +125,8 @@ struct EntryFields<'a> {
     context: Option<Cow<'a, str>>,
     #[serde(default)]
     replace: bool,
+    #[serde(default)]
+    base64: bool,
     #[serde(borrow, default, deserialize_with = "deserialize_present")]
     body: Option<&'a RawValue>,
     #[serde(borrow)]
@@ -179,6 +181,8 @@ pub struct ValidatedEntry {
     pub kind: EntryKind,
     /// Whether the client may see the resulting value.
     pub may_read_value: bool,
+    /// Whether a get returns `value_base64` for every kind of value.
+    pub wants_base64: bool,
     /// Whether the client may see the message of a module that fails on the item.
     pub state_access: StateAccess,
     pub table: Arc<Table>,
@@ -324,6 +328,7 @@ fn validate_entry(
     Ok(ValidatedEntry {
         kind,
         may_read_value: kind.is_read_only() || caller.is_allowed(Action::Read, scope),
+        wants_base64: fields.base64,
         state_access: caller.state_access(&table),
         table,
         key,
@@ -427,6 +432,7 @@ impl EntryFields<'_> {
             ("content_type", self.content_type.is_some(), has_contents),
             ("context", self.context.is_some(), is_write),
             ("replace", self.replace, kind == EntryKind::Put),
+            ("base64", self.base64, kind == EntryKind::Get),
             ("if_match", self.if_match.is_some(), is_write),
             ("if_none_match", self.if_none_match.is_some(), is_write),
             ("body", self.body.is_some(), kind == EntryKind::Operation),

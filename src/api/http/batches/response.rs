@@ -80,12 +80,18 @@ impl<'a> EntryResponse<'a> {
     /// Converts the node's result to a response. `timed_out` is true if the batch's timeout has
     /// expired.
     pub fn new(entry: &ValidatedEntry, result: &'a EntryResult, timed_out: bool) -> Self {
-        match result {
+        let mut response = match result {
             EntryResult::Eventual(result) => Self::from_eventual(entry, result, timed_out),
             EntryResult::Strict(result, precondition) => {
                 Self::from_strict(entry, precondition, result)
             }
+        };
+        if entry.wants_base64
+            && let EntryBody::Item(item) = &mut response.body
+        {
+            item.encode_values_as_base64();
         }
+        response
     }
 
     fn from_strict(

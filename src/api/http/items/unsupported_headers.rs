@@ -1,12 +1,10 @@
 //! Rejects request headers that kinfold cannot honour and must not silently ignore.
 
 use hyper::HeaderMap;
-use hyper::header::{
-    CONTENT_ENCODING, CONTENT_RANGE, HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
-};
+use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 
-use crate::headers::{self, HeaderFlags};
-use crate::problem::{ErrorCode, Problem};
+use crate::headers::HeaderFlags;
+use crate::problem::Problem;
 
 /// Rejects the given precondition headers, which eventual tables cannot enforce.
 pub fn reject_preconditions(
@@ -38,28 +36,12 @@ pub fn reject_conditional_write(
     )
 }
 
-/// Rejects `Content-Range` and `Content-Encoding`, which change the meaning of the body but would
-/// not be stored.
-pub fn reject_partial_content(
-    header_flags: HeaderFlags,
-    request_headers: &HeaderMap,
-) -> Result<(), Problem> {
-    if !header_flags.has(HeaderFlags::ENCODING_OR_RANGE) {
-        return Ok(());
-    }
-    if request_headers.contains_key(CONTENT_RANGE) {
+/// Rejects `Content-Range`, which changes the meaning of the body.
+pub fn reject_partial_content(header_flags: HeaderFlags) -> Result<(), Problem> {
+    if header_flags.has(HeaderFlags::RANGE) {
         return Err(Problem::bad_request(
             "Content-Range is not supported: a PUT replaces the whole value",
         ));
     }
-    match headers::get_single(request_headers, &CONTENT_ENCODING)? {
-        Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
-            Err(Problem::new(
-                ErrorCode::UnsupportedMediaType,
-                "Content-Encoding is not stored; send the value unencoded, or use a \
-                 Content-Type that identifies the encoding",
-            ))
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }

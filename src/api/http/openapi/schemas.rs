@@ -11,7 +11,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 
 use crate::access::keys;
-use crate::{cluster, dry_run, explain, hot_keys, jobs, pagination};
+use crate::{capabilities, cluster, dry_run, explain, hot_keys, jobs, pagination};
 use crate::{reconcilers, replication, siblings, yjs};
 
 /// The schemas of all body types, by name.
@@ -25,6 +25,7 @@ pub static DERIVED_SCHEMAS: LazyLock<DerivedSchemas> = LazyLock::new(|| {
     schemas.add::<yjs::TokenRequest>(requests);
 
     let responses = &mut settings.for_serialize().into_generator();
+    schemas.add::<capabilities::Capabilities>(responses);
     schemas.add::<cluster::AcknowledgedLosses>(responses);
     schemas.add::<cluster::CancelledLeave>(responses);
     schemas.add::<cluster::ClusterStatus>(responses);

@@ -292,7 +292,7 @@ async fn put(
     write_checks::ensure_accepts_values(&target.table)?;
     let content_type: Arc<str> =
         headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
-    reject_partial_content(header_flags, &parts.headers)?;
+    reject_partial_content(header_flags)?;
     let value = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
     RateLimitScope::new(request.caller, &target.table)
         .admit(node, usage::for_write(value.len()))?;
@@ -322,7 +322,7 @@ async fn apply_operation(
     let expires = expires::from_request(node, &query, &request.parts.headers)?;
     let options = WriteOptions::from_request(node, request, &target.key, expires)?;
     let format = documents::check_operation(&target.table, request)?;
-    reject_partial_content(request.header_flags, &request.parts.headers)?;
+    reject_partial_content(request.header_flags)?;
     let operation = Box::pin(permit.read_body(&mut request.body, target.max_body_bytes())).await?;
 
     RateLimitScope::new(request.caller, &target.table)

@@ -1,5 +1,6 @@
 //! HTTP tests of authentication, authorization, CORS and rate limits.
 
+mod capabilities;
 mod hot_keys;
 mod module_logs;
 mod redaction;
@@ -86,6 +87,7 @@ fn authorizing_actions(path: &str, method: &str) -> Option<&'static [&'static st
         "/openapi.json" | "/v1/tables" | "/v1/batch" | "/v1/transaction" | "/v1/cluster/ring" => {
             &[]
         }
+        "/v1/tables/{table}/capabilities" => &[],
         _ if path.starts_with("/v1/access/") => &["grant"],
         _ if path.starts_with("/v1/tables/{table}/items/") && !is_read => &["write"],
         // Return a placeholder that matches no single action: restoring items requires both

@@ -290,6 +290,30 @@ async fn failed_batch_reports_whether_writes_may_be_stored() {
 }
 
 #[tokio::test]
+async fn get_with_base64_returns_the_exact_bytes() {
+    let server = serve().await;
+    server.put("/v1/tables/locks", &[], r#"{"consistency": "strict"}"#).await.assert_status(201);
+    let (stored, encoded) = (" [19.90,\r\n1]\n", "IFsxOS45MCwNCjFdCg==");
+    let headers = [("content-type", "application/json")];
+    for (path, value) in [("raw/items/a", stored), ("raw/items/b", stored), ("raw/items/b", "1")] {
+        server.put(&format!("/v1/tables/{path}"), &headers, value).await.assert_status(204);
+    }
+    server.put("/v1/tables/locks/items/a", &headers, stored).await.assert_status(204);
+    let get = |table, key| json!({"get": {"table": table, "partition_key": key, "base64": true}});
+    let batch = json!({"requests": [get("raw", "a"), get("locks", "a"), get("raw", "b")]});
+    let answers = server.post("/v1/batch", batch.to_string()).await.json()["answers"].take();
+    let snapshot = json!({"requests": [get("locks", "a")]});
+    let snapshot = server.post("/v1/transaction", snapshot.to_string()).await.json();
+    for item in [&answers[0], &answers[1], &answers[2]["conflict"][0], &snapshot["answers"][0]] {
+        assert_eq!((item.get("value"), &item["value_base64"]), (None, &json!(encoded)), "{item}");
+    }
+
+    let put = json!({"put": {"table": "raw", "partition_key": "c", "value": 1, "base64": true}});
+    let reply = server.post("/v1/batch", json!({"requests": [put]}).to_string()).await;
+    reply.assert_problem(400, "bad_request");
+}
+
+#[tokio::test]
 async fn batch_rejects_unsupported_headers() {
     let server = serve().await;
     let body = r#"{"requests": [{"get": {"table": "raw", "partition_key": "a"}}]}"#;

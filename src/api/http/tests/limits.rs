@@ -173,6 +173,43 @@ async fn truncated_body_writes_nothing() {
 }
 
 #[tokio::test]
+async fn body_with_an_undecoded_coding_is_rejected_on_every_route() {
+    let server = serve().await;
+    server.put("/v1/tables/locks", &[], r#"{"consistency": "strict"}"#).await.assert_status(201);
+    let send = async |route: &str, codings: &str| {
+        let head = format!("{route} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json");
+        let request = format!("{head}\r\n{codings}\r\n\r\n2\r\n{{}}\r\n0\r\n\r\n");
+        send_raw(&server, request.as_bytes(), "\r\n\r\n").await.1
+    };
+    for route in [
+        "PUT /v1/tables/raw/items/coded",
+        "PUT /v1/tables/locks/items/coded",
+        "POST /v1/tables/counters/items/coded/operations",
+        "POST /v1/batch",
+        "POST /v1/transaction",
+        "PUT /v1/tables/coded",
+    ] {
+        for codings in [
+            "Transfer-Encoding: gzip, chunked",
+            "Transfer-Encoding: gzip\r\nTransfer-Encoding: chunked",
+            "Transfer-Encoding: chunked, chunked",
+            "Content-Encoding: gzip\r\nTransfer-Encoding: chunked",
+            "Content-Encoding: identity\r\nContent-Encoding: br\r\nTransfer-Encoding: chunked",
+            "Content-Transfer-Encoding: base64\r\nTransfer-Encoding: chunked",
+        ] {
+            let response = send(route, codings).await;
+            assert!(response.starts_with("HTTP/1.1 415"), "{route}, {codings}: {response}");
+        }
+    }
+    for path in ["raw/items/coded", "locks/items/coded", "counters/items/coded", "coded"] {
+        server.get(&format!("/v1/tables/{path}")).await.assert_status(404);
+    }
+    let identities = "Content-Transfer-Encoding: Binary\r\nTransfer-Encoding: Chunked";
+    let response = send("PUT /v1/tables/raw/items/coded", identities).await;
+    assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+}
+
+#[tokio::test]
 async fn unsupported_content_headers_are_rejected() {
     let server = serve().await;
     let reply = server.put(ITEM_PATH, &[("content-encoding", "gzip")], "x").await;
