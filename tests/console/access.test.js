@@ -1,55 +1,36 @@
 /** Tests the console on a cluster with authentication enabled. */
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
-import { mkdtempSync, rmSync } from 'node:fs';
-import { tmpdir } from 'node:os';
-import { join } from 'node:path';
 import { launch, open } from './browser.js';
-import { run, send, start } from './cluster.js';
+import { startSecured } from './cluster.js';
 
 let cluster;
 let browser;
 let node;
-let directory;
 let adminKey;
 let shopKey;
 
 before(async () => {
-  directory = mkdtempSync(join(tmpdir(), 'kinfold-secret-'));
-  const secret = join(directory, 'kinfold.secret');
-  run('access', 'init', secret);
-  cluster = await start({
-    count: 1,
-    access: `[access]\nsecret_file = "${secret}"\nmode = "enforce"\n`,
-  });
+  cluster = await startSecured();
   [node] = cluster.nodes;
-  const create = (...args) => run('access', 'create', ...args, '--endpoint', node.url);
-  adminKey = create(
-    'admin',
-    '--allow',
-    'read,write,define,observe,grant:*',
-    '--secret-file',
-    secret,
-  );
-  adminKey = /kf_\w+/u.exec(adminKey)[0];
-  const headers = { Authorization: `Bearer ${adminKey}` };
-  for (const name of ['carts', 'salaries'])
-    await send(node, 'PUT', `v1/tables/${name}`, { n: 1 }, headers);
-  const response = await send(
-    node,
-    'POST',
-    'v1/access/keys',
-    { name: 'shop', allow: ['read,write:carts'] },
-    headers,
-  );
-  shopKey = (await response.json()).key;
+  ({ adminKey } = cluster);
+  const tables = {
+    carts: { n: 1 },
+    salaries: { n: 1 },
+    likes: { n: 1, reconciler: 'pn-counter', changes: '1h' },
+    frozen: { n: 1, read_only: true },
+    orders: { consistency: 'strict', sort_keys: true, history: '1h', indexes: { by_day: '/day' } },
+  };
+  for (const [name, table] of Object.entries(tables))
+    await cluster.asAdmin('PUT', `v1/tables/${name}`, table);
+  await cluster.asAdmin('PUT', 'v1/tables/orders/items/ann/1', { day: 'monday' });
+  shopKey = await cluster.createKey('read,write:carts');
   browser = await launch();
 });
 
 after(async () => {
   await browser?.close();
   await cluster?.stop();
-  rmSync(directory, { recursive: true, force: true });
 });
 
 async function enterKey(page, key) {
@@ -84,8 +65,8 @@ test('a key scoped to one table can use it, and other pages name the missing per
   await page.getByRole('button', { name: 'Enter access key…' }).click();
   await enterKey(page, shopKey);
   await page.getByRole('link', { name: 'carts' }).waitFor();
-  // The key cannot read the table's definition, so the list must not guess its type.
-  assert.deepEqual(await page.getByRole('cell').allTextContents(), Array(5).fill('–'));
+  const cells = await page.getByRole('cell').allTextContents();
+  assert.deepEqual(cells, ['eventual', 'none', '–', '–', '–']);
   await page.getByRole('link', { name: 'carts' }).click();
   await page.getByText('No items.').first().waitFor();
   await page.getByRole('button', { name: 'Create item…' }).click();
@@ -101,5 +82,63 @@ test('a key scoped to one table can use it, and other pages name the missing per
     .waitFor();
   await page.goto(`${node.page}/console#/cluster`);
   await page.getByRole('alert').getByText('Your access key needs the permission').first().waitFor();
+  await check();
+});
+
+test('the console starts on the Cluster page, or on Tables without observe', async () => {
+  for (const [key, name] of [
+    [adminKey, 'Cluster'],
+    [shopKey, 'Tables'],
+  ]) {
+    const { page, check } = await open(browser, node);
+    await page.getByRole('button', { name: 'Enter access key…' }).click();
+    await enterKey(page, key);
+    await page.getByRole('heading', { level: 1, name }).waitFor();
+    await check();
+  }
+});
+
+test('without observe, every page works or names the missing permission', async () => {
+  const needsObserve = 'Your access key needs the permission observe:';
+  const pages = {
+    cluster: needsObserve,
+    replication: needsObserve,
+    modules: 'Start dry run',
+    'modules/lww': needsObserve,
+    tables: 'by_day',
+    'tables/orders': 'Run transaction…',
+    'tables/orders/items/ann/1': '"day": "monday"',
+    'tables/orders/indexes?index=by_day&value=monday': 'ann / 1',
+    'tables/orders/changes?from=start': 'ann / 1',
+    'tables/orders/history': 'ann / 1',
+    'tables/orders/hot-keys': 'No hot keys',
+    'tables/orders/settings': needsObserve,
+    'tables/likes/items/post': 'Apply operation…',
+    'tables/likes/indexes': 'no secondary indexes',
+    'tables/likes/history': 'Only strict tables can keep one.',
+  };
+  const key = await cluster.createKey('read:*');
+  for (const [route, text] of Object.entries(pages)) {
+    const { page, check } = await open(browser, node, `#/${route}`, {}, key);
+    await page.locator('main').getByText(text).first().waitFor();
+    assert.equal(await page.getByRole('alert').count(), text === needsObserve ? 1 : 0, route);
+    await check();
+  }
+});
+
+test('a key for a prefix can query and open its items', async () => {
+  const key = await cluster.createKey('read:orders/an');
+  const { page, check } = await open(browser, node, '#/tables/orders', {}, key);
+  await page.getByLabel('Partition key').fill('ann');
+  await page.getByRole('button', { name: 'Query' }).click();
+  await page.getByRole('link', { name: 'ann / 1' }).click();
+  await page.getByText('"day": "monday"').waitFor();
+  await check();
+});
+
+test('a read-only table offers no writes', async () => {
+  const { page, check } = await open(browser, node, '#/tables/frozen/items/a', {}, adminKey);
+  await page.getByText('Item not found').first().waitFor();
+  assert.deepEqual(await page.locator('main button').allTextContents(), ['Refresh']);
   await check();
 });

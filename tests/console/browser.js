@@ -23,9 +23,11 @@ export const launch = () => chromium.launch({ executablePath: findChromium() });
  * Opens a console route. The returned `check` fails if the page contacted another origin, violated
  * its Content Security Policy, threw an error or executed an injected script.
  */
-export async function open(browser, node, hash = '', options = {}) {
+export async function open(browser, node, hash = '', options = {}, accessKey = '') {
   const context = await browser.newContext({ viewport: { width: 1400, height: 900 }, ...options });
   context.setDefaultTimeout(TIMEOUT_MS);
+  if (accessKey)
+    await context.addInitScript((key) => (sessionStorage['kinfold-key'] ??= key), accessKey);
   const page = await context.newPage();
   const violations = [];
   page.on('pageerror', (error) => violations.push(`error: ${error.stack}`));

@@ -2,8 +2,10 @@
  * Test clusters that serve the console, and direct requests to their nodes.
  */
 import { spawnSync } from 'node:child_process';
+import { mkdtempSync } from 'node:fs';
+import { join } from 'node:path';
 import { Cluster, KINFOLD } from '../common/cluster.mjs';
-import { freeAddresses } from '../common/processes.mjs';
+import { freeAddresses, tempDir } from '../common/processes.mjs';
 import { serve } from './serve.js';
 
 export { ROOT } from '../common/cluster.mjs';
@@ -35,6 +37,28 @@ export async function start({ count = 3, access = '' } = {}) {
     }
   }
   return Object.assign(cluster, { kill: (node) => node.kill() });
+}
+
+/**
+ * Starts a node that enforces access keys. The cluster also has `adminKey`, `asAdmin`, which is like
+ * `send`, and `createKey`, which takes permissions.
+ */
+export async function startSecured() {
+  const secret = join(mkdtempSync(join(tempDir, 'secret-')), 'kinfold.secret');
+  run('access', 'init', secret);
+  const access = `[access]\nsecret_file = "${secret}"\nmode = "enforce"\n`;
+  const cluster = await start({ count: 1, access });
+  const [node] = cluster.nodes;
+  const allow = ['--allow', 'read,write,define,observe,grant:*'];
+  const output = run('access', 'create', 'admin', ...allow, '--secret-file', secret, '--endpoint', node.url);
+  const [adminKey] = /kf_\w+/u.exec(output);
+  const asAdmin = (method, path, body) =>
+    send(node, method, path, body, { Authorization: `Bearer ${adminKey}` });
+  const createKey = async (...permissions) => {
+    const response = await asAdmin('POST', 'v1/access/keys', { name: 'test', allow: permissions });
+    return (await response.json()).key;
+  };
+  return Object.assign(cluster, { adminKey, asAdmin, createKey });
 }
 
 /** Sends a request directly to a node. Throws unless the status is 2xx or 300 (siblings). */

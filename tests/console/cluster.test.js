@@ -92,6 +92,22 @@ test('a hidden tab stops polling', async () => {
   await check();
 });
 
+test('the status becomes an error while the node that serves it hangs', async () => {
+  const { page, check } = await open(browser, a);
+  const healthy = page.locator('main').getByText('All 3 nodes are up.');
+  await healthy.waitFor();
+  a.pause();
+  try {
+    await page.locator('.lead').getByText('The node did not respond within 10 seconds.').waitFor();
+    assert.equal(await healthy.count(), 0);
+  } finally {
+    a.resume();
+  }
+  await healthy.waitFor();
+  await waitUntilHealthy(cluster);
+  await check();
+});
+
 test('a failed node is shown as down, and its console links to the other nodes', async () => {
   const [, b, c] = cluster.nodes;
   const survivor = await open(browser, a);

@@ -50,11 +50,6 @@ test('a document with conflicts is not labelled conflict-free', async () => {
   await assertWarns();
   assert.deepEqual(await accessibilityViolations(page), []);
 
-  // An access key may allow reads without allowing a look at the table's module.
-  await page.route('**/v1/reconcilers/json', (route) => route.fulfill({ status: 403, json: {} }));
-  await page.reload();
-  await assertWarns();
-
   await send(node, 'PATCH', itemPath('badge'), { a: 3, b: 3 });
   await page.getByRole('button', { name: 'Refresh' }).click();
   await page.locator('.lead .good').waitFor();

@@ -219,6 +219,67 @@ test('a validator’s rejections count as rejected values, not as failures', asy
   await check();
 });
 
+test('an upload names the tables that use the module as their validator', async () => {
+  const { page, check } = await open(browser, a, '#/modules');
+  await selectFile(page, modulePath('test/accounts/validator'));
+  await page.getByRole('button', { name: 'Upload module…' }).click();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByLabel('Name').fill('rules');
+  await dialog.getByText('will take effect on all nodes for: accounts.').waitFor();
+  assert.equal(await dialog.getByRole('checkbox').count(), 0);
+  await check();
+});
+
+test('a dry run preselects a table that fits the module, or none', async () => {
+  await send(a, 'PUT', 'v1/tables/aaa', { consistency: 'strict' });
+  await send(a, 'PUT', 'v1/tables/visits', { reconciler: 'pn-counter' });
+  const { page, check } = await open(browser, a, '#/modules?module=pn-counter');
+  const table = page.getByLabel('Table', { exact: true });
+  assert.equal(await table.inputValue(), 'visits');
+  for (const [module, expected] of Object.entries({ lww: 'carts', 'or-set': '' })) {
+    await page.getByLabel('Module', { exact: true }).selectOption(module);
+    assert.equal(await table.inputValue(), expected, module);
+  }
+  await page.getByRole('button', { name: 'Start dry run' }).click();
+  await page.getByRole('alert').getByText('Choose a table').waitFor();
+  const upload = page.getByRole('button', { name: 'Upload module…' });
+  for (const [file, expected] of Object.entries({ 'test/unsorted': 'carts', 'or-set': '' })) {
+    await selectFile(page, modulePath(file));
+    await upload.waitFor();
+    assert.equal(await table.inputValue(), expected, file);
+  }
+  await table.selectOption('aaa');
+  await page.getByLabel('Module', { exact: true }).selectOption('pn-counter');
+  assert.equal(await table.inputValue(), 'aaa');
+  await check();
+});
+
+test('confirming an upload does not confirm its assignment to another table', async () => {
+  await send(a, 'PUT', 'v1/tables/bags', { reconciler: 'cart-union' });
+  await send(a, 'PUT', 'v1/reconcilers/shared', readFileSync(modulePath('cart-union')), {
+    'Content-Type': 'application/wasm',
+  });
+  await send(a, 'PUT', 'v1/tables/boxes', { reconciler: 'shared' });
+  for (const table of ['bags', 'boxes']) {
+    for (const value of [{ fig: 1 }, { nut: 1 }])
+      await send(a, 'PUT', `v1/tables/${table}/items/bob?w=all`, value);
+  }
+  const { page, check } = await open(browser, a, '#/modules?table=bags');
+  await selectFile(page, modulePath('lww'));
+  await page.getByRole('button', { name: 'Upload module…' }).click();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByLabel('Name').fill('shared');
+  await dialog.getByLabel('Use as the reconciler for bags').check();
+  await dialog.getByRole('button', { name: 'Upload', exact: true }).click();
+  for (const table of ['boxes', 'bags']) {
+    await dialog.getByRole('region', { name: `Impact on ${table}` }).waitFor();
+    assert.equal((await (await send(a, 'GET', 'v1/tables/bags')).json()).reconciler, 'cart-union');
+    await dialog.getByRole('button', { name: 'Upload anyway' }).click();
+  }
+  await page.getByText('Used by bags, boxes.').waitFor();
+  await check();
+});
+
 test('a law violation on real data is shown with its counterexample', async () => {
   const orders = readFileSync(modulePath('test/mistakes/real_data'));
   await send(a, 'PUT', 'v1/reconcilers/orders', orders, { 'Content-Type': 'application/wasm' });

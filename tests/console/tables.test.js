@@ -629,6 +629,38 @@ test('a table can be created, and an existing table is never changed', async () 
   await check();
 });
 
+test('n, r and w are set at creation, and changed without any other setting', async () => {
+  const definition = async () => (await send(a, 'GET', 'v1/tables/tuned')).json();
+  const { page, check } = await open(browser, a, '#/tables');
+  await page.getByRole('button', { name: 'Create table…' }).dblclick();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByLabel('Name', { exact: true }).fill('tuned');
+  await dialog.getByLabel('Default TTL').fill('2h');
+  await dialog.getByLabel('Replicas (n)').fill('2');
+  await dialog.getByLabel('Read quorum (r)').fill('1');
+  await dialog.getByLabel('Write quorum (w)').fill('all');
+  await dialog.getByRole('button', { name: 'Create' }).click();
+  await page.getByRole('cell', { name: 'N=2 R=1 W=all' }).waitFor();
+
+  await page.goto(`${a.page}/console#/tables/tuned/settings`);
+  await page.getByRole('button', { name: 'Change n, r and w…' }).click();
+  assert.deepEqual(await accessibilityViolations(page), []);
+  await send(a, 'PATCH', 'v1/tables/tuned', { w: 1 });
+  const before = await definition();
+  await dialog.getByLabel('Read quorum (r)').fill('4');
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await dialog.getByRole('alert').waitFor();
+  assert.deepEqual(await definition(), before);
+  await dialog.getByLabel('Replicas (n)').fill('4');
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  // The cluster has only three nodes.
+  await page.getByText('Warning:').first().waitFor();
+  await page.getByRole('row', { name: /^n 4/u }).waitFor();
+  assert.deepEqual(await definition(), { ...before, n: 4, r: 4 });
+  await send(a, 'DELETE', 'v1/tables/tuned?confirm=tuned');
+  await check();
+});
+
 test('global and local indexes can be queried by range', async () => {
   const day = (index) => new Date(Date.UTC(2025, 11, 30 + index)).toISOString().slice(0, 10);
   const requests = Array.from({ length: 60 }, (_, index) => ({
@@ -682,7 +714,7 @@ test('global and local indexes can be queried by range', async () => {
   await query({ Value: MARKUP });
   await expectItems([8, 10]);
 
-  await page.goto(`${a.page}/console#/tables/sales/indexes?index=by_total&value=ada&end=2`);
+  await page.goto(`${a.page}/console#/tables/sales/indexes?index=by_total&partition_key=ada&end=2`);
   await expectItems([0, 1]);
   await check();
 });
@@ -692,6 +724,16 @@ test('unknown tables and routes show an error', async () => {
   await page.getByRole('alert').getByText('no table has this name').waitFor();
   await page.goto(`${a.page}/console#/cellar`);
   await page.getByRole('heading', { name: 'Page not found' }).waitFor();
+  for (const [route, error] of [
+    ['tables/%', 'is not a valid escape'],
+    ['tables/sorted/items/only', 'has a partition key and a sort key'],
+    ['modules/%FF', 'is not a valid escape'],
+    ['tables/raw/items/a/operations', 'has one key'],
+    ['tables/raw/items/100%', 'is not a valid escape'],
+  ]) {
+    await page.goto(`${a.page}/console#/${route}`);
+    await page.getByRole('alert').getByText(error).waitFor();
+  }
   await check();
 });
 

@@ -6,7 +6,14 @@
  */
 import { parse } from './json.js';
 
+/** @typedef {import('./types.js').Capabilities} Capabilities */
 /** @typedef {import('./types.js').Member} Member */
+/** @typedef {import('./types.js').Table} Table */
+
+/** How long a read waits for its response to start. A node answers within 5 s by default. */
+const READ_TIMEOUT_MS = 10_000;
+/** The number of requests that a browser sends to one host at a time. */
+const PARALLEL_REQUESTS = 6;
 
 /** The `sessionStorage` entry for the access key, which is cleared when the tab closes. */
 const ACCESS_KEY_ENTRY = 'kinfold-key';
@@ -56,6 +63,26 @@ export class Problem extends Error {
     this.document = document;
   }
 
+  /**
+   * Creates the error for a response.
+   * @param {number} status
+   * @param {string} body
+   */
+  static fromBody(status, body) {
+    try {
+      return new Problem(status, parse(body));
+    } catch {
+      const detail = `Received HTTP status ${status} from a server that is not a kinfold node.`;
+      return new Problem(status, { detail });
+    }
+  }
+
+  /** Returns whether a failed write may have taken effect. A proxy's 5xx error does not say. */
+  get mayBeStored() {
+    const { stored } = this.document;
+    return stored === 'maybe' || (stored === undefined && this.status >= 500);
+  }
+
   /** Returns a suggested remedy, or an empty string if there is none. */
   get advice() {
     if (this.document.stored === 'maybe') {
@@ -66,8 +93,9 @@ export class Problem extends Error {
     return ADVICE[this.code] ?? '';
   }
 
+  /** Returns whether another access key could succeed. */
   get needsKey() {
-    return this.status === 401;
+    return this.status === 401 || this.document.missing !== undefined;
   }
 }
 
@@ -116,8 +144,9 @@ export const nodes = {
 /**
  * @typedef {{
  *   method?: string, headers?: { [name: string]: string }, body?: BodyInit | null,
- *   signal?: AbortSignal | null, allowedStatuses?: number[],
- * }} Options `allowedStatuses` lists non-2xx statuses that are not treated as errors
+ *   signal?: AbortSignal | null, allowedStatuses?: number[], isRead?: boolean, waitMs?: number,
+ * }} Options `allowedStatuses` lists non-2xx statuses that are not treated as errors. A read, such
+ *   as any GET, times out. `waitMs` is how long a long poll asks the node to wait
  */
 
 /**
@@ -125,41 +154,39 @@ export const nodes = {
  * @param {string} path relative to the node's root, without a leading slash
  * @param {Options} [options]
  */
-export async function send(
-  path,
-  { method = 'GET', headers = {}, body, signal, allowedStatuses = [] } = {},
-) {
+export async function send(path, options = {}) {
+  const { method = 'GET', headers = {}, body = null, signal, allowedStatuses = [] } = options;
+  const { isRead = method === 'GET', waitMs = 0 } = options;
   const { key } = access;
-  const requestHeaders = key ? { ...headers, Authorization: `Bearer ${key}` } : headers;
+  const timeout = new AbortController();
+  const timeoutMs = READ_TIMEOUT_MS + waitMs;
+  const timer = isRead ? setTimeout(() => timeout.abort(), timeoutMs) : undefined;
   /** @type {Response} */
   let response;
   try {
-    // `no-store` keeps item values out of the browser's disk cache.
-    const request = { method, headers: requestHeaders, body: body ?? null, signal: signal ?? null };
-    response = await fetch(new URL(path, location.href), { ...request, cache: 'no-store' });
+    response = await fetch(new URL(path, location.href), {
+      method,
+      headers: key ? { ...headers, Authorization: `Bearer ${key}` } : headers,
+      body,
+      signal: AbortSignal.any(signal ? [signal, timeout.signal] : [timeout.signal]),
+      // Keep item values out of the browser's disk cache.
+      cache: 'no-store',
+    });
   } catch (error) {
-    if (isCancelled(error)) throw error;
+    if (isCancelled(error) && !timeout.signal.aborted) throw error;
     throw new Problem(0, {
       code: 'unreachable',
       title: 'Node unreachable',
-      detail: 'The request did not reach the node, or the response was lost.',
-      ...(method === 'GET' ? {} : { stored: 'maybe' }),
+      detail: timeout.signal.aborted
+        ? `The node did not respond within ${timeoutMs / 1000} seconds.`
+        : 'The request did not reach the node, or the response was lost.',
+      ...(isRead ? {} : { stored: 'maybe' }),
     });
+  } finally {
+    clearTimeout(timer);
   }
   if (response.ok || allowedStatuses.includes(response.status)) return response;
-  throw new Problem(response.status, await readErrorBody(response));
-}
-
-/** @param {Response} response */
-async function readErrorBody(response) {
-  const text = await response.text().catch(() => '');
-  try {
-    return parse(text);
-  } catch {
-    return {
-      detail: `Received HTTP status ${response.status} from a server that is not a kinfold node.`,
-    };
-  }
+  throw Problem.fromBody(response.status, await response.text().catch(() => ''));
 }
 
 /**
@@ -236,6 +263,38 @@ export async function* streamJsonLines(path, options) {
 export function apiPath(table, keys = []) {
   const path = `v1/tables/${encodeURIComponent(table)}`;
   return keys.length > 0 ? `${path}/items/${keys.join('/')}` : path;
+}
+
+/**
+ * Fetches what the console must know to use a table. Any permission on the table allows that.
+ * @param {string} name
+ * @param {AbortSignal} signal
+ * @returns {Promise<Capabilities>}
+ */
+export function fetchCapabilities(name, signal) {
+  return fetchJson(`${apiPath(name)}/capabilities`, { signal });
+}
+
+/**
+ * Lists the tables that the access key can see. Without `observe` for a table, the list has only its
+ * name, which is then replaced with its capabilities.
+ * @param {AbortSignal} signal
+ * @returns {Promise<Table[]>}
+ */
+export async function fetchTables(signal) {
+  /** @type {{ tables: Table[] }} */
+  const { tables } = await fetchJson('v1/tables', { signal });
+  const incomplete = tables.values().filter((table) => table.sort_keys === undefined);
+  const complete = async () => {
+    for (const table of incomplete) {
+      // A table can be deleted meanwhile.
+      const options = { signal, allowedStatuses: [404] };
+      const response = await send(`${apiPath(table.name)}/capabilities`, options);
+      if (response.ok) Object.assign(table, parse(await response.text()));
+    }
+  };
+  await Promise.all(Array.from({ length: PARALLEL_REQUESTS }, complete));
+  return tables.filter((table) => table.sort_keys !== undefined);
 }
 
 /**

@@ -9,6 +9,7 @@ import { pluralize, formatNumber, renderTime } from './text.js';
 import {
   routeUrl,
   confirmAction,
+  reloadView,
   renderError,
   isPermanentError,
   waitUntilVisible,
@@ -24,7 +25,7 @@ const MAX_VISIBLE_CHANGES = 200;
 /** The number of changes per request. Any more would be removed immediately. */
 const PAGE_SIZE = MAX_VISIBLE_CHANGES;
 /** How long the node waits for a change before it returns an empty page. */
-const LONG_POLL_TIMEOUT = '20s';
+const LONG_POLL_MS = 20_000;
 /** The delay between polls, which keeps a busy table's feed readable. */
 const POLL_DELAY_MS = 250;
 /** The delay before retrying a failed request. */
@@ -51,7 +52,7 @@ function renderEnablePrompt(name) {
       errorTitle: 'Failed to update the table',
       action: async (signal) => {
         await sendJson('PATCH', apiPath(name), { changes: '1d' }, signal);
-        window.dispatchEvent(new Event('hashchange'));
+        reloadView();
       },
     });
   return h(
@@ -145,12 +146,13 @@ export function showChanges(view) {
       request = new AbortController();
       try {
         const params = cursor
-          ? `cursor=${cursor}&wait=${LONG_POLL_TIMEOUT}&limit=${PAGE_SIZE}`
+          ? `cursor=${cursor}&wait=${LONG_POLL_MS / 1000}s&limit=${PAGE_SIZE}`
           : 'limit=0';
         if (cursor) updateStatus();
         /** @type {Page} */
         const page = await fetchJson(`${feedPath}?every=${readsHistory}&${params}`, {
           signal: request.signal,
+          waitMs: LONG_POLL_MS,
         });
         cursor = page.cursor ?? cursor;
         replace(container);
@@ -179,11 +181,10 @@ export function showChanges(view) {
           return;
         }
         // Show the error once rather than on every retry.
-        const retry = () => void window.dispatchEvent(new Event('hashchange'));
         if (container.childElementCount === 0) {
           replace(
             container,
-            renderError(error, 'Failed to load changes', isPermanent ? retry : undefined),
+            renderError(error, 'Failed to load changes', isPermanent ? reloadView : undefined),
           );
         }
         if (isPermanent) return;

@@ -97,7 +97,7 @@ function summarizeCluster(cluster) {
 /** @param {Cluster} cluster */
 function membersTable(cluster) {
   const hasZones = new Set(cluster.members.map(({ zone }) => zone)).size > 1;
-  const hasWeights = new Set(cluster.members.map(({ weight }) => weight)).size > 1;
+  const hasWeights = new Set(cluster.members.map(({ weight }) => Number(weight))).size > 1;
   const columns = [
     { title: 'Node' },
     { title: 'Status' },
@@ -307,6 +307,21 @@ export function showCluster(view) {
   ringSection.hidden = true;
   replace(main, heading('Cluster'), status, members, jobs, ringSection, healthPanel);
   let layout = -1;
+  let isLoadingPanels = false;
+  const loadPanels = async (/** @type {Cluster} */ cluster) => {
+    isLoadingPanels = true;
+    if (cluster.layout_read !== layout) {
+      layout = cluster.layout_read;
+      await runOrShowError(ring, 'Failed to load the hash ring', () => showRing(view, ring));
+    }
+    await runOrShowError(healthPanel, 'Failed to load metrics', async () => {
+      replaceIfChanged(healthPanel, await renderNodeHealth(cluster.node, signal));
+    });
+    await runOrShowError(jobs, 'Failed to load the background jobs', async () => {
+      replaceIfChanged(jobs, await renderJobs(signal));
+    });
+    isLoadingPanels = false;
+  };
 
   void poll(signal, POLL_MS, async () => {
     /** @type {Cluster} */
@@ -329,16 +344,8 @@ export function showCluster(view) {
     replaceIfChanged(status, statusBadge(severity, text));
     announce(text);
     replaceIfChanged(members, membersTable(cluster), renderRebalancing(cluster));
-    if (cluster.layout_read !== layout) {
-      layout = cluster.layout_read;
-      await runOrShowError(ring, 'Failed to load the hash ring', () => showRing(view, ring));
-    }
-    await runOrShowError(healthPanel, 'Failed to load metrics', async () => {
-      replaceIfChanged(healthPanel, await renderNodeHealth(cluster.node, signal));
-    });
-    await runOrShowError(jobs, 'Failed to load the background jobs', async () => {
-      replaceIfChanged(jobs, await renderJobs(signal));
-    });
+    // A slow panel must not delay the next check of the status.
+    if (!isLoadingPanels) void loadPanels(cluster);
     return true;
   });
 }

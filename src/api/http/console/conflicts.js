@@ -3,12 +3,13 @@
  */
 import { apiPath, send } from './api.js';
 import { announce, h } from './dom.js';
+import { Attempts, jsonBody, writeItem } from './item-api.js';
 import { compact, parse } from './json.js';
 import { formatNumber, pluralize, renderText } from './text.js';
 import { confirmAction, runOrShowError, section } from './ui.js';
 import { renderTextValue } from './value.js';
-import { newIdempotencyKey, sendWrite } from './write.js';
 
+/** @typedef {import('./item-api.js').ItemRef} ItemRef */
 /** @typedef {{ path: string, values: unknown[], removed?: number }} Conflict */
 
 /**
@@ -231,12 +232,11 @@ function describeChoice(conflict, index) {
 
 /**
  * Reads a document's conflicts, and the causal context needed to resolve them.
- * @param {string} name
- * @param {string[]} keys
+ * @param {ItemRef} item
  * @param {AbortSignal} signal
  */
-export async function fetchConflicts(name, keys, signal) {
-  const path = `${apiPath(name, keys)}?view=conflicts`;
+export async function fetchConflicts({ table, keys }, signal) {
+  const path = `${apiPath(table.name, keys)}?view=conflicts`;
   const response = await send(path, { signal, allowedStatuses: [404] });
   /** @type {Conflict[]} */
   const conflicts = response.ok ? parse(await response.text()) : [];
@@ -245,14 +245,12 @@ export async function fetchConflicts(name, keys, signal) {
 
 /**
  * Renders a document's conflicts. Returns null if it has none.
- * @param {string} name
- * @param {string[]} keys
+ * @param {ItemRef} item
  * @param {{ conflicts: Conflict[], context: string }} listed
  * @param {() => Promise<void>} refresh
  */
-export function renderConflicts(name, keys, { conflicts, context }, refresh) {
+export function renderConflicts(item, { conflicts, context }, refresh) {
   if (conflicts.length === 0) return null;
-  const itemPath = apiPath(name, keys);
   const problems = h('div');
 
   /**
@@ -261,11 +259,7 @@ export function renderConflicts(name, keys, { conflicts, context }, refresh) {
    * @param {Element} value
    */
   const renderChoice = (conflict, index, value) => {
-    const headers = {
-      'Content-Type': 'application/json-patch+json',
-      'Idempotency-Key': newIdempotencyKey(),
-      'Kinfold-Context': context,
-    };
+    const attempts = new Attempts();
     const isRemoval = index === conflict.removed;
     const showResult = async () => {
       await refresh();
@@ -279,8 +273,10 @@ export function renderConflicts(name, keys, { conflicts, context }, refresh) {
         isDanger: isRemoval,
         errorTitle: 'Failed to resolve the conflict',
         action: async (signal) => {
-          const body = patchFor(conflict, index);
-          await sendWrite(itemPath, { method: 'PATCH', headers, body, signal });
+          const patch = patchFor(conflict, index);
+          await attempts.run(patch, (key) =>
+            writeItem(item, { kind: 'operation', context, body: jsonBody(patch) }, key, signal),
+          );
           // The write has succeeded, so a failed read is not an error of the dialog.
           void runOrShowError(problems, 'Failed to load the item', showResult);
         },

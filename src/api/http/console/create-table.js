@@ -3,6 +3,7 @@
  */
 import { apiPath, fetchJson, hasDotSegment, Problem } from './api.js';
 import { field, h, replace } from './dom.js';
+import { quorumFields } from './quorums.js';
 import { confirmAction, InputError } from './ui.js';
 
 /** @typedef {import('./types.js').Module} Module */
@@ -85,10 +86,12 @@ function definitionFields(modules) {
   const history = textInput('t-history');
   const historyField = field('History retention', history);
   const indexes = indexFields();
+  const quorums = quorumFields({});
 
   const isStrict = () => type.value === 'strict';
   const showFieldsOfType = () => {
     historyField.hidden = indexes.element.hidden = !isStrict();
+    quorums.element.hidden = isStrict();
     const names = modules.filter((module) => isOffered(module, isStrict())).map(({ name }) => name);
     const selected = reconciler.value;
     const option = (/** @type {string} */ name) =>
@@ -102,6 +105,7 @@ function definitionFields(modules) {
     field('Type', type, 'The type and the use of sort keys cannot be changed later.'),
     h('label', { class: 'check' }, sortKeys, 'Items have sort keys'),
     field('Reconciler', reconciler, 'The module that merges siblings or implements a data type.'),
+    quorums.element,
     h(
       'div',
       { class: 'columns' },
@@ -122,7 +126,8 @@ function definitionFields(modules) {
       history: isStrict() && history.value.trim(),
       indexes: isStrict() && indexes.read(),
     };
-    return Object.fromEntries(Object.entries(settings).filter(([, value]) => value));
+    const given = Object.fromEntries(Object.entries(settings).filter(([, value]) => value));
+    return isStrict() ? given : { ...given, ...quorums.read() };
   };
   return { elements, read };
 }

@@ -2,13 +2,12 @@
  * The History tab, which pages through the retained changes of a strict table with their old and
  * new values.
  */
-import { apiPath, fetchJson, Problem, sendJson } from './api.js';
+import { apiPath, fetchCapabilities, fetchJson, Problem, sendJson } from './api.js';
 import { announce, definitionList, field, h, replace, table } from './dom.js';
-import { fetchTableDefinition, itemLink } from './items.js';
+import { itemLink } from './items.js';
 import { compact } from './json.js';
 import { tableHeading } from './tables.js';
 import {
-  decodeBase64,
   encodeKey,
   formatNumber,
   itemKeys,
@@ -18,7 +17,7 @@ import {
   renderText,
   renderTime,
 } from './text.js';
-import { confirmAction, dialog, routeUrl, runOrShowError } from './ui.js';
+import { confirmAction, dialog, reloadView, routeUrl, runOrShowError } from './ui.js';
 import { preview, renderBytesValue, renderEmbeddedValue } from './value.js';
 
 /** @typedef {import('./types.js').Change} Change */
@@ -54,7 +53,7 @@ function changeKind({ deleted, expired, old }) {
 function renderSide(title, item) {
   const { value, value_base64: encoded, content_type: type = null } = item ?? {};
   let content;
-  if (encoded !== undefined) content = renderBytesValue(decodeBase64(encoded), type);
+  if (encoded !== undefined) content = renderBytesValue(Uint8Array.fromBase64(encoded), type);
   else if (value !== undefined) content = renderEmbeddedValue({ value, content_type: type });
   else content = h('p', { class: 'muted' }, 'No value.');
   return h('div', {}, h('h3', {}, title), content);
@@ -206,7 +205,7 @@ async function showPage({ path, query, signal }, name, container) {
 
 /**
  * Explains why the table has no history, and offers to enable it for a strict table.
- * @param {import('./types.js').Table} definition
+ * @param {import('./types.js').Capabilities} table
  */
 function renderEnablePrompt({ name, consistency }) {
   if (consistency !== 'strict') {
@@ -224,7 +223,7 @@ function renderEnablePrompt({ name, consistency }) {
       errorTitle: 'Failed to update the table',
       action: async (signal) => {
         await sendJson('PATCH', apiPath(name), { history: retention.value.trim() }, signal);
-        window.dispatchEvent(new Event('hashchange'));
+        reloadView();
       },
     });
   };
@@ -252,7 +251,7 @@ export function showHistory(view) {
     } catch (error) {
       if (!(error instanceof Problem && error.code === 'no_changes_kept')) throw error;
       toolbar.remove();
-      replace(container, renderEnablePrompt(await fetchTableDefinition(name, signal)));
+      replace(container, renderEnablePrompt(await fetchCapabilities(name, signal)));
     }
   });
 }

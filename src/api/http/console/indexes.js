@@ -1,9 +1,9 @@
 /**
  * The Indexes tab, which lists and queries a strict table's secondary indexes.
  */
-import { fetchJson, apiPath } from './api.js';
+import { fetchCapabilities, fetchJson, apiPath } from './api.js';
 import { announce, field, h, replace, table } from './dom.js';
-import { fetchTableDefinition, itemsTable } from './items.js';
+import { itemsTable } from './items.js';
 import { tableHeading } from './tables.js';
 import { pluralize, renderText, encodeKey } from './text.js';
 import { routeUrl, runOrShowError } from './ui.js';
@@ -180,13 +180,13 @@ function setAvailable(element, isAvailable) {
 
 /** @param {View} view */
 export function showIndexes(view) {
-  const { main, path, query, signal } = view;
+  const { main, path, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
   const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const results = h('div');
   replace(main, tableHeading(name, 'Indexes'), container, results);
   void runOrShowError(container, 'Failed to load indexes', async () => {
-    const { indexes = {} } = await fetchTableDefinition(name, signal);
+    const { indexes } = await fetchCapabilities(name, signal);
     const entries = Object.entries(indexes);
     if (entries.length === 0) {
       replace(
@@ -205,11 +205,6 @@ export function showIndexes(view) {
       { title: 'Lookup field' },
       { title: 'Sort field', wide: true },
     ];
-    // Keep existing bookmarks working, in which `value` is the partition key of a local index.
-    const selected = indexes[query.get('index') ?? ''];
-    if (selected && !queryFields(selected).lookup && !query.has('partition_key')) {
-      query.set('partition_key', query.get('value') ?? '');
-    }
     replace(container, table('Indexes', columns, rows), renderQueryForm(view, indexes));
     await runOrShowError(results, 'Failed to load items', () =>
       showQueryResults(view, name, indexes, results),

@@ -1,35 +1,33 @@
 /**
  * The item page: the value that reads return, the item's siblings and the state of each replica.
  */
-import { fetchJson, hasDotSegment, apiPath, send, sendJson } from './api.js';
+import { fetchCapabilities, fetchJson, hasDotSegment, apiPath, Problem, send } from './api.js';
 import { fetchConflicts, renderConflicts } from './conflicts.js';
 import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
-import { fetchTableDefinition, renderConflictBadge, renderItemPreview } from './items.js';
-import { compact, isJson } from './json.js';
+import { readItem } from './item-api.js';
+import { renderConflictBadge } from './items.js';
 import {
   formatBytes,
-  decodeBase64,
+  decodeKey,
   pluralize,
   digest,
+  encodeKey,
   formatDuration,
-  renderKey,
-  keyField,
+  renderKeys,
   keyText,
   formatNumber,
   renderText,
   renderTime,
-  decodeUtf8,
 } from './text.js';
 import { showStrictItem } from './strict.js';
-import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
-import { renderEmbeddedValue, renderBytesValue, renderTextValue } from './value.js';
-import { openOperationDialog, openDeleteDialog, fetchReconciler, openEditDialog } from './write.js';
+import { routeUrl, runOrShowError, heading, InputError, section, tableUrl } from './ui.js';
+import { downloadButton, renderBytesValue, renderTextValue } from './value.js';
+import { openEditDialog, writeButtons, writeKind } from './write.js';
 
 /** @typedef {import('./types.js').ExplainedSibling} ExplainedSibling */
 /** @typedef {import('./types.js').Explanation} Explanation */
-/** @typedef {import('./types.js').Item} Item */
+/** @typedef {import('./item-api.js').ItemRef} ItemRef */
 /** @typedef {import('./types.js').StoredSibling} StoredSibling */
-/** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
 /** The severity and label for each outcome of a read. */
@@ -49,24 +47,6 @@ const OUTCOMES = /** @type {{ [outcome: string]: ['good' | 'warn' | 'bad' | 'idl
 });
 
 /**
- * Reads an item's exact value and the causal context needed to overwrite it.
- * @param {string} name
- * @param {string[]} keys
- * @param {AbortSignal} signal
- */
-async function readItem(name, keys, signal) {
-  const response = await send(apiPath(name, keys), { signal, allowedStatuses: [300, 404] });
-  const context = response.headers.get('Kinfold-Context');
-  const siblingCount = Number(response.headers.get('Kinfold-Siblings') ?? 0);
-  if (response.status !== 200) return { context, siblingCount };
-  const type = response.headers.get('Content-Type') ?? '';
-  const expires = response.headers.get('Kinfold-Expires') ?? '';
-  const value = decodeUtf8(new Uint8Array(await response.arrayBuffer()));
-  const conflictCount = Number(response.headers.get('Kinfold-Conflicts') ?? 0);
-  return { value, type, expires, context, siblingCount, conflictCount };
-}
-
-/**
  * Renders the content of a Yjs document. Returns null if the table has no rooms, which render it.
  * @param {string} name
  * @param {string[]} keys
@@ -83,11 +63,13 @@ async function renderYjsDocument(name, keys, signal) {
  * @param {ExplainedSibling} sibling
  * @param {StoredSibling | undefined} stored
  * @param {string[]} unreadNodes the replicas whose state the read did not get
- * @param {{ error: string | undefined, hideValue: boolean, onKeep: (() => void) | null }} options
- *   `error` says why the siblings could not be read. `hideValue` is set if the page already shows
- *   this value
+ * @param {{
+ *   keys: string[], error: string | undefined, hideValue: boolean,
+ *   onKeep: ((bytes: Uint8Array<ArrayBuffer>) => void) | null,
+ * }} options `error` says why the siblings could not be read. `hideValue` is set if the page already
+ *   shows this value
  */
-function renderSibling(sibling, stored, unreadNodes, { error, hideValue, onKeep }) {
+function renderSibling(sibling, stored, unreadNodes, { keys, error, hideValue, onKeep }) {
   const { node, written_at: written, deleted, size_bytes: size, held_by: holders } = sibling;
   const origin = sibling.made_by_fold ? 'Merged on' : deleted ? 'Deleted via' : 'Written via';
   const title = h('h3', {}, `${origin} ${node}`);
@@ -99,27 +81,29 @@ function renderSibling(sibling, stored, unreadNodes, { error, hideValue, onKeep 
     ['Stored on', holders.join(', ') + unread],
     ['Dot', h('code', {}, sibling.dot)],
   ]);
-  let value = null;
-  if (hideValue) value = null;
-  else if (!deleted && error) value = h('p', { class: 'muted' }, renderText(error));
-  else if (!deleted && stored?.value)
-    value = renderBytesValue(decodeBase64(stored.value), stored.content_type);
-  else if (!deleted && stored) value = renderBytesValue(new Uint8Array(), stored.content_type);
-  else if (!deleted)
-    value = h(
-      'p',
-      { class: 'muted' },
-      'This sibling was overwritten while the page loaded. Refresh the item.',
+  const bytes = typeof stored?.value === 'string' ? Uint8Array.fromBase64(stored.value) : null;
+  const whyMissing = error ?? 'This sibling was overwritten while the page loaded. Refresh the item.';
+  const showsValue = !hideValue && !deleted;
+  const value = bytes
+    ? renderBytesValue(bytes, stored?.content_type)
+    : h('p', { class: 'muted' }, renderText(whyMissing));
+  const buttons =
+    showsValue &&
+    bytes &&
+    h(
+      'div',
+      { class: 'buttons' },
+      onKeep && h('button', { onclick: () => onKeep(bytes) }, 'Resolve with this value…'),
+      downloadButton(bytes, keys),
     );
-  const button = onKeep && h('button', { onclick: onKeep }, 'Resolve with this value…');
   return h(
     'li',
     { class: 'sibling' },
     title,
     renderTime(written, { precise: true }),
-    value,
+    showsValue && value,
     details,
-    button,
+    buttons,
   );
 }
 
@@ -153,81 +137,48 @@ function renderReplicas({ replicas }) {
 }
 
 /**
- * Renders the exact value that clients read. Avoids the copy in the explain response where
- * possible, because it has reordered fields and rounded numbers.
- * @param {Explanation} explanation
- * @param {StoredSibling | undefined} onlySibling the item's only sibling, if reads return it unchanged
- * @param {Awaited<ReturnType<typeof readItem>> | null} moduleOutput the read, if a module produces
- *   the value
+ * Returns null for a read that the node has failed. The explanation of the read says why.
+ * @param {unknown} error
  */
-function renderExactValue(explanation, onlySibling, moduleOutput) {
-  if (onlySibling)
-    return renderBytesValue(decodeBase64(onlySibling.value ?? ''), onlySibling.content_type);
-  const { value, type } = moduleOutput ?? {};
-  return value ? renderTextValue(value, type) : renderEmbeddedValue(explanation);
+function ignoreExplainedFailure(error) {
+  if (error instanceof Problem && error.status >= 500) return null;
+  throw error;
 }
 
 /**
  * @param {View} view
- * @param {Table} definition
- * @param {string[]} keys
+ * @param {ItemRef} item
  * @param {Element} container
  */
-async function showEventualItem(view, definition, keys, container) {
+async function showEventualItem(view, item, container) {
   const { signal } = view;
-  const { name } = definition;
+  const { keys } = item;
+  const { name } = item.table;
   const path = apiPath(name, keys);
   const quorumParam = view.query.get('all') ? '&r=all' : '';
-  const [explanation, stored, module] = await Promise.all([
+  const [explanation, stored, read] = await Promise.all([
     /** @type {Promise<Explanation>} */ (
       fetchJson(`${path}?explain=true${quorumParam}`, { signal })
     ),
     /** @type {Promise<{ siblings?: StoredSibling[], detail?: string }>} */ (
       fetchJson(`${path}?siblings=true`, { signal, allowedStatuses: [404, 500, 503] })
     ),
-    fetchReconciler(definition, signal),
+    readItem(item, signal, quorumParam.replace('&', '?')).catch(ignoreExplainedFailure),
   ]);
-  const isDataType = module.kind === 'data-type';
   const { siblings, outcome, reconciler, fuel, time_us: elapsedUs } = explanation;
-  const exists = !['absent', 'deleted', 'refused'].includes(outcome);
-  const edit = async () => {
-    await runOrShowError(problems, 'Failed to load the item', async () => {
-      const current = await readItem(name, keys, signal);
-      // If the dialog cannot show the new value, use the context of the siblings on the page, so
-      // that the write never overwrites data the user has not seen.
-      const { context = null } = explanation;
-      const displayed =
-        typeof current.value === 'string' ? {} : { context, siblingCount: siblings.length };
-      openEditDialog(name, keys, { ...current, ...displayed, expires: 'keep' });
-    });
+  const listedSiblings = {
+    exists: !['absent', 'deleted', 'refused'].includes(outcome),
+    context: explanation.context ?? '',
+    siblingCount: siblings.length,
   };
-  const resolveWith = (/** @type {StoredSibling} */ sibling) => () => {
-    const value = decodeUtf8(decodeBase64(sibling.value ?? ''));
-    if (value === null) return;
-    const { context = null } = explanation;
-    const { content_type: type, expires = '' } = sibling;
-    openEditDialog(name, keys, { value, type, expires, context, siblingCount: siblings.length });
-  };
+  // A write replaces what the page shows: the result of the read, or else the listed siblings.
+  const seen = read && (read.value || !read.exists) ? read : listedSiblings;
   const problems = h('div');
-  // Its operations are binary, so they cannot be typed.
-  const isYjs = definition.reconciler === 'yjs';
   const buttons = h(
     'div',
     { class: 'buttons' },
-    isDataType && !module.document
-      ? !isYjs &&
-          h(
-            'button',
-            { onclick: () => openOperationDialog(name, keys, definition.reconciler ?? '') },
-            'Apply operation…',
-          )
-      : h('button', { onclick: () => void edit() }, exists ? 'Edit…' : 'Create…'),
-    exists &&
-      h(
-        'button',
-        { onclick: () => openDeleteDialog(name, keys, explanation.context ?? null) },
-        'Delete…',
-      ),
+    ...(seen.context ? writeButtons(item, seen, problems, signal) : []),
+    read?.value && downloadButton(read.value.bytes, keys),
     h(
       'button',
       {
@@ -243,31 +194,24 @@ async function showEventualItem(view, definition, keys, container) {
     ),
   );
   const refresh = async () => {
-    await showEventualItem(view, definition, keys, container);
+    await showEventualItem(view, item, container);
     document.getElementById('again')?.focus();
   };
-  const onlySibling =
-    outcome === 'value' && siblings.length === 1 ? stored.siblings?.[0] : undefined;
-  const hasValue = ['value', 'folded', 'rendered'].includes(outcome);
-  const yjsDocument = isYjs && hasValue && (await renderYjsDocument(name, keys, signal));
-  const usesModule = !yjsDocument && ['folded', 'rendered'].includes(outcome);
-  const moduleOutput = usesModule ? await readItem(name, keys, signal) : null;
-  const value = yjsDocument || renderExactValue(explanation, onlySibling, moduleOutput);
-  // A user who may not see the table's module learns of the conflicts only from the read.
-  const reportedCount = moduleOutput?.conflictCount ?? 0;
-  const mayHaveConflicts = hasValue && (module.document || reportedCount > 0);
-  const listed = mayHaveConflicts ? await fetchConflicts(name, keys, signal) : null;
-  const conflictCount = listed?.conflicts.length || reportedCount;
+  const exact = read?.value;
+  const isYjs = item.table.reconciler === 'yjs';
+  const yjsDocument = isYjs && exact && (await renderYjsDocument(name, keys, signal));
+  const value = yjsDocument || (exact && renderBytesValue(exact.bytes, exact.type));
+  const listed = exact && item.table.document ? await fetchConflicts(item, signal) : null;
+  const conflictCount = listed?.conflicts.length ?? 0;
   const [severity, message] =
     conflictCount > 0
       ? /** @type {const} */ (['warn', `The document has ${pluralize(conflictCount, 'conflict')}`])
       : (OUTCOMES[outcome] ?? ['idle', outcome]);
   announce(message);
-  const expiresAt = stored.siblings?.find((sibling) => sibling.expires)?.expires;
   const resultSection = section(
     'Read result',
     h('div', { class: 'lead' }, statusBadge(severity, message)),
-    hasValue && value,
+    value,
     explanation.reason && h('p', {}, 'Reason: ', renderText(explanation.reason)),
     h('p', { class: 'story' }, renderText(explanation.story)),
     definitionList([
@@ -283,23 +227,23 @@ async function showEventualItem(view, definition, keys, container) {
           ? `${formatNumber(fuel)} fuel, ${formatDuration(elapsedUs ?? 0)}`
           : null,
       ],
-      ['Expires', siblings.length === 1 && expiresAt ? renderTime(expiresAt) : null],
+      ['Expires', read?.expires && renderTime(read.expires)],
     ]),
   );
   const sorted = [...siblings].sort((left, right) => (left.written_at < right.written_at ? -1 : 1));
   const unreadNodes = explanation.replicas
     .filter(({ saw }) => saw === 'silent' || saw === 'failed')
     .map(({ node }) => node);
+  const storesValues = writeKind(item.table) === 'put' && !item.table.document;
+  const canResolve = siblings.length > 1 && storesValues;
   const siblingCards = sorted.map((sibling) => {
     const storedSibling = stored.siblings?.find(({ dot }) => dot === sibling.dot);
-    const isSelectable =
-      siblings.length > 1 && !isDataType && !storedSibling?.rendered && storedSibling?.value;
-    const isText = isSelectable && decodeUtf8(decodeBase64(storedSibling.value ?? '')) !== null;
-    const hideValue = onlySibling !== undefined || outcome === 'rendered';
+    const type = (storedSibling ?? sibling).content_type;
     return renderSibling(sibling, storedSibling, unreadNodes, {
+      keys,
       error: stored.detail,
-      hideValue,
-      onKeep: isText ? resolveWith(storedSibling) : null,
+      hideValue: Boolean(exact) && siblings.length === 1,
+      onKeep: canResolve ? (bytes) => openEditDialog(item, listedSiblings, { bytes, type }) : null,
     });
   });
   replace(
@@ -307,7 +251,7 @@ async function showEventualItem(view, definition, keys, container) {
     buttons,
     problems,
     resultSection,
-    listed && renderConflicts(name, keys, listed, refresh),
+    listed && renderConflicts(item, listed, refresh),
     siblingCards.length > 0 &&
       section(
         siblingCards.length === 1 ? 'Last write' : `${siblingCards.length} siblings`,
@@ -336,32 +280,14 @@ async function showEventualItem(view, definition, keys, container) {
 /**
  * Shows an item whose key is `.` or `..`, which browsers can only read in a batch request.
  * @param {View} view
- * @param {Table} definition
- * @param {string[]} keys
+ * @param {ItemRef} item
  * @param {Element} container
  */
-async function showFromBatch({ signal }, { name, consistency }, keys, container) {
-  const request = {
-    table: name,
-    ...keyField('partition_key', keys[0] ?? ''),
-    ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
-  };
-  const { answers } = await sendJson('POST', 'v1/batch', { requests: [{ get: request }] }, signal);
-  /** @type {Item & { status: number, detail?: string }} */
-  const item = answers[0];
-  const exists = item.status === 200;
-  const condition = consistency === 'strict' ? { tag: item.etag ?? null } : {};
-  const { content_type: type, context = null, siblings: siblingCount = 0 } = item;
-  const edit = () => {
-    const text =
-      typeof item.value === 'string' && !isJson(type) ? item.value : compact(item.value ?? null);
-    const initial = exists ? { value: bytes ? null : text, type: type ?? '', expires: 'keep' } : {};
-    openEditDialog(name, keys, { ...initial, context, siblingCount, ...condition });
-  };
-  const bytes = item.value_base64 === undefined ? null : decodeBase64(item.value_base64);
-  const value = bytes
-    ? renderBytesValue(bytes, type)
-    : exists && renderEmbeddedValue({ value: item.value, content_type: type ?? null });
+async function showFromBatch({ signal }, item, container) {
+  const read = await readItem(item, signal);
+  const { exists, value, expires, siblingCount, conflictCount } = read;
+  const problems = h('div');
+  const withoutValue = exists ? `${pluralize(siblingCount, 'sibling')} in conflict` : 'Item not found';
   replace(
     container,
     h(
@@ -369,21 +295,19 @@ async function showFromBatch({ signal }, { name, consistency }, keys, container)
       { class: 'muted' },
       'Browsers cannot use this key in a URL, so only the value is shown. Use “kinfold get --explain” for details.',
     ),
-    section(
-      'Read result',
-      renderConflictBadge(item),
-      exists ? value : (item.detail ?? renderItemPreview(item)),
-    ),
     h(
       'div',
       { class: 'buttons' },
-      h('button', { onclick: edit }, 'Edit…'),
-      exists &&
-        h(
-          'button',
-          { onclick: () => openDeleteDialog(name, keys, context, condition.tag) },
-          'Delete…',
-        ),
+      // Unmerged siblings are not shown, so no write may replace them.
+      ...(exists && !value ? [] : writeButtons(item, read, problems, signal)),
+      value && downloadButton(value.bytes, item.keys),
+    ),
+    problems,
+    section(
+      'Read result',
+      renderConflictBadge({ conflicts: conflictCount }),
+      value ? renderBytesValue(value.bytes, value.type) : withoutValue,
+      definitionList([['Expires', expires && renderTime(expires)]]),
     ),
   );
 }
@@ -392,12 +316,9 @@ async function showFromBatch({ signal }, { name, consistency }, keys, container)
 export function showItem(view) {
   const { main, path, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
-  const keys = path.slice(3);
+  // Encode the keys again, because a browser gives a meaning to characters such as `\` and `#`.
+  const keys = path.slice(3).map((key) => encodeKey(decodeKey(key)));
   const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  const keyParts = keys.flatMap((part, index) => [
-    index > 0 && h('span', { class: 'muted' }, ' / '),
-    renderKey(part),
-  ]);
   const breadcrumbs = h(
     'p',
     { class: 'crumbs' },
@@ -409,13 +330,17 @@ export function showItem(view) {
   replace(
     main,
     breadcrumbs,
-    heading(h('span', { 'aria-label': keys.map(keyText).join(' / ') }, ...keyParts)),
+    heading(h('span', { 'aria-label': keys.map(keyText).join(' / ') }, ...renderKeys(keys))),
     container,
   );
   void runOrShowError(container, 'Failed to load the item', async () => {
-    const definition = await fetchTableDefinition(name, signal);
-    const defaultView = definition.consistency === 'strict' ? showStrictItem : showEventualItem;
+    const capabilities = await fetchCapabilities(name, signal);
+    if (keys.length !== (capabilities.sort_keys ? 2 : 1)) {
+      const expected = capabilities.sort_keys ? 'a partition key and a sort key' : 'one key';
+      throw new InputError(`An item of this table has ${expected}. Check the URL.`);
+    }
+    const defaultView = capabilities.consistency === 'strict' ? showStrictItem : showEventualItem;
     const show = hasDotSegment(keys) ? showFromBatch : defaultView;
-    await show(view, definition, keys, container);
+    await show(view, { table: capabilities, keys }, container);
   });
 }

@@ -1,12 +1,13 @@
 /**
  * The Items tab: paginated scans, queries by partition key, and key prefix search.
  */
-import { fetchJson, isCancelled, streamJsonLines, apiPath } from './api.js';
+import { fetchCapabilities, fetchJson, isCancelled, streamJsonLines, apiPath } from './api.js';
 import { announce, field, h, replace, statusBadge, table } from './dom.js';
 import { tableHeading } from './tables.js';
 import {
   pluralize,
-  renderKey,
+  renderKeys,
+
   itemKeys,
   keyText,
   formatNumber,
@@ -15,11 +16,11 @@ import {
 } from './text.js';
 import { routeUrl, runOrShowError, renderError, itemUrl } from './ui.js';
 import { preview } from './value.js';
-import { usesDataType, openTransactionDialog, openCreateDialog } from './write.js';
+import { openTransactionDialog, openCreateDialog, writeKind } from './write.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Page} Page */
-/** @typedef {import('./types.js').Table} Table */
+/** @typedef {import('./types.js').Capabilities} Capabilities */
 /** @typedef {import('./ui.js').View} View */
 
 /** Items per page. Kept small for mobile screens and for tables with large values. */
@@ -35,11 +36,7 @@ const PROGRESS_INTERVAL_MS = 250;
  */
 export function itemLink(name, item) {
   const keys = itemKeys(item);
-  const keyParts = keys.flatMap((part, index) => [
-    index > 0 && h('span', { class: 'muted' }, ' / '),
-    renderKey(part),
-  ]);
-  return h('a', { href: itemUrl(name, keys) }, ...keyParts);
+  return h('a', { href: itemUrl(name, keys) }, ...renderKeys(keys));
 }
 
 /**
@@ -98,7 +95,7 @@ function pageCaption({ query }, items, next) {
 /**
  * Shows the page of items that the URL selects.
  * @param {View} view
- * @param {Table} definition
+ * @param {Capabilities} capabilities
  * @param {Element} container
  */
 async function showPage(view, { name }, container) {
@@ -142,7 +139,7 @@ async function showPage(view, { name }, container) {
 /**
  * Scans the entire table for partition keys with a prefix, since no index covers them.
  * @param {View} view
- * @param {Table} definition
+ * @param {Capabilities} capabilities
  * @param {Element} container
  * @param {string} prefix
  */
@@ -202,7 +199,7 @@ async function search({ signal }, { name }, container, prefix) {
 /**
  * Renders the form for finding items by key or key prefix.
  * @param {View} view
- * @param {Table} definition
+ * @param {Capabilities} capabilities
  */
 function renderSearchForm({ query, path }, { name, sort_keys: hasSortKeys }) {
   const route = ['tables', path[1] ?? ''];
@@ -249,38 +246,20 @@ export function showItems(view) {
   const toolbar = h('div');
   replace(main, tableHeading(name, 'Items'), toolbar, container);
   void runOrShowError(container, 'Failed to load items', async () => {
-    const definition = await fetchTableDefinition(name, signal);
-    const isDataType = await usesDataType(definition, signal);
+    const capabilities = await fetchCapabilities(name, signal);
+    const kind = writeKind(capabilities);
     const create =
-      definition.api !== 'dynamodb' &&
-      // Yjs operations are binary, so they cannot be typed.
-      definition.reconciler !== 'yjs' &&
+      kind &&
       h(
         'div',
         { class: 'buttons' },
-        h('button', { onclick: () => openCreateDialog(definition, isDataType) }, 'Create item…'),
-        definition.consistency === 'strict' &&
-          h('button', { onclick: () => openTransactionDialog(definition) }, 'Run transaction…'),
+        h('button', { onclick: () => openCreateDialog(capabilities, kind) }, 'Create item…'),
+        capabilities.consistency === 'strict' &&
+          h('button', { onclick: () => openTransactionDialog(capabilities) }, 'Run transaction…'),
       );
-    replace(toolbar, h('div', { class: 'apart' }, renderSearchForm(view, definition), create));
+    replace(toolbar, h('div', { class: 'apart' }, renderSearchForm(view, capabilities), create));
     const prefix = query.get('begins');
-    if (prefix) await search(view, definition, container, prefix);
-    else await showPage(view, definition, container);
+    if (prefix) await search(view, capabilities, container, prefix);
+    else await showPage(view, capabilities, container);
   });
-}
-
-/**
- * Fetches a table's definition. Without the `observe` permission, infers a partial definition from
- * the first item.
- * @param {string} name
- * @param {AbortSignal} signal
- * @returns {Promise<Table>}
- */
-export async function fetchTableDefinition(name, signal) {
-  const response = await fetchJson(apiPath(name), { signal, allowedStatuses: [403] });
-  if (response.name) return response;
-  const path = `${apiPath(name)}/items?limit=1&keys_only=true`;
-  /** @type {Partial<Page>} */
-  const { items: [first] = [] } = await fetchJson(path, { signal, allowedStatuses: [403] });
-  return { name, sort_keys: first ? itemKeys(first).length > 1 : false };
 }

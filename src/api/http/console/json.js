@@ -1,38 +1,27 @@
 /**
- * Lossless JSON handling. `JSON.parse` rounds long numbers, which would make the console display
- * and write back wrong values.
+ * Lossless JSON handling. `JSON.parse` rounds long numbers and drops trailing zeros, which would
+ * make the console display and write back other values.
  */
 
-/** The number of significant decimal digits that a double always preserves. */
-const MAX_SAFE_DIGITS = 15;
-
-/** The source text of a number that may not fit in a double. */
-class RawNumber {
+/** A number that JavaScript would spell differently, such as `19.90`, or would round. */
+class RawNumber extends Number {
   /** @param {string} source */
   constructor(source) {
+    super(source);
     this.source = source;
   }
 }
 
 /**
- * Parses JSON, preserving long numbers if the browser passes source text to the reviver.
+ * Parses JSON, and preserves the spelling of each number.
  * @param {string} text
  * @returns {any}
  */
 export function parse(text) {
-  /**
-   * @param {string} _name
-   * @param {unknown} value
-   * @param {{ source?: string }} [context]
-   */
-  const keepDigits = (_name, value, context) => {
-    const source = context?.source;
-    if (typeof value !== 'number' || source === undefined || String(value) === source) return value;
-    const digits = source.replace(/[eE].*$/u, '').replace(/^-?[0.]*|\./gu, '');
-    const fitsInDouble = Number.isFinite(value) && digits.length <= MAX_SAFE_DIGITS;
-    return fitsInDouble ? value : new RawNumber(source);
-  };
-  return JSON.parse(text, /** @type {(name: string, value: any) => any} */ (keepDigits));
+  /** @type {(name: string, value: unknown, context?: { source?: string }) => unknown} */
+  const keepDigits = (_name, value, { source = '' } = {}) =>
+    typeof value === 'number' && String(value) !== source ? new RawNumber(source) : value;
+  return JSON.parse(text, keepDigits);
 }
 
 /**

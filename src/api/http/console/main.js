@@ -2,8 +2,8 @@
  * The console's router. Each view has its own URL fragment, so links and the back button work. URLs
  * may contain item keys, but never access keys.
  */
-import { access } from './api.js';
-import { announce, replace } from './dom.js';
+import { access, send } from './api.js';
+import { announce, h, replace } from './dom.js';
 import { showChanges } from './changes.js';
 import { showCluster } from './cluster.js';
 import { showHistory } from './history.js';
@@ -15,17 +15,64 @@ import { showModule } from './modules.js';
 import { showModules } from './playground.js';
 import { showReplication } from './replication.js';
 import { showSettings, showTables } from './tables.js';
-import { routeUrl, openKeyDialog, heading } from './ui.js';
+import { routeUrl, openKeyDialog, heading, InputError, renderError, runOrShowError } from './ui.js';
 
 /** @typedef {import('./ui.js').View} View */
+
+/**
+ * Opens the Cluster page, or the Tables page if the access key may not see the cluster.
+ * @param {View} view
+ */
+function showStart({ main, signal }) {
+  const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  replace(main, heading('Console'), container);
+  void runOrShowError(container, 'Failed to load the console', async () => {
+    const { hash } = location;
+    const { ok } = await send('v1/cluster', { signal, allowedStatuses: [403] });
+    // The router aborts the signal only some time after the URL has changed.
+    if (location.hash !== hash) return;
+    // Replace the history entry, or the back button would trigger this redirect again.
+    location.replace(routeUrl([ok ? 'cluster' : 'tables']));
+  });
+}
+
+/**
+ * Returns a view that shows only an error.
+ * @param {string} title
+ * @param {string} message
+ * @returns {(view: View) => void}
+ */
+const errorView = (title, message) => (view) =>
+  replace(view.main, heading(title), renderError(new InputError(message), title));
+
+/**
+ * Returns whether a route's escapes are complete, and its table or module name is UTF-8. Keys can
+ * have any bytes.
+ * @param {string[]} path
+ */
+function isWellFormed(path) {
+  try {
+    decodeURIComponent(path[1] ?? '');
+  } catch {
+    return false;
+  }
+  return !path.some((segment) => /%(?![0-9a-f]{2})/iu.test(segment));
+}
 
 /**
  * @param {string[]} path
  * @returns {((view: View) => unknown) | null}
  */
 function matchRoute(path) {
+  // Older browsers round the numbers in JSON, or lack other functions that the console calls.
+  if (!('rawJSON' in JSON && 'fromBase64' in Uint8Array))
+    return errorView('Unsupported browser', 'Update the browser to a release from late 2025 or later.');
+  if (!isWellFormed(path))
+    return errorView('Malformed URL', 'A “%” in this URL is not a valid escape. Write “%” as “%25”.');
   const [area, name, part, ...keys] = path;
   switch (area) {
+    case '':
+      return name ? null : showStart;
     case 'cluster':
       return name ? null : showCluster;
     case 'tables':
@@ -53,11 +100,6 @@ let currentHash = '';
 
 function renderRoute() {
   const hash = location.hash.replace(/^#\/?/, '');
-  if (!hash) {
-    // Replace the history entry, or the back button would trigger this redirect again.
-    location.replace(routeUrl(['cluster']));
-    return;
-  }
   const [pathname = '', query = ''] = hash.split('?');
   const path = pathname.split('/');
   controller.abort();

@@ -21,6 +21,7 @@ import {
   heading,
   isPermanentError,
   poll,
+  reloadView,
   section,
   tableUrl,
 } from './ui.js';
@@ -140,7 +141,7 @@ function versionsTable(module) {
           const path = `v1/reconcilers/${name}/rollback${isConfirmed ? `?confirm=${name}` : ''}`;
           warnIfIncomplete(await sendJson('POST', path, { digest: version.digest }, signal));
           announce('Module rolled back.');
-          window.dispatchEvent(new Event('hashchange'));
+          reloadView();
         },
       });
     return [
@@ -213,7 +214,7 @@ export function showModule({ main, path, signal }) {
             {},
             h(
               'a',
-              { href: routeUrl(['modules'], { module: name, table: module.tables[0] }) },
+              { href: routeUrl(['modules'], { module: name }) },
               'Start a dry run',
             ),
           ),

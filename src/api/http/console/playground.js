@@ -1,7 +1,7 @@
 /**
  * The Modules page, which lists modules, dry-runs them on stored items and uploads them.
  */
-import { fetchJson, isCancelled, apiPath, Problem, sendJson } from './api.js';
+import { fetchJson, fetchTables, isCancelled, apiPath, Problem, sendJson } from './api.js';
 import { renderViolation, violationFromProblem } from './counterexample.js';
 import { announce, field, h, replace, statusBadge, table } from './dom.js';
 import {
@@ -11,6 +11,7 @@ import {
   runDryRun,
   warnIfIncomplete,
 } from './dry-run.js';
+import { defaultModuleName, describeFile, fittingTable } from './module-fit.js';
 import { failureCount } from './modules.js';
 import { formatBytes, pluralize, formatNumber, renderText } from './text.js';
 import {
@@ -64,13 +65,9 @@ async function checkFile(file) {
  * @param {Element} container receives the counterexample if the law check fails
  */
 function openUploadDialog(file, tables, selectedTable, container) {
-  const defaultName = file.name
-    .replace(/\.wasm$/u, '')
-    .replace(/[^\w-]+/gu, '-')
-    .toLowerCase();
   const name = h('input', {
     id: 'push-name',
-    value: defaultName,
+    value: defaultModuleName(file),
     autocomplete: 'off',
     spellcheck: 'false',
   });
@@ -79,18 +76,23 @@ function openUploadDialog(file, tables, selectedTable, container) {
   const updateEffect = () => {
     const affectedTables = tables.filter(
       (definition) =>
-        definition.reconciler === name.value.trim() ||
+        (definition.reconciler === name.value.trim() && !definition['reconciler_digest']) ||
+        definition['validator'] === name.value.trim() ||
         (assignCheckbox.checked && definition === selectedTable),
     );
     const names = affectedTables.map((definition) => definition.name).join(', ');
     effect.textContent = names
       ? `The module will take effect on all nodes for: ${names}.`
-      : 'No table uses this name yet, so clients are not affected.';
+      : tables.some(({ reconciler }) => reconciler === name.value.trim())
+        ? 'The tables that use this name are pinned to a version, so clients are not affected.'
+        : 'No table uses this name yet, so clients are not affected.';
   };
   name.addEventListener('input', updateEffect);
   assignCheckbox.addEventListener('input', updateEffect);
   updateEffect();
   let isUploaded = false;
+  /** @type {Set<'upload' | 'assignment'>} the steps whose impact the dialog has shown */
+  const reviewed = new Set();
   confirmAction({
     title: 'Upload this module?',
     content: [
@@ -118,13 +120,28 @@ function openUploadDialog(file, tables, selectedTable, container) {
       isUploaded = false;
       const moduleName = name.value.trim();
       if (!moduleName) throw new InputError('Enter a module name.');
-      /** @param {string} target */
-      const confirmQuery = (target) =>
-        isConfirmed ? `?confirm=${encodeURIComponent(target)}` : '';
-      const path = `v1/reconcilers/${encodeURIComponent(moduleName)}${confirmQuery(moduleName)}`;
+      if (!isConfirmed) reviewed.clear();
+      /**
+       * Runs one step. It is confirmed only after its own impact was shown.
+       * @param {'upload' | 'assignment'} step
+       * @param {string} target
+       * @param {(query: string) => Promise<any>} request
+       */
+      const runStep = async (step, target, request) => {
+        try {
+          const query = reviewed.has(step) ? `?confirm=${encodeURIComponent(target)}` : '';
+          warnIfIncomplete(await request(query));
+        } catch (error) {
+          if (error instanceof Problem && error.code === 'needs_confirm') reviewed.add(step);
+          throw error;
+        }
+      };
+      const path = `v1/reconcilers/${encodeURIComponent(moduleName)}`;
       const headers = { 'Content-Type': 'application/wasm' };
       try {
-        warnIfIncomplete(await fetchJson(path, { method: 'PUT', headers, body: file, signal }));
+        await runStep('upload', moduleName, (query) =>
+          fetchJson(path + query, { method: 'PUT', headers, body: file, signal }),
+        );
       } catch (error) {
         const example = error instanceof Problem && error.document.counterexample;
         if (example) {
@@ -140,8 +157,9 @@ function openUploadDialog(file, tables, selectedTable, container) {
       }
       isUploaded = true;
       if (selectedTable && assignCheckbox.checked) {
-        const path = `${apiPath(selectedTable.name)}${confirmQuery(selectedTable.name)}`;
-        warnIfIncomplete(await sendJson('PATCH', path, { reconciler: moduleName }, signal));
+        await runStep('assignment', selectedTable.name, (query) =>
+          sendJson('PATCH', apiPath(selectedTable.name) + query, { reconciler: moduleName }, signal),
+        );
       }
       announce('Module uploaded.');
       location.hash = moduleUrl(moduleName);
@@ -196,12 +214,15 @@ function showDryRunForm({ query, signal }, tables, modules, container) {
     'select',
     { id: 'module-known' },
     h('option', { value: '' }, 'Selected file'),
-    ...modules.map(({ name }) => h('option', { value: name }, name)),
+    ...modules
+      .filter(({ kind }) => kind !== 'validator')
+      .map(({ name }) => h('option', { value: name }, name)),
   );
   const names = tables.map(({ name, reconciler }) =>
     h('option', { value: name }, `${name} (${reconciler ?? 'none'})`),
   );
-  const tableInput = h('select', { id: 'dry-run-table' }, ...names);
+  const noTable = h('option', { value: '' }, 'Choose a table');
+  const tableInput = h('select', { id: 'dry-run-table' }, noTable, ...names);
   const limit = h('input', {
     id: 'dry-run-limit',
     type: 'number',
@@ -210,9 +231,25 @@ function showDryRunForm({ query, signal }, tables, modules, container) {
     value: String(DEFAULT_ITEM_LIMIT),
   });
   const uploadButton = h('button', { type: 'button', hidden: true }, 'Upload module…');
-  const tableName = query.get('table');
-  if (tableName) tableInput.value = tableName;
+  tableInput.value = query.get('table') ?? '';
   moduleSelect.value = query.get('module') ?? '';
+
+  // A table that the user has chosen stays selected.
+  let isTableChosen = tableInput.value !== '';
+  tableInput.addEventListener('change', () => (isTableChosen = tableInput.value !== ''));
+  /** @param {import('./module-fit.js').Candidate | undefined} candidate */
+  const preselectTable = (candidate) => {
+    if (!candidate || isTableChosen) return;
+    tableInput.value = fittingTable(candidate, tables, modules)?.name ?? '';
+  };
+  /** @type {import('./module-fit.js').Candidate | undefined} */
+  let fileCandidate;
+  const preselectForModule = () =>
+    preselectTable(modules.find(({ name }) => name === moduleSelect.value) ?? fileCandidate);
+  moduleSelect.addEventListener('change', preselectForModule);
+  preselectForModule();
+  /** Settles once the selected file has been checked. */
+  let fileCheck = Promise.resolve();
 
   /** @param {File | undefined} selectedFile */
   const selectFile = (selectedFile) => {
@@ -220,22 +257,27 @@ function showDryRunForm({ query, signal }, tables, modules, container) {
     file = selectedFile;
     moduleSelect.value = '';
     fileInfo.textContent = formatBytes(selectedFile.size);
-    uploadButton.hidden = false;
+    uploadButton.hidden = true;
     replace(outcome);
-    void runOrShowError(outcome, 'Invalid module file', () => checkFile(selectedFile)).then(() => {
-      uploadButton.hidden = outcome.childElementCount > 0;
+    fileCheck = runOrShowError(outcome, 'Invalid module file', async () => {
+      await checkFile(selectedFile);
+      fileCandidate = await describeFile(selectedFile);
+      preselectForModule();
+      uploadButton.hidden = false;
     });
   };
   input.addEventListener('change', () => selectFile(input.files?.[0]));
   uploadButton.addEventListener('click', () => {
     const selectedTable = tables.find(({ name }) => name === tableInput.value);
-    if (file) openUploadDialog(file, tables, selectedTable, outcome);
+    const canMerge = fileCandidate?.kind !== 'validator';
+    if (file) openUploadDialog(file, tables, canMerge ? selectedTable : undefined, outcome);
   });
 
   let controller = new AbortController();
   signal.addEventListener('abort', () => controller.abort());
   const start = async (/** @type {Event} */ event) => {
     event.preventDefault();
+    await fileCheck;
     controller.abort();
     controller = new AbortController();
     const runController = controller;
@@ -252,6 +294,7 @@ function showDryRunForm({ query, signal }, tables, modules, container) {
           'A dry run needs a table. To check only the merge laws, use “kinfold reconciler check”.',
         );
       }
+      if (!tableInput.value) throw new InputError('Choose a table for the dry run.');
       const options = {
         limit: Number(limit.value),
         signal: runController.signal,
@@ -327,8 +370,8 @@ export function showModules(view) {
     list,
   );
   void runOrShowError(dryRunPanel, 'Failed to load tables and modules', async () => {
-    const [{ tables }, { reconcilers = [] }] = await Promise.all([
-      /** @type {Promise<{ tables: Table[] }>} */ (fetchJson('v1/tables', { signal })),
+    const [tables, { reconcilers = [] }] = await Promise.all([
+      fetchTables(signal),
       // An access key may permit dry runs on a table without permitting a list of all modules.
       /** @type {Promise<{ reconcilers?: Module[] }>} */ (
         fetchJson('v1/reconcilers', { signal, allowedStatuses: [403] })

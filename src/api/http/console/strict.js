@@ -1,16 +1,16 @@
 /**
- * The item page for strict tables. Edits are conditional on the ETag of the displayed value, which
+ * The item page for strict tables. Edits are conditional on the version that was read, which
  * prevents lost updates.
  */
-import { fetchJson, apiPath, send } from './api.js';
+import { fetchJson, apiPath } from './api.js';
 import { announce, definitionList, h, replace, statusBadge, table } from './dom.js';
-import { renderText, decodeUtf8 } from './text.js';
+import { readItem } from './item-api.js';
+import { renderText, renderTime } from './text.js';
 import { routeUrl, runOrShowError, section } from './ui.js';
-import { renderTextValue } from './value.js';
-import { openOperationDialog, openDeleteDialog, usesDataType, openEditDialog } from './write.js';
+import { downloadButton, renderBytesValue } from './value.js';
+import { writeButtons } from './write.js';
 
 /** @typedef {import('./types.js').Explanation} Explanation */
-/** @typedef {import('./types.js').Table} Table */
 /** @typedef {import('./ui.js').View} View */
 
 /** @param {Explanation} explanation */
@@ -28,68 +28,33 @@ function renderRaftGroup({ replicas, leader }) {
 }
 
 /**
- * Reads an item's exact value and ETag. The ETag is null if the item does not exist.
- * @param {string} path
- * @param {AbortSignal} signal
- */
-async function readItem(path, signal) {
-  const response = await send(path, { signal, allowedStatuses: [404] });
-  const tag = response.headers.get('ETag');
-  if (response.status === 404) return { tag: null };
-  const type = response.headers.get('Content-Type') ?? '';
-  const expires = response.headers.get('Kinfold-Expires') ?? '';
-  const value = decodeUtf8(new Uint8Array(await response.arrayBuffer()));
-  return { value, type, expires, tag };
-}
-
-/**
  * @param {View} view
- * @param {Table} definition
- * @param {string[]} keys
+ * @param {import('./item-api.js').ItemRef} item
  * @param {Element} container
  */
-export async function showStrictItem(view, definition, keys, container) {
+export async function showStrictItem(view, item, container) {
   const { signal } = view;
-  const { name } = definition;
-  const path = apiPath(name, keys);
-  const [current, explanation, isDataType] = await Promise.all([
-    readItem(path, signal),
-    /** @type {Promise<Explanation>} */ (fetchJson(`${path}?explain=true`, { signal })),
-    usesDataType(definition, signal),
+  const { keys } = item;
+  const { name } = item.table;
+  const [current, explanation] = await Promise.all([
+    readItem(item, signal),
+    /** @type {Promise<Explanation>} */ (
+      fetchJson(`${apiPath(name, keys)}?explain=true`, { signal })
+    ),
   ]);
-  const exists = current.tag !== null;
+  const { exists, value, expires } = current;
   const message = exists ? 'Latest committed value' : 'Item not found';
   announce(message);
   const problems = h('div');
   const refresh = async () => {
-    await showStrictItem(view, definition, keys, container);
+    await showStrictItem(view, item, container);
     document.getElementById('again')?.focus();
   };
-  const writeButton = isDataType
-    ? h(
-        'button',
-        { onclick: () => openOperationDialog(name, keys, definition.reconciler ?? '') },
-        'Apply operation…',
-      )
-    : h(
-        'button',
-        {
-          onclick: () => openEditDialog(name, keys, { ...current, expires: 'keep', context: null, siblingCount: 1 }),
-        },
-        exists ? 'Edit…' : 'Create…',
-      );
-  const deleteButton = h(
-    'button',
-    { onclick: () => openDeleteDialog(name, keys, null, current.tag) },
-    'Delete…',
-  );
-  // DynamoDB tables can only be written through the DynamoDB API.
-  const isWritable = definition.api !== 'dynamodb';
   const buttons = h(
     'div',
     { class: 'buttons' },
-    isWritable && writeButton,
-    isWritable && exists && deleteButton,
+    ...writeButtons(item, current, problems, signal),
+    value && downloadButton(value.bytes, keys),
     h(
       'button',
       {
@@ -103,23 +68,23 @@ export async function showStrictItem(view, definition, keys, container) {
       { href: routeUrl(['cluster'], { table: name, key: keys[0] ?? null }) },
       'Locate on the ring',
     ),
-    definition.history &&
+    item.table.history &&
       h(
         'a',
         { href: routeUrl(['tables', encodeURIComponent(name), 'history'], { of: keys[0] }) },
         'Show history',
       ),
   );
-  const value =
-    typeof current.value === 'string'
-      ? renderTextValue(current.value, current.type)
-      : exists && h('p', { class: 'muted' }, 'Binary data.');
   const resultSection = section(
     'Read result',
     h('div', { class: 'lead' }, statusBadge(exists ? 'good' : 'idle', message)),
-    value,
+    value && renderBytesValue(value.bytes, value.type),
     h('p', { class: 'story' }, renderText(explanation.story)),
-    definitionList([['Version', explanation.version ? String(explanation.version) : null]]),
+    definitionList([
+      ['Version', explanation.version ? String(explanation.version) : null],
+      ['Content type', value && renderText(value.type)],
+      ['Expires', expires && renderTime(expires)],
+    ]),
   );
   replace(container, buttons, problems, resultSection, renderRaftGroup(explanation));
 }

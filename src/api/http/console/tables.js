@@ -1,9 +1,10 @@
 /**
  * The table list and each table's Settings tab.
  */
-import { fetchJson, apiPath } from './api.js';
+import { fetchJson, fetchTables, apiPath } from './api.js';
 import { openCreateTableDialog } from './create-table.js';
 import { announce, field, h, replace, statusBadge, table } from './dom.js';
+import { openQuorumDialog } from './quorums.js';
 import { formatBytes, digest, renderDescription, renderText } from './text.js';
 import { routeUrl, runOrShowError, heading, section, tableUrl } from './ui.js';
 
@@ -18,18 +19,16 @@ const FILTER_THRESHOLD = 12;
  * @param {Table} definition
  */
 function tableRow(definition) {
-  const { name, n, r, w, reconciler, changes, expire_after: ttl, indexes = {} } = definition;
+  const { name, n, r, w, reconciler, changes, history, expire_after: ttl, indexes = {} } = definition;
   const link = h('a', { href: tableUrl(name) }, renderText(name));
   const isStrict = definition.consistency === 'strict';
-  // Without the `observe` permission, the API returns only the table's name.
-  if (!isStrict && n === undefined) return [link, '–', '–', '–', '–', '–'];
   const settings = [
     definition.api === 'dynamodb' && 'DynamoDB API',
     definition['read_only'] === true && 'read-only',
     definition.sort_keys && 'sort keys',
     ttl && `TTL ${ttl}`,
     changes && `change feed ${changes}`,
-    definition.history && `history ${definition.history}`,
+    history && (history === true ? 'history' : `history ${history}`),
     (definition.deletion_protection || definition.schema?.is_protected) && 'deletion protection',
     'json_schema' in definition && 'JSON Schema',
     typeof definition['validator'] === 'string' && `validator ${definition['validator']}`,
@@ -41,21 +40,22 @@ function tableRow(definition) {
     reconciler && reconciler !== 'none'
       ? h('a', { href: routeUrl(['modules', encodeURIComponent(reconciler)]) }, reconciler)
       : 'none',
-    isStrict ? 'Raft' : `N=${n} R=${r} W=${w}`,
+    isStrict ? 'Raft' : n === undefined ? '–' : `N=${n} R=${r} W=${w}`,
     indexNames ? h('a', { href: `${tableUrl(name)}/indexes` }, renderText(indexNames)) : '–',
     settings.join(', ') || '–',
   ];
 }
 
 /**
- * Renders the confirmation of a new table, with the node's warnings.
- * @param {import('./create-table.js').CreatedTable} created
+ * Renders the confirmation of a table's creation or change, with the node's warnings.
+ * @param {string} verb
+ * @param {import('./create-table.js').CreatedTable} result
  */
-function renderCreated({ name, warnings = [] }) {
+function renderOutcome(verb, { name, warnings = [] }) {
   return h(
     'div',
     { class: 'problem info' },
-    h('p', { class: 'title' }, 'Created table ', h('a', { href: tableUrl(name) }, name), '.'),
+    h('p', { class: 'title' }, `${verb} table `, h('a', { href: tableUrl(name) }, name), '.'),
     ...warnings.map((warning) =>
       h('p', {}, statusBadge('warn', 'Warning:'), ' ', renderDescription(warning)),
     ),
@@ -69,7 +69,7 @@ export function showTables({ main, signal }) {
   const create = () =>
     runOrShowError(outcome, 'Failed to load the modules', async () => {
       await openCreateTableDialog(signal, (created) => {
-        replace(outcome, renderCreated(created));
+        replace(outcome, renderOutcome('Created', created));
         announce(outcome.textContent ?? '');
         showTableList(container, signal);
       });
@@ -86,8 +86,7 @@ export function showTables({ main, signal }) {
  */
 function showTableList(container, signal) {
   void runOrShowError(container, 'Failed to load tables', async () => {
-    /** @type {{ tables: Table[] }} */
-    const { tables } = await fetchJson('v1/tables', { signal });
+    const tables = await fetchTables(signal);
     if (tables.length === 0) {
       replace(container, h('p', {}, 'No tables yet.'));
       return;
@@ -179,8 +178,14 @@ function renderSetting(setting, value) {
 export function showSettings({ main, path, signal }) {
   const name = decodeURIComponent(path[1] ?? '');
   const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
-  replace(main, tableHeading(name, 'Settings'), container);
-  void runOrShowError(container, 'Failed to load settings', async () => {
+  const outcome = h('div');
+  replace(main, tableHeading(name, 'Settings'), outcome, container);
+  const onChanged = (/** @type {string[]} */ warnings) => {
+    replace(outcome, renderOutcome('Changed', { name, warnings }));
+    announce(outcome.textContent ?? '');
+    void runOrShowError(container, 'Failed to load settings', load);
+  };
+  const load = async () => {
     const [definition, schemas] = await Promise.all([
       /** @type {Promise<Table>} */ (fetchJson(apiPath(name), { signal })),
       fetchSettingSchemas(signal),
@@ -215,16 +220,23 @@ export function showSettings({ main, path, signal }) {
           digest(module.digest),
           module.pinned ? ' (pinned).' : '.',
         ),
+      definition.consistency !== 'strict' &&
+        h(
+          'div',
+          { class: 'buttons' },
+          h('button', { onclick: () => openQuorumDialog(definition, onChanged) }, 'Change n, r and w…'),
+        ),
       section(
         'Settings',
         table('Settings', columns, rows, { class: 'settings' }),
         h(
           'p',
           { class: 'muted' },
-          'To change a setting, see ',
+          'To change another setting, see ',
           h('code', {}, `kinfold table set ${name} --help`),
         ),
       ),
     );
-  });
+  };
+  void runOrShowError(container, 'Failed to load settings', load);
 }

@@ -44,14 +44,6 @@ export function renderText(text, { lines = false } = {}) {
 }
 
 /**
- * Decodes base64.
- * @param {string} text
- */
-export function decodeBase64(text) {
-  return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
-}
-
-/**
  * Decodes UTF-8. Returns null if the bytes are invalid.
  * @param {Uint8Array} bytes
  */
@@ -85,8 +77,11 @@ export function encodeKey(key) {
 /** @param {string} dots */
 const dotsAsHex = (dots) => '%2E'.repeat(dots.length);
 
-/** @param {string} segment */
-function decodeKey(segment) {
+/**
+ * Percent-decodes a key.
+ * @param {string} segment
+ */
+export function decodeKey(segment) {
   const bytes = [];
   for (const part of segment.match(/%[0-9a-f]{2}|[^%]+|%/giu) ?? []) {
     if (part.length === 3 && part.startsWith('%')) bytes.push(parseInt(part.slice(1), 16));
@@ -104,7 +99,7 @@ export function keyField(name, segment) {
   const bytes = decodeKey(segment);
   const text = decodeUtf8(bytes);
   if (text !== null) return { [name]: text };
-  return { [`${name}_base64`]: btoa(String.fromCharCode(...bytes)) };
+  return { [`${name}_base64`]: bytes.toBase64() };
 }
 
 /**
@@ -116,9 +111,9 @@ export function itemKeys(item) {
   const keys = [];
   const { partition_key: partition, partition_key_base64: partitionBytes } = item;
   const { sort_key: sort, sort_key_base64: sortBytes } = item;
-  keys.push(encodeKey(partition ?? decodeBase64(partitionBytes ?? '')));
+  keys.push(encodeKey(partition ?? Uint8Array.fromBase64(partitionBytes ?? '')));
   if (sort !== undefined || sortBytes !== undefined) {
-    keys.push(encodeKey(sort ?? decodeBase64(sortBytes ?? '')));
+    keys.push(encodeKey(sort ?? Uint8Array.fromBase64(sortBytes ?? '')));
   }
   return keys;
 }
@@ -133,6 +128,17 @@ export function renderKey(segment) {
   if (text === '') return h('span', { class: 'escaped' }, 'empty');
   if (text !== null) return renderText(text);
   return h('span', { class: 'escaped', title: 'binary key' }, hex(bytes));
+}
+
+/**
+ * Renders an item's partition key and, if it has one, its sort key.
+ * @param {string[]} keys percent-encoded
+ */
+export function renderKeys(keys) {
+  return keys.flatMap((key, index) => [
+    index > 0 && h('span', { class: 'muted' }, ' / '),
+    renderKey(key),
+  ]);
 }
 
 /**

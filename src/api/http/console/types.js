@@ -33,12 +33,20 @@
  * @typedef {{
  *   name: string, n?: number, r?: number | string, w?: number | string, reconciler?: string | null,
  *   sort_keys?: boolean, changes?: string | null, expire_after?: string | null,
- *   history?: string | null,
+ *   history?: string | boolean | null,
+
  *   consistency?: string, api?: string, indexes?: { [name: string]: Index },
  *   deletion_protection?: boolean, schema?: { is_protected?: boolean },
  *   folds_with?: { digest: string, pinned: boolean, reconciler: string } | null,
  *   [setting: string]: unknown,
  * }} Table
+ *
+ * @typedef {{
+ *   name: string, consistency: 'eventual' | 'strict', sort_keys: boolean,
+ *   writes: ('put' | 'operation' | 'delete')[], max_value_bytes: number, reconciler: string | null,
+ *   validator: string | null, document: boolean, editable: boolean, history: boolean,
+ *   indexes: { [name: string]: Index },
+ * }} Capabilities
  *
  * @typedef {{
  *   value?: unknown, value_base64?: string, content_type?: string, deleted?: boolean, dot: string,

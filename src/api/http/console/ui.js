@@ -38,6 +38,11 @@ export const tableUrl = (name) => routeUrl(['tables', encodeURIComponent(name)])
 export const itemUrl = (table, keys) =>
   routeUrl(['tables', encodeURIComponent(table), 'items', ...keys]);
 
+/** Reloads the current view, and closes its dialogs. */
+export function reloadView() {
+  window.dispatchEvent(new Event('hashchange'));
+}
+
 /**
  * Creates a view's main heading, which receives the focus after navigation.
  * @param {Child} text
@@ -65,7 +70,7 @@ export function section(title, ...children) {
  */
 export function renderError(error, errorTitle, retry) {
   const problem = error instanceof Problem ? error : null;
-  if (problem?.needsKey && !access.key) {
+  if (problem?.status === 401 && !access.key) {
     // The user has not entered a key yet, so show a prompt instead of an error.
     return h(
       'div',
@@ -202,11 +207,20 @@ export async function poll(signal, intervalMs, task) {
  * @param {() => void} [onclose]
  */
 export function dialog(title, renderContent, onclose) {
-  const element = h('dialog', { 'aria-labelledby': 'dialog-title' });
+  // The dialog for the access key can be open on top of another.
+  const titleId = `dialog-title-${document.querySelectorAll('dialog').length}`;
+  const element = h('dialog', { 'aria-labelledby': titleId });
+  // The second half of the double click that opened the dialog must not press one of its buttons.
+  const ignoreSecondClick = (/** @type {MouseEvent} */ event) => {
+    if (event.detail < 2) return;
+    event.preventDefault();
+    event.stopPropagation();
+  };
+  element.addEventListener('click', ignoreSecondClick, { capture: true, once: true });
   const close = () => element.close();
   const leave = () => close();
   element.append(
-    h('h2', { id: 'dialog-title' }, title),
+    h('h2', { id: titleId }, title),
     ...renderContent(close).filter((child) => child instanceof Node),
   );
   element.addEventListener('close', () => {
@@ -225,7 +239,7 @@ export function dialog(title, renderContent, onclose) {
 
 /**
  * Opens a dialog that runs an action on submit and shows any error. If the node responds with
- * `needs_confirm`, the dialog asks for a second confirmation.
+ * `needs_confirm`, the dialog asks for a second confirmation. Does nothing if a dialog is open.
  * @param {{
  *   title: string, content: Child[], submitLabel: string, errorTitle: string | (() => string), isDanger?: boolean,
  *   action: (signal: AbortSignal, isConfirmed: boolean) => Promise<unknown>,
@@ -241,6 +255,7 @@ export function confirmAction({
   action,
   explain,
 }) {
+  if (document.querySelector('dialog[open]')) return;
   const controller = new AbortController();
   let isWorking = false;
   let isConfirmed = false;
@@ -300,13 +315,14 @@ export function confirmAction({
       if (!isWorking) return;
       // The request may have completed before it was aborted, so reload the view.
       announce('Cancelled. The request may still have taken effect.');
-      window.dispatchEvent(new Event('hashchange'));
+      reloadView();
     },
   );
 }
 
-/** Opens the dialog for setting or clearing the access key. */
+/** Opens the dialog for setting or clearing the access key. An open form stays as it is. */
 export function openKeyDialog() {
+  const form = document.querySelector('dialog[open]');
   dialog('Access key', (close) => {
     const input = h('input', {
       id: 'access-key',
@@ -319,7 +335,8 @@ export function openKeyDialog() {
       access.key = key;
       close();
       announce(key ? 'Access key saved.' : 'Access key cleared.');
-      window.dispatchEvent(new Event('hashchange'));
+      if (form) form.addEventListener('close', reloadView);
+      else reloadView();
       window.dispatchEvent(new Event('keychange'));
     };
     const submit = (/** @type {Event} */ event) => {

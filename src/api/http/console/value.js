@@ -3,7 +3,7 @@
  */
 import { h, replace } from './dom.js';
 import { compact, indent, isJson } from './json.js';
-import { formatBytes, decodeBase64, hex, MAX_SHOWN_CHARS, renderText, decodeUtf8 } from './text.js';
+import { formatBytes, hex, keyText, MAX_SHOWN_CHARS, renderText, decodeUtf8 } from './text.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Version} Version */
@@ -63,6 +63,21 @@ export function renderBytesValue(value, type) {
 }
 
 /**
+ * Renders a button that saves a value as a file.
+ * @param {Uint8Array<ArrayBuffer>} bytes
+ * @param {string[]} keys the item's keys, which name the file
+ */
+export function downloadButton(bytes, keys) {
+  const onclick = () => {
+    // With its own type, stored HTML could be opened as a page of the console's origin.
+    const href = URL.createObjectURL(new Blob([bytes], { type: 'application/octet-stream' }));
+    h('a', { href, download: keys.map(keyText).join('_') }).click();
+    URL.revokeObjectURL(href);
+  };
+  return h('button', { onclick }, 'Download');
+}
+
+/**
  * @param {string} text
  * @param {string | null | undefined} type
  */
@@ -85,7 +100,7 @@ function indentIfValid(text) {
  * @param {{ value?: unknown, value_base64?: boolean, content_type?: string | null }} result
  */
 export function renderEmbeddedValue({ value, value_base64: isBase64, content_type: type }) {
-  if (isBase64 && typeof value === 'string') return renderBytesValue(decodeBase64(value), type);
+  if (isBase64 && typeof value === 'string') return renderBytesValue(Uint8Array.fromBase64(value), type);
   if (typeof value === 'string' && !isJson(type)) return textBlock(value);
   return textBlock(indent(compact(value)));
 }

@@ -1,14 +1,22 @@
 /**
- * Dialogs that modify items. Puts, operations and transactions carry an idempotency key, so a retry
- * after a lost response is not applied twice.
+ * The buttons and dialogs that change items.
  */
-import { fetchJson, hasDotSegment, apiPath, Problem, send, sendJson } from './api.js';
+import { Problem } from './api.js';
 import { announce, field, h } from './dom.js';
-import { isJson, parse } from './json.js';
-import { pluralize, renderKey, keyField, encodeKey } from './text.js';
-import { confirmAction, itemUrl, InputError } from './ui.js';
+import { Attempts, jsonBody, readItem, sendWrite, writeItem } from './item-api.js';
+import { encodeKey, pluralize, renderKeys } from './text.js';
+import { confirmAction, InputError, itemUrl, reloadView, runOrShowError } from './ui.js';
+import { checkJson, valueForm } from './value-form.js';
 
-/** @typedef {import('./types.js').Table} Table */
+/** @typedef {import('./types.js').Capabilities} Capabilities */
+/** @typedef {import('./item-api.js').ItemRef} ItemRef */
+/** @typedef {import('./item-api.js').Read} Read */
+/** @typedef {import('./item-api.js').Write} Write */
+
+/**
+ * The version of an item that the user has seen.
+ * @typedef {Pick<Read, 'exists' | 'context' | 'siblingCount'>} Seen
+ */
 
 /** An example operation for each built-in data type. */
 const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
@@ -20,374 +28,201 @@ const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   list: '{"insert": "milk"}',
 });
 
-/** Generates a random 128-bit idempotency key. */
-export function newIdempotencyKey() {
-  const bytes = crypto.getRandomValues(new Uint8Array(16));
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
-}
-
-/** Issues idempotency keys, reusing the last key while the request is unchanged. */
-class IdempotencyKeys {
-  #lastRequest = '';
-  #key = newIdempotencyKey();
-
-  /** @param {string} request */
-  for(request) {
-    if (request !== this.#lastRequest) this.#key = newIdempotencyKey();
-    this.#lastRequest = request;
-    return this.#key;
-  }
-}
-
-/** Reloads the current view. */
-function reload() {
-  window.dispatchEvent(new Event('hashchange'));
-}
-
-/** @param {string} text */
-function checkJson(text) {
-  try {
-    parse(text);
-  } catch (error) {
-    throw new InputError(`Invalid JSON: ${error instanceof Error ? error.message : error}`);
-  }
-}
-
 /**
- * The precondition for a write to a strict table: the item's ETag, or null if the item must not
- * exist. Undefined for eventual tables.
- * @typedef {string | null | undefined} ExpectedETag
+ * Returns how the console changes a table's items, or null if it cannot.
+ * @param {Capabilities} table
+ * @returns {'put' | 'operation' | null}
  */
-
-/**
- * @param {ExpectedETag} tag
- * @returns {{ headers: { [name: string]: string }, fields: { [name: string]: string } }}
- */
-function condition(tag) {
-  if (tag === undefined) return { headers: {}, fields: {} };
-  return tag === null
-    ? { headers: { 'If-None-Match': '*' }, fields: { if_none_match: '*' } }
-    : { headers: { 'If-Match': tag }, fields: { if_match: tag } };
+export function writeKind({ writes, document, reconciler }) {
+  // Yjs operations are binary, so they cannot be typed.
+  if (writes.length === 0 || reconciler === 'yjs') return null;
+  return writes.includes('operation') && !document ? 'operation' : 'put';
 }
 
 /**
- * @typedef {{
- *   table: string, keys: string[], value: string, type: string, expires: string,
- *   context: string | null, tag?: ExpectedETag, idempotencyKey: string,
- * }} Put
- */
-
-/**
- * Sends a write, and shows the node's warning if there is one.
- * @param {Parameters<typeof send>} request
- */
-export async function sendWrite(...request) {
-  const warning = (await send(...request)).headers.get('Kinfold-Warning');
-  // The caller navigates next, which would close one of the console's own dialogs.
-  if (warning) window.alert(`Saved with a warning.\n\n${warning}`);
-}
-
-/**
- * Writes a value, using a batch request if the key cannot appear in a URL.
- * @param {Put} put
- * @param {AbortSignal} signal
- */
-async function putItem(
-  { table, keys, value, type, expires, context, tag, idempotencyKey },
-  signal,
-) {
-  if (hasDotSegment(keys)) {
-    const json = isJson(type);
-    const request = {
-      table,
-      ...keyField('partition_key', keys[0] ?? ''),
-      ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
-      ...(context ? { context } : {}),
-      ...condition(tag).fields,
-      ...(expires ? { expires } : {}),
-      content_type: type,
-      idempotency_key: idempotencyKey,
-    };
-    // Splice in the value as text, because parsing it would round long numbers.
-    const text = JSON.stringify(request).slice(0, -1);
-    const body = `{"requests":[{"put":${text},"value":${json ? value : JSON.stringify(value)}}}]}`;
-    const headers = { 'Content-Type': 'application/json' };
-    await sendWrite('v1/batch', { method: 'POST', headers, body, signal });
-    return;
-  }
-  const query = expires ? `?expires=${encodeURIComponent(expires)}` : '';
-  await sendWrite(apiPath(table, keys) + query, {
-    method: 'PUT',
-    headers: {
-      'Content-Type': type,
-      'Idempotency-Key': idempotencyKey,
-      ...(context ? { 'Kinfold-Context': context } : {}),
-      ...condition(tag).headers,
-    },
-    body: value,
-    signal,
-  });
-}
-
-/**
- * The initial contents of the edit form. A null value means binary data, which can be replaced but
- * not edited.
- * @typedef {{ value?: string | null, type?: string, expires?: string }} InitialFields
- */
-
-/**
- * Creates the value, content type and TTL fields, and a function that reads them.
- * @param {InitialFields} start
- */
-function valueFields({ value = '', type = 'application/json', expires = '' }) {
-  const text = h('textarea', { id: 'w-value', rows: '10', spellcheck: 'false' });
-  text.value = value ?? '';
-  // Browsers normalize line endings in a textarea, so send the original value if it is unedited.
-  const initialText = text.value;
-  const usesCrlf = value?.includes('\r\n') ?? false;
-  const editedValue = () => {
-    if (text.value === initialText) return value ?? '';
-    return usesCrlf ? text.value.replaceAll('\n', '\r\n') : text.value;
-  };
-  const typeInput = h('input', {
-    id: 'w-type',
-    value: type,
-    autocomplete: 'off',
-    spellcheck: 'false',
-  });
-  const expiryInput = h('input', {
-    id: 'w-expires',
-    value: expires,
-    autocomplete: 'off',
-    placeholder: '30d',
-  });
-  const hint =
-    'For example 30d, 2027-01-31T12:00:00Z, never or keep. Leave empty for the table’s default.';
-  const elements = [
-    field('Value', text, value === null && 'The current value is binary. Saving will replace it.'),
-    field('Content type', typeInput),
-    field('TTL or expiry time', expiryInput, hint),
-  ];
-  const read = () => {
-    if (isJson(typeInput.value)) checkJson(text.value);
-    return {
-      value: editedValue(),
-      type: typeInput.value.trim(),
-      expires: expiryInput.value.trim(),
-    };
-  };
-  return { elements, read };
-}
-
-/**
- * Describes the table's reconciler. The result is empty if it has none, or the user may not see it.
- * @param {Table} definition
- * @param {AbortSignal} signal
- * @returns {Promise<{ kind?: string, document?: boolean }>}
- */
-export async function fetchReconciler({ reconciler }, signal) {
-  if (!reconciler || reconciler === 'none') return {};
-  const path = `v1/reconcilers/${encodeURIComponent(reconciler)}`;
-  return fetchJson(path, { signal, allowedStatuses: [403, 404] });
-}
-
-/**
- * Returns whether the table's reconciler is a data type that is updated only through operations.
- * @param {Table} definition
- * @param {AbortSignal} signal
- */
-export async function usesDataType(definition, signal) {
-  const module = await fetchReconciler(definition, signal);
-  return module.kind === 'data-type' && !module.document;
-}
-
-/**
- * @param {string} reconciler
- */
-function operationField(reconciler) {
-  const text = h('textarea', { id: 'w-operation', rows: '4', spellcheck: 'false' });
-  text.value = EXAMPLES[reconciler] ?? '';
-  const hint = 'Enter JSON. If the operation is unknown, the error describes the supported ones.';
-  return { text, element: field(`Operation (${reconciler})`, text, hint) };
-}
-
-/**
- * @param {string} table
+ * Returns the text that is the same for all attempts of a write.
  * @param {string[]} keys
- * @param {string} operation
- * @param {string} idempotencyKey
- * @param {AbortSignal} signal
+ * @param {Omit<Write, 'context'>} write
  */
-async function applyOperation(table, keys, operation, idempotencyKey, signal) {
-  checkJson(operation);
-  if (hasDotSegment(keys))
-    throw new InputError('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
-  const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': idempotencyKey };
-  const path = `${apiPath(table, keys)}/operations`;
-  await sendWrite(path, { method: 'POST', headers, body: operation, signal });
-  announce('Operation applied.');
+const fingerprintOf = (keys, { body, expires }) =>
+  JSON.stringify([keys, body?.type, body?.bytes.toBase64(), expires]);
+
+/**
+ * Returns the action of a dialog that changes an item and then reloads the view.
+ * @param {ItemRef} item
+ * @param {() => Promise<Parameters<typeof writeItem>[1]>} readWrite reads the dialog's fields
+ * @param {string} confirmation
+ * @returns {(signal: AbortSignal) => Promise<void>}
+ */
+function writeAction(item, readWrite, confirmation) {
+  const attempts = new Attempts();
+  return async (signal) => {
+    const write = await readWrite();
+    await attempts.run(fingerprintOf(item.keys, write), (key) => writeItem(item, write, key, signal));
+    announce(confirmation);
+    reloadView();
+  };
 }
 
 /**
- * Opens the dialog for creating an item.
- * @param {Table} definition
- * @param {boolean} isDataType
+ * Creates the field for an operation, and a function that reads it.
+ * @param {Capabilities} table
  */
-export function openCreateDialog(
-  { name, sort_keys: hasSortKeys, reconciler, consistency },
-  isDataType,
-) {
-  const idempotencyKeys = new IdempotencyKeys();
+function operationForm({ reconciler }) {
+  const text = h('textarea', { id: 'w-operation', rows: '4', spellcheck: 'false' });
+  text.value = EXAMPLES[reconciler ?? ''] ?? '';
+  const hint = 'Enter JSON. If the operation is unknown, the error describes the supported ones.';
+  const read = async () => {
+    checkJson(text.value);
+    return { body: jsonBody(text.value) };
+  };
+  return { elements: [field(`Operation (${reconciler})`, text, hint)], read };
+}
+
+/**
+ * Opens the dialog for creating an item. It never changes an item that exists.
+ * @param {Capabilities} table
+ * @param {'put' | 'operation'} kind
+ */
+export function openCreateDialog(table, kind) {
+  const { name, sort_keys: hasSortKeys, max_value_bytes: maxBytes } = table;
   const partition = h('input', { id: 'w-key', autocomplete: 'off', spellcheck: 'false' });
   const sort = h('input', { id: 'w-sort', autocomplete: 'off', spellcheck: 'false' });
-  const { elements, read } = valueFields({});
-  const operation = operationField(reconciler ?? '');
-  const isStrict = consistency === 'strict';
-  const existingItemNote = isStrict
-    ? 'The write fails if the item already exists. To replace an item, open it and choose Edit.'
-    : 'If the item already exists, this value is merged with it or becomes a sibling. To replace an item, open it and choose Edit.';
+  const form = kind === 'put' ? valueForm(null, { exists: false, maxBytes }) : operationForm(table);
+  const attempts = new Attempts();
+  /** @type {Map<string, string>} the context of each item that was found missing, by its URL */
+  const contexts = new Map();
   confirmAction({
     title: `Create item in ${name}`,
     content: [
       field(hasSortKeys ? 'Partition key' : 'Key', partition),
       hasSortKeys && field('Sort key', sort),
-      ...(isDataType ? [operation.element] : [...elements, h('p', {}, existingItemNote)]),
+      ...form.elements,
+      h('p', {}, 'The write fails if the item already exists.'),
     ],
     submitLabel: 'Save',
     errorTitle: 'Failed to save the item',
     action: async (signal) => {
       if (!partition.value) throw new InputError('Enter an item key.');
-      const keys = [encodeKey(partition.value)];
-      if (hasSortKeys) keys.push(encodeKey(sort.value));
-      if (isDataType) {
-        const idempotencyKey = idempotencyKeys.for(JSON.stringify([keys, operation.text.value]));
-        await applyOperation(name, keys, operation.text.value, idempotencyKey, signal);
-      } else {
-        const fields = read();
-        const idempotencyKey = idempotencyKeys.for(JSON.stringify([keys, fields]));
-        const tag = isStrict ? { tag: null } : {};
-        await putItem(
-          { table: name, keys, ...fields, ...tag, context: null, idempotencyKey },
-          signal,
-        );
-        announce('Item saved.');
+      if (hasSortKeys && !sort.value) throw new InputError('Enter a sort key.');
+      const keys = (hasSortKeys ? [partition, sort] : [partition]).map((it) => encodeKey(it.value));
+      const [item, url] = [{ table, keys }, itemUrl(name, keys)];
+      const write = { kind, ...(await form.read()) };
+      const fingerprint = fingerprintOf(keys, write);
+      // A retry could find the item that its first attempt has created.
+      if (!attempts.isRetry(fingerprint)) {
+        const { exists, context } = await readItem(item, signal);
+        if (exists)
+          throw new InputError('The item already exists. Open it to change it, or use another key.');
+        contexts.set(url, context);
       }
-      location.hash = itemUrl(name, keys);
+      const context = contexts.get(url) ?? '';
+      await attempts.run(fingerprint, (key) => writeItem(item, { ...write, context }, key, signal));
+      announce('Item saved.');
+      location.hash = url;
     },
   });
 }
 
 /**
  * Opens the dialog for editing an item. Saving replaces the siblings that the user has seen.
- * @param {string} table
- * @param {string[]} keys
- * @param {InitialFields & { context: string | null, siblingCount: number, tag?: ExpectedETag }} current
+ * @param {ItemRef} item
+ * @param {Seen} seen
+ * @param {import('./item-api.js').Value | null} value
  */
-export function openEditDialog(table, keys, current) {
-  const idempotencyKeys = new IdempotencyKeys();
-  const { elements, read } = valueFields(current);
-  const replaced =
-    current.siblingCount === 1 ? 'the value' : `the ${pluralize(current.siblingCount, 'sibling')}`;
-  const { tag } = current;
-  const concurrent =
-    current.context && current.siblingCount > 0
-      ? `Replaces ${replaced} shown. Concurrent writes are merged or kept as siblings.`
-      : 'There is no existing value to replace.';
+export function openEditDialog(item, { exists, context, siblingCount }, value) {
+  const { elements, read } = valueForm(value, { exists, maxBytes: item.table.max_value_bytes });
+  const replaced = siblingCount === 1 ? 'the value' : `the ${pluralize(siblingCount, 'sibling')}`;
+  const concurrent = exists
+    ? `Replaces ${replaced} shown. Concurrent writes are merged or kept as siblings.`
+    : 'There is no existing value to replace.';
   const conditional = 'The write fails if another client changes the item first.';
   confirmAction({
     title: 'Edit item',
-    content: [...elements, h('p', {}, tag === undefined ? concurrent : conditional)],
+    content: [...elements, h('p', {}, item.table.consistency === 'strict' ? conditional : concurrent)],
     submitLabel: 'Save',
     errorTitle: 'Failed to save the item',
-    action: async (signal) => {
-      const fields = read();
-      const idempotencyKey = idempotencyKeys.for(JSON.stringify(fields));
-      const condition = tag === undefined ? {} : { tag };
-      const context = tag === undefined ? current.context : null;
-      await putItem({ table, keys, ...fields, ...condition, context, idempotencyKey }, signal);
-      announce('Item saved.');
-      reload();
-    },
+    action: writeAction(item, async () => ({ kind: 'put', context, ...(await read()) }), 'Item saved.'),
   });
 }
 
 /**
- * @param {string} table
- * @param {string[]} keys
- * @param {string | null} context
- * @param {ExpectedETag} [tag]
+ * @param {ItemRef} item
+ * @param {Seen} seen
  */
-export function openDeleteDialog(table, keys, context, tag) {
+function openDeleteDialog(item, { context }) {
+  const { table, keys } = item;
+  const concurrent =
+    table.consistency === 'strict'
+      ? 'The delete fails if the item has changed since you loaded it.'
+      : 'If the item has changed since you loaded it, the table’s reconciler decides what remains.';
   confirmAction({
     title: 'Delete this item?',
     content: [
-      h(
-        'p',
-        {},
-        renderKey(keys.at(-1) ?? ''),
-        ` will be deleted from ${table}. This cannot be undone.`,
-      ),
-      h(
-        'p',
-        { class: 'muted' },
-        tag === undefined
-          ? 'Concurrent writes are not deleted.'
-          : 'The delete fails if the item has changed since you loaded it.',
-      ),
+      h('p', {}, ...renderKeys(keys), ` will be deleted from ${table.name}. This cannot be undone.`),
+      h('p', { class: 'muted' }, concurrent),
     ],
     submitLabel: 'Delete',
     isDanger: true,
     errorTitle: 'Failed to delete the item',
-    action: async (signal) => {
-      if (hasDotSegment(keys)) {
-        const request = {
-          table,
-          ...keyField('partition_key', keys[0] ?? ''),
-          ...(keys[1] === undefined ? {} : keyField('sort_key', keys[1])),
-          ...(context && tag === undefined ? { context } : {}),
-          ...condition(tag).fields,
-        };
-        await sendJson('POST', 'v1/batch', { requests: [{ delete: request }] }, signal);
-      } else {
-        const headers = /** @type {{ [name: string]: string }} */ ({
-          ...(context ? { 'Kinfold-Context': context } : {}),
-          ...condition(tag).headers,
-        });
-        await send(apiPath(table, keys), { method: 'DELETE', headers, signal });
-      }
-      announce('Item deleted.');
-      reload();
-    },
+    action: writeAction(item, async () => ({ kind: 'delete', context }), 'Item deleted.'),
   });
 }
 
 /**
- * Opens the dialog for applying a data type operation.
- * @param {string} table
- * @param {string[]} keys
- * @param {string} reconciler
+ * @param {ItemRef} item
+ * @param {Seen} seen
  */
-export function openOperationDialog(table, keys, reconciler) {
-  const idempotencyKeys = new IdempotencyKeys();
-  const { text, element } = operationField(reconciler);
+function openOperationDialog(item, { exists, context }) {
+  const { elements, read } = operationForm(item.table);
+  // In a strict table a context is a condition, which a busy counter would never meet. Only the
+  // positions in a text or list depend on the version.
+  const onlyIfExists = exists && item.table.consistency === 'strict' && !item.table.editable;
   confirmAction({
     title: 'Apply operation',
-    content: [element],
+    content: elements,
     submitLabel: 'Apply',
     errorTitle: 'Operation failed',
-    action: async (signal) => {
-      await applyOperation(table, keys, text.value, idempotencyKeys.for(text.value), signal);
-      reload();
-    },
+    action: writeAction(
+      item,
+      async () => ({ kind: 'operation', context, onlyIfExists, ...(await read()) }),
+      'Operation applied.',
+    ),
   });
+}
+
+/**
+ * Returns the buttons of an item's page that change the item.
+ * @param {ItemRef} item
+ * @param {Seen} seen the version that the page shows
+ * @param {Element} problems receives an error
+ * @param {AbortSignal} signal
+ */
+export function writeButtons(item, seen, problems, signal) {
+  const edit = () =>
+    runOrShowError(problems, 'Failed to load the item', async () => {
+      const current = await readItem(item, signal);
+      // The dialog cannot show unmerged siblings, so it replaces only those on the page.
+      const hasSiblings = current.exists && !current.value;
+      openEditDialog(item, hasSiblings ? seen : current, current.value);
+    });
+  const kind = writeKind(item.table);
+  return [
+    kind === 'put' && h('button', { onclick: edit }, seen.exists ? 'Edit…' : 'Create…'),
+    kind === 'operation' &&
+      h('button', { onclick: () => openOperationDialog(item, seen) }, 'Apply operation…'),
+    seen.exists &&
+      item.table.writes.includes('delete') &&
+      h('button', { onclick: () => openDeleteDialog(item, seen) }, 'Delete…'),
+  ];
 }
 
 /**
  * Opens the dialog for running a transaction on strict tables.
- * @param {Table} definition the table used in the prefilled example
+ * @param {Capabilities} table the table used in the prefilled example
  */
 export function openTransactionDialog({ name: table, sort_keys: hasSortKeys }) {
-  const idempotencyKeys = new IdempotencyKeys();
+  const attempts = new Attempts();
   const itemRef = (/** @type {string} */ key) => ({
     table,
     partition_key: key,
@@ -407,18 +242,15 @@ export function openTransactionDialog({ name: table, sort_keys: hasSortKeys }) {
     errorTitle: 'Transaction failed',
     action: async (signal) => {
       checkJson(text.value);
-      const headers = {
-        'Content-Type': 'application/json',
-        'Idempotency-Key': idempotencyKeys.for(text.value),
-      };
       // Splice in the requests as text, because parsing them would round long numbers.
       const body = `{"requests":${text.value}}`;
       try {
-        await sendWrite('v1/transaction', { method: 'POST', headers, body, signal });
+        await attempts.run(body, (key) => {
+          const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': key };
+          return sendWrite('v1/transaction', { method: 'POST', headers, body, signal });
+        });
       } catch (error) {
         if (!(error instanceof Problem) || error.code !== 'transaction_refused') throw error;
-        // A rejected transaction may succeed after the items change, so retry with a new key.
-        idempotencyKeys.for('');
         const results = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
         const reasons = results.flatMap(({ code, detail }, index) =>
           code === 'not_done' ? [] : [`Request ${index + 1}: ${detail}.`],
@@ -426,7 +258,7 @@ export function openTransactionDialog({ name: table, sort_keys: hasSortKeys }) {
         throw new InputError(`Nothing was changed. ${reasons.join(' ')}`);
       }
       announce('Transaction committed.');
-      reload();
+      reloadView();
     },
   });
 }
