@@ -27,6 +27,8 @@ const MAX_CAS_ATTEMPTS: usize = 100;
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(400);
 /// The default content type of `curl -d`.
 const FORM: &str = "application/x-www-form-urlencoded";
+/// The prefixes of the charsets, other than UTF-8, in which ASCII text has the same bytes.
+const ASCII_SUPERSETS: [&str; 3] = ["us-ascii", "iso-8859-", "windows-125"];
 
 /// Returns the attempt limit for an update that failed with `problem`, or 0 if it is not retryable.
 fn max_attempts_for(problem: &Problem) -> usize {
@@ -149,8 +151,7 @@ fn describes(content_type: &str, text: &str) -> bool {
     let charset = parsed.as_ref().and_then(|parsed| parsed.get_param(CHARSET));
     match charset.map(|charset| charset.unquoted_str().to_ascii_lowercase()).as_deref() {
         None | Some("utf-8" | "utf8") => true,
-        Some("us-ascii") => text.is_ascii(),
-        Some(_) => false,
+        Some(other) => ASCII_SUPERSETS.iter().any(|it| other.starts_with(it)) && text.is_ascii(),
     }
 }
 

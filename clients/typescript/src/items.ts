@@ -5,7 +5,7 @@ import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
 import { errorFromReply, isAbsent, jsonBody, type Reply, writeWarning } from "./replies.js";
-import { decode, isJson, isUtf8 } from "./values.js";
+import { decode, describes, isJson } from "./values.js";
 
 /** The undecoded body and content type of one sibling. */
 interface RawSibling {
@@ -85,9 +85,9 @@ export class Item<T> {
     this.#throwIfConflict();
     const [sibling] = this.#siblings;
     if (!sibling) return undefined;
-    const isReadable = isJson(sibling.contentType) || isUtf8(sibling.contentType);
-    const text = isReadable ? toExactText(sibling.body) : undefined;
-    if (text !== undefined) return text;
+    const { body, contentType } = sibling;
+    const text = toExactText(body);
+    if (text !== undefined && (isJson(contentType) || describes(contentType, text))) return text;
     throw new TypeError("the item is not UTF-8 text: read its bytes from `value`");
   }
 

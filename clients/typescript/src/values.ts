@@ -13,6 +13,10 @@ const FORM_TYPE = "application/x-www-form-urlencoded";
 /** Matches each parameter of a content type, and captures its name and its quoted or plain value. */
 const PARAMETER = /;\s*([^\s;=]+)=(?:"((?:[^"\\]|\\.)*)"|([^\s;]*))/g;
 
+const UTF8_NAMES = ["utf-8", "utf8"];
+/** Matches the charsets, other than UTF-8, in which ASCII text has the same bytes. */
+const ASCII_SUPERSET = /^(?:us-ascii$|iso-8859-|windows-125)/;
+
 /** A value that is stored as bytes. */
 type Binary = ArrayBufferLike | ArrayBufferView | Blob;
 
@@ -39,9 +43,10 @@ function charsetOf(contentType: string): string {
   return "utf-8";
 }
 
-/** Returns whether text with this content type is UTF-8 or its subset ASCII. */
-export function isUtf8(contentType: string): boolean {
-  return ["utf-8", "utf8", "us-ascii"].includes(charsetOf(contentType));
+/** Returns whether text, encoded as UTF-8, means the same in the charset of a content type. */
+export function describes(contentType: string, text: string): boolean {
+  const charset = charsetOf(contentType);
+  return UTF8_NAMES.includes(charset) || (ASCII_SUPERSET.test(charset) && !/\P{ASCII}/u.test(text));
 }
 
 function charsetError(contentType: string): TypeError {
@@ -53,8 +58,7 @@ function charsetError(contentType: string): TypeError {
 
 /** Labels text with a content type. Throws if that names a charset that the text does not have. */
 function label(text: string, contentType: string): Encoded {
-  const exceedsAscii = charsetOf(contentType) === "us-ascii" && /\P{ASCII}/u.test(text);
-  if (exceedsAscii || !isUtf8(contentType)) throw charsetError(contentType);
+  if (!describes(contentType, text)) throw charsetError(contentType);
   return { body: text, contentType };
 }
 
@@ -121,7 +125,7 @@ export function decode(body: string | Uint8Array, contentType: string): unknown 
     }
   }
   if (text === undefined || !mediaType(contentType).startsWith("text/")) return body;
-  return isUtf8(contentType) ? text : toBytes(body);
+  return describes(contentType, text) ? text : toBytes(body);
 }
 
 /** Encodes the new value of an item that was read. Unchanged numbers keep their digits. Unless the
@@ -137,7 +141,9 @@ export function encodeUpdate(value: unknown, item: Item<unknown>, contentType?: 
  * value's kind. */
 function encodeLike(value: unknown, { versions, contentTypes }: Item<unknown>): Encoded {
   const kind = kindOf(value);
-  const otherCharset = contentTypes.find((type) => !isUtf8(type));
+  const otherCharset = contentTypes.find(
+    (type, index) => isBinary(versions[index]) && !UTF8_NAMES.includes(charsetOf(type)),
+  );
   if (otherCharset !== undefined && kind !== "bytes") throw charsetError(otherCharset);
   const [storedType] = contentTypes;
   const isAlike = (version: unknown, index: number) =>

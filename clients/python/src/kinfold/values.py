@@ -24,6 +24,10 @@ FORM = "application/x-www-form-urlencoded"
 PARAMETER = re.compile(r';\s*([^\s;=]+)=(?:"((?:[^"\\]|\\.)*)"|([^\s;]*))')
 """Matches each parameter of a content type, and captures its name and its quoted or plain value."""
 
+UTF8_NAMES = ("utf-8", "utf8")
+ASCII_SUPERSET = re.compile(r"us-ascii|iso-8859-.*|windows-125.*")
+"""Matches the charsets, other than UTF-8, in which ASCII text has the same bytes."""
+
 FloatParser = Callable[[str], Any]
 """Converts the text of a JSON number that has a fraction or an exponent."""
 
@@ -52,9 +56,10 @@ def _charset(content_type: str) -> str:
     return "utf-8"
 
 
-def _is_utf8(content_type: str) -> bool:
-    """Returns whether text with this content type is UTF-8 or its subset ASCII."""
-    return _charset(content_type) in ("utf-8", "utf8", "us-ascii")
+def _describes(content_type: str, text: bytes) -> bool:
+    """Returns whether UTF-8 text means the same in the charset of a content type."""
+    charset = _charset(content_type)
+    return charset in UTF8_NAMES or bool(ASCII_SUPERSET.fullmatch(charset) and text.isascii())
 
 
 def _charset_error(content_type: str) -> ValueError:
@@ -66,8 +71,7 @@ def _charset_error(content_type: str) -> ValueError:
 
 def _label(text: bytes, content_type: str) -> tuple[bytes, str]:
     """Labels UTF-8 text with a content type. Raises if that names a charset that the text lacks."""
-    charset = _charset(content_type)
-    if not (text.isascii() if charset == "us-ascii" else charset in ("utf-8", "utf8")):
+    if not _describes(content_type, text):
         raise _charset_error(content_type)
     return text, content_type
 
@@ -95,8 +99,9 @@ def encode_like(
 ) -> tuple[bytes, str]:
     """Encodes the new value of an item whose siblings were read as `versions`. It keeps the content
     type that they all have, if they are of the value's kind."""
-    for content_type in content_types:
-        if not (_is_bytes(value) or _is_utf8(content_type)):
+    for version, content_type in zip(versions, content_types, strict=True):
+        is_encoded_text = _is_bytes(version) and _charset(content_type) not in UTF8_NAMES
+        if is_encoded_text and not _is_bytes(value):
             raise _charset_error(content_type)
     # `encode` adds the parameter again if the value still has a `Decimal`.
     stored_types = {DECIMAL_PATTERN.sub("", content_type) for content_type in content_types}
@@ -121,7 +126,7 @@ def decode(body: bytes, content_type: str, parse_float: FloatParser = float) -> 
     try:
         if is_json(content_type) or _media_type(content_type) == FORM:
             return from_json(body, Decimal if DECIMAL_PATTERN.search(content_type) else parse_float)
-        if _media_type(content_type).startswith("text/") and _is_utf8(content_type):
+        if _media_type(content_type).startswith("text/") and _describes(content_type, body):
             return body.decode()
     except ValueError:
         pass
