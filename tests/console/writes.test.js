@@ -16,6 +16,7 @@ const STRICT = { consistency: 'strict' };
 const TABLES = {
   plain: { n: 1 },
   latest: { n: 1, reconciler: 'lww' },
+  carts: { n: 1, reconciler: 'cart-union' },
   sorted: { n: 1, sort_keys: true, max_value_bytes: 1000 },
   documents: { n: 1, reconciler: 'json' },
   counters: { n: 1, reconciler: 'pn-counter' },
@@ -210,6 +211,9 @@ for (const route of ['directly', 'behind Apache']) {
       for (const price of ['19.90', '5'])
         await put('documents', key, `{"price":${price}}`, JSON_TYPE, 'never', context);
       const { page, check, submit } = await visit('documents', key);
+      await page.getByRole('button', { name: 'Edit…' }).click();
+      assert.equal(await page.getByLabel('Content type').isEditable(), false);
+      await page.keyboard.press('Escape');
       await page.getByRole('button', { name: 'Keep this value…' }).last().click();
       await submit();
       await assertStored('documents', key, '{"price":19.90}', JSON_TYPE);
@@ -219,7 +223,6 @@ for (const route of ['directly', 'behind Apache']) {
     test('an operation keeps the expiry, and applies to the version that was shown', async () => {
       for (const [table, first, concurrent, typed, expected] of [
         ['counters', { add: 1 }, { add: 2 }, '{"add": 4}', '7'],
-        ['stock', { add: 1 }, { add: 2 }, '{"add": 4}', '7'],
         ['texts', { at: 0, insert: 'ab' }, { at: 0, insert: '>' }, '{"at": 0, "delete": 1}', '>b'],
         ['sets', { add: 'old' }, { add: 'new' }, '{"clear": true}', '["new"]'],
       ]) {
@@ -234,6 +237,50 @@ for (const route of ['directly', 'behind Apache']) {
         assert.deepEqual([String(bytes), expires], [expected, 'never'], table);
         await check();
       }
+    });
+
+    test('a write never overrides one that its user has not seen', async () => {
+      const key = own('stale');
+      await operate('stock', key, { add: 1 }, 'never');
+      const stock = await visit('stock', key);
+      await stock.press('Apply operation…');
+      await operate('stock', key, { add: 5 }, 'never');
+      await stock.dialog.getByRole('textbox').fill('{"set": 2}');
+      await stock.submitInVain('Another client changed the item.', 'Apply');
+      await stock.page.reload();
+      await stock.press('Apply operation…');
+      await stock.submit('Apply');
+      await assertStored('stock', key, '7', JSON_TYPE);
+      await stock.check();
+
+      await put('latest', key, 'old', 'text/plain');
+      const { check, dialog, press, submitInVain } = await visit('latest', key);
+      await press('Edit…');
+      await dialog.getByLabel('TTL').fill('');
+      await submitInVain('Enter a TTL');
+      await dialog.getByLabel('TTL').fill(LATER);
+      await put('latest', key, 'newer', 'text/plain');
+      await submitInVain('Another client changed the item.');
+      await press('Cancel');
+      await press('Delete…');
+      await submitInVain('Another client changed the item.', 'Delete');
+      await assertStored('latest', key, 'newer', 'text/plain');
+      await check();
+    });
+
+    test('a sibling that a reconciler merges can be kept, and the item deleted', async () => {
+      const key = own('merged');
+      for (const cart of ['{"fig":1}', '{"nut":1}']) await put('carts', key, cart, JSON_TYPE);
+      const { page, check, press, submit } = await visit('carts', key);
+      const card = page.getByRole('listitem').filter({ hasText: 'nut' });
+      await card.getByRole('button', { name: 'Resolve with this value…' }).click();
+      await submit();
+      await assertStored('carts', key, '{"nut":1}', JSON_TYPE);
+      await page.getByRole('heading', { name: 'Last write' }).waitFor();
+      await press('Delete…');
+      await submit('Delete');
+      assert.equal(await stored('carts', key), 404);
+      await check();
     });
 
     test('creating an item never changes one that exists', async () => {

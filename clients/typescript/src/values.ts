@@ -150,7 +150,8 @@ function encodeLike(value: unknown, { versions, contentTypes }: Item<unknown>): 
     kindOf(version) === kind && contentTypes[index] === storedType;
   if (storedType === undefined || !versions.every(isAlike)) return encode(value);
   if (isJson(storedType) && kind === "text") return label(toJson(value), storedType);
-  const keepsType = isJson(storedType) || (kind !== "json" && mediaType(storedType) !== FORM_TYPE);
+  const isText = kind === "text" && mediaType(storedType) !== FORM_TYPE;
+  const keepsType = isJson(storedType) || isText || kind === "bytes";
   return encode(value, keepsType ? storedType : undefined);
 }
 

@@ -7,7 +7,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use kinfold_cluster::catalog::{ModuleKind, Table};
+use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -66,8 +66,6 @@ pub struct Capabilities {
     validator: Option<Arc<str>>,
     /// Whether its items are JSON documents.
     document: bool,
-    /// Whether an operation refers to the version that the client has read, as in a text or list.
-    editable: bool,
     /// Whether it keeps a history.
     history: bool,
     /// Its secondary indexes, as in the table's definition.
@@ -110,7 +108,6 @@ fn handle(node: &Node, table: &str, request: &ApiRequest<'_>) -> ApiResult {
         reconciler: definition.reconciler.clone(),
         validator: definition.validator.clone(),
         document: table.has_documents(),
-        editable: table.module.as_ref().is_some_and(|it| it.kind == ModuleKind::EditableType),
         history: definition.history.is_some(),
         indexes: definition.to_json().remove("indexes").unwrap_or_else(|| json!({})),
     };

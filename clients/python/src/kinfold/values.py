@@ -111,8 +111,8 @@ def encode_like(
     [stored_type] = stored_types
     if is_json(stored_type) and isinstance(value, str):
         return _label(to_json(value), stored_type)
-    is_verbatim = _is_bytes(value) or isinstance(value, str)
-    keeps_type = is_json(stored_type) or (is_verbatim and _media_type(stored_type) != FORM)
+    is_text = isinstance(value, str) and _media_type(stored_type) != FORM
+    keeps_type = is_json(stored_type) or is_text or _is_bytes(value)
     return encode(value, stored_type if keeps_type else None)
 
 

@@ -156,13 +156,12 @@ export async function readItem(item, signal, query = '') {
 /**
  * Changes an item.
  * @param {ItemRef} item
- * @param {Write & { onlyIfExists?: boolean }} write `onlyIfExists` replaces the context as the
- *   condition of a write to a strict table
+ * @param {Write} write
  * @param {string} idempotencyKey
  * @param {AbortSignal} signal
  */
 export async function writeItem(item, write, idempotencyKey, signal) {
-  const { kind, context, body, expires = body ? 'keep' : '', onlyIfExists = false } = write;
+  const { kind, context, body, expires = body ? 'keep' : '' } = write;
   if (hasDotSegment(item.keys)) {
     if (kind === 'operation')
       throw new InputError('Browsers cannot use this key in a URL. Use “kinfold op” instead.');
@@ -180,7 +179,7 @@ export async function writeItem(item, write, idempotencyKey, signal) {
     method: { put: 'PUT', operation: 'POST', delete: 'DELETE' }[kind],
     headers: {
       'Idempotency-Key': idempotencyKey,
-      ...(onlyIfExists ? { 'If-Match': '*' } : { 'Kinfold-Context': context }),
+      'Kinfold-Context': context,
       ...(body ? { 'Content-Type': body.type } : {}),
     },
     body: body?.bytes ?? null,

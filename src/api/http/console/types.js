@@ -44,7 +44,7 @@
  * @typedef {{
  *   name: string, consistency: 'eventual' | 'strict', sort_keys: boolean,
  *   writes: ('put' | 'operation' | 'delete')[], max_value_bytes: number, reconciler: string | null,
- *   validator: string | null, document: boolean, editable: boolean, history: boolean,
+ *   validator: string | null, document: boolean, history: boolean,
  *   indexes: { [name: string]: Index },
  * }} Capabilities
  *

@@ -96,11 +96,12 @@ function encodeText(text, type) {
 
 /**
  * Creates the form's fields, and a function that reads them.
+ * @param {import('./types.js').Capabilities} table
+ * @param {boolean} exists
  * @param {Value | null} current the value to edit. Without one, the user must supply it
- * @param {{ exists: boolean, maxBytes: number }} item
  * @returns {{ elements: Element[], read: () => Promise<{ body: Value, expires: string }> }}
  */
-export function valueForm(current, { exists, maxBytes }) {
+export function valueForm({ max_value_bytes: maxBytes, document: isDocument }, exists, current) {
   const currentText = current && decodeUtf8(current.bytes);
   const isBinary = current !== null && currentText === null;
   const initialType = current?.type ?? 'application/json';
@@ -108,14 +109,15 @@ export function valueForm(current, { exists, maxBytes }) {
   const readText = editText(area, currentText ?? '');
   const fileInput = h('input', { id: 'w-file', type: 'file' });
   const plain = { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' };
-  const typeInput = h('input', { id: 'w-type', value: initialType, ...plain });
+  // A document does not store a content type.
+  const typeInput = h('input', { id: 'w-type', value: initialType, readonly: isDocument, ...plain });
   const expiryInput = h('input', { id: 'w-expires', value: exists ? 'keep' : '', ...plain });
 
   let proposedType = initialType;
   fileInput.addEventListener('change', () => {
     const file = fileInput.files?.[0];
     area.disabled = file !== undefined;
-    if (current || typeInput.value !== proposedType) return;
+    if (current || isDocument || typeInput.value !== proposedType) return;
     proposedType = file ? file.type || 'application/octet-stream' : initialType;
     typeInput.value = proposedType;
   });
@@ -136,11 +138,13 @@ export function valueForm(current, { exists, maxBytes }) {
     const type = typeInput.value.trim();
     if (!/^[ -~]+$/u.test(type))
       throw new InputError('Enter a content type in ASCII, such as text/plain.');
-    return { body: { bytes: await readBytes(type), type }, expires: expiryInput.value.trim() };
+    const expires = expiryInput.value.trim();
+    if (exists && !expires) throw new InputError('Enter a TTL, an expiry time, never or keep.');
+    return { body: { bytes: await readBytes(type), type }, expires };
   };
   const binaryHint = 'The current value is binary. It stays unless you enter text or choose a file.';
-  const expiryHint =
-    'For example 30d, 2027-01-31T12:00:00Z, never or keep. Leave empty for the table’s default.';
+  const otherwise = exists ? 'or keep.' : 'or nothing for the table’s default.';
+  const expiryHint = `For example 30d, 2027-01-31T12:00:00Z, never, ${otherwise}`;
   const elements = [
     field('Value', area, isBinary && binaryHint),
     field(current ? 'Replace from a file' : 'Load from a file', fileInput),

@@ -22,6 +22,7 @@ import { checkJson, valueForm } from './value-form.js';
 const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   'or-cart': '{"add": "apple", "quantity": 2}',
   'pn-counter': '{"add": 1}',
+  counter: '{"add": 1}',
   'or-set': '{"add": "red"}',
   'lww-map': '{"set": {"name": "Ada"}}',
   text: '{"at": 0, "insert": "Hello"}',
@@ -48,9 +49,33 @@ const fingerprintOf = (keys, { body, expires }) =>
   JSON.stringify([keys, body?.type, body?.bytes.toBase64(), expires]);
 
 /**
+ * Returns whether a table's reconciler could let a write override another that it has not seen, as
+ * `lww` does. A strict table rejects such a write itself, and a data type merges it.
+ * @param {Capabilities} table
+ * @param {Write['kind']} kind
+ */
+function mayOverride({ consistency, reconciler, writes }, kind) {
+  const isMergedByDataType = writes.includes('operation') && kind !== 'delete';
+  return consistency === 'eventual' && reconciler !== null && !isMergedByDataType;
+}
+
+/**
+ * Returns whether a write fails if its item has changed since it was shown.
+ * @param {Capabilities} table
+ * @param {Write['kind']} kind
+ */
+const isConditional = (table, kind) => table.consistency === 'strict' || mayOverride(table, kind);
+
+/** @param {unknown} error */
+function ignoreModuleFailure(error) {
+  if (error instanceof Problem && error.code === 'reconcile_failed') return null;
+  throw error;
+}
+
+/**
  * Returns the action of a dialog that changes an item and then reloads the view.
  * @param {ItemRef} item
- * @param {() => Promise<Parameters<typeof writeItem>[1]>} readWrite reads the dialog's fields
+ * @param {() => Promise<Write>} readWrite reads the dialog's fields
  * @param {string} confirmation
  * @returns {(signal: AbortSignal) => Promise<void>}
  */
@@ -58,7 +83,14 @@ function writeAction(item, readWrite, confirmation) {
   const attempts = new Attempts();
   return async (signal) => {
     const write = await readWrite();
-    await attempts.run(fingerprintOf(item.keys, write), (key) => writeItem(item, write, key, signal));
+    const fingerprint = fingerprintOf(item.keys, write);
+    if (mayOverride(item.table, write.kind) && !attempts.isRetry(fingerprint)) {
+      // An item that its module cannot read must remain deletable.
+      const current = await readItem(item, signal).catch(ignoreModuleFailure);
+      if (current && current.context !== write.context)
+        throw new InputError('Another client changed the item. Read it again, then retry.');
+    }
+    await attempts.run(fingerprint, (key) => writeItem(item, write, key, signal));
     announce(confirmation);
     reloadView();
   };
@@ -85,10 +117,10 @@ function operationForm({ reconciler }) {
  * @param {'put' | 'operation'} kind
  */
 export function openCreateDialog(table, kind) {
-  const { name, sort_keys: hasSortKeys, max_value_bytes: maxBytes } = table;
+  const { name, sort_keys: hasSortKeys } = table;
   const partition = h('input', { id: 'w-key', autocomplete: 'off', spellcheck: 'false' });
   const sort = h('input', { id: 'w-sort', autocomplete: 'off', spellcheck: 'false' });
-  const form = kind === 'put' ? valueForm(null, { exists: false, maxBytes }) : operationForm(table);
+  const form = kind === 'put' ? valueForm(table, false, null) : operationForm(table);
   const attempts = new Attempts();
   /** @type {Map<string, string>} the context of each item that was found missing, by its URL */
   const contexts = new Map();
@@ -131,7 +163,7 @@ export function openCreateDialog(table, kind) {
  * @param {import('./item-api.js').Value | null} value
  */
 export function openEditDialog(item, { exists, context, siblingCount }, value) {
-  const { elements, read } = valueForm(value, { exists, maxBytes: item.table.max_value_bytes });
+  const { elements, read } = valueForm(item.table, exists, value);
   const replaced = siblingCount === 1 ? 'the value' : `the ${pluralize(siblingCount, 'sibling')}`;
   const concurrent = exists
     ? `Replaces ${replaced} shown. Concurrent writes are merged or kept as siblings.`
@@ -139,7 +171,7 @@ export function openEditDialog(item, { exists, context, siblingCount }, value) {
   const conditional = 'The write fails if another client changes the item first.';
   confirmAction({
     title: 'Edit item',
-    content: [...elements, h('p', {}, item.table.consistency === 'strict' ? conditional : concurrent)],
+    content: [...elements, h('p', {}, isConditional(item.table, 'put') ? conditional : concurrent)],
     submitLabel: 'Save',
     errorTitle: 'Failed to save the item',
     action: writeAction(item, async () => ({ kind: 'put', context, ...(await read()) }), 'Item saved.'),
@@ -152,10 +184,9 @@ export function openEditDialog(item, { exists, context, siblingCount }, value) {
  */
 function openDeleteDialog(item, { context }) {
   const { table, keys } = item;
-  const concurrent =
-    table.consistency === 'strict'
-      ? 'The delete fails if the item has changed since you loaded it.'
-      : 'If the item has changed since you loaded it, the table’s reconciler decides what remains.';
+  const concurrent = isConditional(table, 'delete')
+    ? 'The delete fails if the item has changed since you loaded it.'
+    : 'Concurrent writes are not deleted.';
   confirmAction({
     title: 'Delete this item?',
     content: [
@@ -173,11 +204,8 @@ function openDeleteDialog(item, { context }) {
  * @param {ItemRef} item
  * @param {Seen} seen
  */
-function openOperationDialog(item, { exists, context }) {
+function openOperationDialog(item, { context }) {
   const { elements, read } = operationForm(item.table);
-  // In a strict table a context is a condition, which a busy counter would never meet. Only the
-  // positions in a text or list depend on the version.
-  const onlyIfExists = exists && item.table.consistency === 'strict' && !item.table.editable;
   confirmAction({
     title: 'Apply operation',
     content: elements,
@@ -185,7 +213,7 @@ function openOperationDialog(item, { exists, context }) {
     errorTitle: 'Operation failed',
     action: writeAction(
       item,
-      async () => ({ kind: 'operation', context, onlyIfExists, ...(await read()) }),
+      async () => ({ kind: 'operation', context, ...(await read()) }),
       'Operation applied.',
     ),
   });

@@ -20,7 +20,7 @@ async fn any_permission_on_a_table_shows_only_its_capabilities() {
     let expected = json!({
         "name": "orders", "consistency": "strict", "sort_keys": true, "writes": ["put", "delete"],
         "max_value_bytes": 1 << 20, "reconciler": null, "validator": null, "document": false,
-        "editable": false, "history": true, "indexes": {"by_day": "/day"},
+        "history": true, "indexes": {"by_day": "/day"},
     });
     for (nonce, grant) in [(2, "read:orders/ann"), (3, "write:order*")] {
         let key = server.create_key(nonce, &[grant]).await;
