@@ -31,7 +31,7 @@ struct Field<'a, 'p> {
 /// Returns the JSON Pointer of a field in `json` that was ignored when it was parsed as `parsed`.
 pub(super) fn find<T: Serialize + DeserializeOwned>(json: &[u8], parsed: &T) -> Option<String> {
     // Most values, and all results of earlier merges, need no more than this comparison.
-    if serde_json::to_vec(parsed).is_ok_and(|serialized| serialized == json) {
+    if serde_json::to_vec(parsed).is_ok_and(|serialized| is_spaced_copy(json, &serialized)) {
         return None;
     }
     let input: Value = serde_json::from_slice(json).ok()?;
@@ -40,6 +40,20 @@ pub(super) fn find<T: Serialize + DeserializeOwned>(json: &[u8], parsed: &T) -> 
         return None;
     }
     candidates(&input, &output).find(|pointer| is_ignored::<T>(&input, pointer, &output))
+}
+
+/// Returns whether `json` is the same text as `compact`, apart from whitespace between its tokens.
+fn is_spaced_copy(json: &[u8], compact: &[u8]) -> bool {
+    if json.len() <= compact.len() {
+        return json == compact;
+    }
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let is_significant = |byte: &&u8| {
+        is_in_string ^= **byte == b'"' && !is_escaped;
+        is_escaped = **byte == b'\\' && !is_escaped;
+        is_in_string || !byte.is_ascii_whitespace()
+    };
+    json.iter().filter(is_significant).eq(compact)
 }
 
 /// Returns the JSON Pointers of up to [`MAX_CANDIDATES`] fields that `output` lacks: one for each name at
@@ -187,6 +201,14 @@ mod tests {
         ] {
             assert_eq!(unknown_field(&player.to_string()).as_deref(), Some(pointer), "{player}");
         }
+    }
+
+    #[test]
+    fn only_whitespace_between_tokens_is_ignored() {
+        let compact = br#"{"a\"b":["\\",1],"cd":2}"#;
+        assert!(is_spaced_copy(b"{ \"a\\\"b\": [\"\\\\\", 1],\r\n\t\"cd\": 2}\n", compact));
+        assert!(!is_spaced_copy(br#"{"a\" b":["\\",1],"cd":2}"#, compact));
+        assert!(!is_spaced_copy(br#"{"a\"b":["\\",1],"c d":2}"#, compact));
     }
 
     #[test]
