@@ -93,8 +93,8 @@ pub struct ScanResponse {
 
 impl PeerRpc for ScanRequest {
     type Response = ScanResponse;
-    /// The id of the result page that the coordinator is assembling.
-    type Caller = u64;
+    /// The id of the result page that the coordinator is assembling, and the partition that it reads.
+    type Caller = (u64, Partition);
 
     fn is_well_formed(&self) -> bool {
         let buckets = self.buckets.as_ref();
@@ -115,15 +115,15 @@ impl PeerRpc for ScanRequest {
 
     fn on_response(
         machine: &mut Machine,
-        page_id: u64,
+        caller: (u64, Partition),
         (from, _): (NodeId, MessageId),
         response: Result<ScanResponse, Rejection>,
     ) {
-        machine.scans.on_response(io!(machine), page_id, from, response);
+        machine.scans.on_response(io!(machine), caller, from, response.ok());
     }
 
-    fn on_lost(machine: &mut Machine, page_id: u64, (from, _): (NodeId, MessageId)) {
-        machine.scans.on_lost(io!(machine), page_id, from);
+    fn on_lost(machine: &mut Machine, caller: (u64, Partition), (from, _): (NodeId, MessageId)) {
+        machine.scans.on_response(io!(machine), caller, from, None);
     }
 }
 

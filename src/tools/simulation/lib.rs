@@ -610,6 +610,7 @@ mod tests {
     mod change_of_n;
     mod disk_errors;
     mod hot_items;
+    mod hung_replica;
     mod incomplete_node;
     mod item_cluster;
     mod lifecycle;
@@ -619,6 +620,7 @@ mod tests {
     mod planted_bugs;
     mod rebuild;
     mod repair;
+    mod round_trips;
     mod transcripts;
     mod transfers;
     mod unavailable_modules;

@@ -165,6 +165,11 @@ impl Envelope {
         io.now.monotonic_ms >= self.deadline_ms
     }
 
+    /// Returns whether the hedge delay has passed, so that only the deadline remains.
+    pub fn has_hedged(&self) -> bool {
+        self.timer_ms == self.deadline_ms
+    }
+
     /// Sends a request to a peer. Its response or its loss becomes an event of this machine.
     pub fn send_rpc(
         &mut self,

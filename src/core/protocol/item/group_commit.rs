@@ -214,6 +214,11 @@ impl Group {
         matches!(self.stage, Stage::Replicating(_) | Stage::Ended)
     }
 
+    /// Returns whether the group's members have their quorum, and it only waits for replicas.
+    pub fn is_only_replicating(&self) -> bool {
+        self.has_responded && matches!(self.stage, Stage::Replicating(_))
+    }
+
     /// Frees what a group that has ended has used, and passes on its lock.
     pub fn close(&self, cx: &mut GroupContext<'_, '_>) {
         assert!(
@@ -277,6 +282,9 @@ impl Group {
                 self.step_replication(cx, replication, on_replica(from, outcome))
             }
             (stage, Event::Timer) => self.on_timer(cx, stage),
+            (Stage::Replicating(replication), Event::Evicted) => {
+                self.end_replication(cx, replication)
+            }
             (
                 stage @ (Stage::Proposing(..) | Stage::Storing(..) | Stage::Replicating(_)),
                 Event::ProcessPause,
@@ -589,10 +597,7 @@ impl Group {
                 }
             }
             Timeout::Deadline => match stage {
-                Stage::Replicating(replication) => {
-                    self.step_replication(cx, replication, QuorumWrite::on_timeout);
-                    Stage::Ended
-                }
+                Stage::Replicating(replication) => self.end_replication(cx, replication),
                 Stage::Proposing(..) => {
                     self.abandon_commit(cx);
                     self.time_out(cx, true);
@@ -611,6 +616,16 @@ impl Group {
                 }
             },
         }
+    }
+
+    /// Ends the group with hints for the replicas that have not acknowledged its write.
+    fn end_replication(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        replication: Box<Replication>,
+    ) -> Stage {
+        self.step_replication(cx, replication, QuorumWrite::on_timeout);
+        Stage::Ended
     }
 
     /// Ends the group in any stage before its commit.

@@ -69,12 +69,12 @@ use crate::message::{ItemOperation, ItemRequest, MessageId, ReadResponse, Reject
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::replica::{MutationOutcome, Row};
 
-/// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
-/// plus its value, so this bounds memory, not throughput.
+/// Maximum in-flight requests per node. Each takes a few kilobytes plus its value, so this bounds
+/// memory, not throughput. At either limit, the node [evicts](ItemCoordinator::evict_answered) the
+/// requests that only wait for a slow replica, and otherwise rejects new ones immediately.
 pub const MAX_IN_FLIGHT_REQUESTS: usize = 8_192;
-/// Maximum total payload size of in-flight requests. Requests beyond the limit are rejected, unless
-/// the node is idle. One slow replica can exhaust the limit, because a write stays in memory until
-/// every replica has responded or been replaced by a fallback.
+/// Maximum total size of the payloads of in-flight writes, and of the states that answered reads keep
+/// for read repair. An idle node admits a request of any size.
 pub const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
 
 /// An input of a read, a write or a group.
@@ -102,6 +102,8 @@ pub(crate) enum Event {
     LockAcquired,
     /// The hedge delay or the deadline has passed.
     Timer,
+    /// The request has responded, and must stop waiting for slow replicas, as at its deadline.
+    Evicted,
     /// The process was paused, so the clients of waiting writes may have timed out.
     ProcessPause,
 }
@@ -132,6 +134,8 @@ pub(super) struct ItemCoordinator {
     delayed_reads: DelayedReads,
     received_forwards: ReceivedForwards,
     retries: RetryState,
+    /// Whether answered requests were evicted since the last tick. That visits all requests.
+    has_evicted: bool,
 }
 
 impl ItemCoordinator {
@@ -183,6 +187,7 @@ impl ItemCoordinator {
     /// Resumes deferred requests, and fires due hedge and deadline timers.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         assert!(self.len() > 0 || self.requests.payload_bytes == 0, "payload bytes have leaked");
+        self.has_evicted = false;
         self.resume_deferred(io);
         self.requests.shared.contention.tick(io);
         while let Some(&(at_ms, id)) = self.requests.timers.first()
@@ -250,6 +255,25 @@ impl ItemCoordinator {
         self.len() < MAX_IN_FLIGHT_REQUESTS && (is_within_byte_limit || self.len() == 0)
     }
 
+    /// Ends the requests that have responded, and have waited for the remaining replicas beyond their
+    /// hedge delay. Reads forgo the repair of those replicas, and writes store hints for them.
+    fn evict_answered(&mut self, io: &mut Io<'_>) {
+        if std::mem::replace(&mut self.has_evicted, true) {
+            return;
+        }
+        let reads = self.requests.reads.values().filter(|read| read.has_responded());
+        let writes = self.requests.writes.values().filter(|write| write.is_only_replicating());
+        let groups = self.groups.values().filter(|group| group.is_only_replicating());
+        let envelopes = (reads.map(|read| read.envelope()))
+            .chain(writes.map(|write| write.envelope()))
+            .chain(groups.map(|group| group.envelope()));
+        let mut ids = Vec::from_iter(envelopes.filter(|it| it.has_hedged()).map(|it| it.id));
+        ids.sort_unstable();
+        for id in ids {
+            self.on_event(io, id, Event::Evicted);
+        }
+    }
+
     /// Performs admission control. Returns the request's table, or the rejection.
     fn admit_request(
         &self,
@@ -285,6 +309,9 @@ impl ItemCoordinator {
     }
 
     fn on_request(&mut self, io: &mut Io<'_>, origin: Origin, mut item: ItemRequest) {
+        if !self.has_capacity_for(item.operation.size_bytes()) {
+            self.evict_answered(io);
+        }
         let table = match self.admit_request(io, origin, &item) {
             Ok(table) => table,
             Err(rejection) => return origin.respond(io, Response::Rejected(rejection)),

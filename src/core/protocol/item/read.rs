@@ -38,6 +38,8 @@ pub(super) struct Read {
     is_for_client: bool,
     /// Whether fallbacks have stood in for primaries, so that the item may lack most of its contents.
     is_partial: bool,
+    /// The size of the quorum's state, which the read keeps for read repair.
+    state_bytes: usize,
 }
 
 impl Read {
@@ -72,6 +74,7 @@ impl Read {
             merging: None,
             is_for_client: !is_internal && origin.is_some_and(Origin::is_client),
             is_partial: false,
+            state_bytes: 0,
         });
         read.on_read_step(io, step);
         read
@@ -83,6 +86,11 @@ impl Read {
 
     pub fn has_responded(&self) -> bool {
         self.origin.is_none()
+    }
+
+    /// Returns what this read adds to the in-flight bytes.
+    pub fn payload_bytes(&self) -> usize {
+        self.state_bytes
     }
 
     pub fn has_ended(&self) -> bool {
@@ -109,6 +117,7 @@ impl Read {
                 }
                 Timeout::Deadline => self.on_deadline(io),
             },
+            Event::Evicted => self.step_read(io, ReadInput::Deadline),
             event => unreachable!("a read has no {event:?}"),
         }
     }
@@ -132,6 +141,7 @@ impl Read {
 
     fn on_quorum(&mut self, io: &mut Io<'_>, set: SiblingSet, hash: StateHash) {
         io.counters.quorum_met += 1;
+        self.state_bytes = set.max_encoded_bytes();
         self.is_partial = self.is_for_client && self.replicas.lacks_primaries();
         let table = &self.envelope.target.table;
         let item = || table.lifecycle(&set, io.cluster_time_us());

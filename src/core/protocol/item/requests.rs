@@ -27,7 +27,7 @@ pub(super) struct Requests {
     pub shared: SharedState,
     /// When each request and group gets its next [`Event::Timer`].
     pub timers: BTreeSet<(u64, PendingRequestId)>,
-    /// Total payload size of all writes, groups and deferred requests.
+    /// Total payload size of all reads, writes, groups and deferred requests.
     pub payload_bytes: usize,
 }
 
@@ -45,6 +45,7 @@ impl Requests {
         if read.has_ended() {
             self.close(io, read.envelope(), 0);
         } else {
+            self.payload_bytes += read.payload_bytes();
             self.timers.insert((read.envelope().timer_ms, read.envelope().id));
             self.reads.insert(read.envelope().id, read);
         }
@@ -52,12 +53,13 @@ impl Requests {
 
     pub fn on_read_event(&mut self, io: &mut Io<'_>, id: PendingRequestId, event: Event) {
         let Some(read) = self.reads.get_mut(&id) else { return event.assert_may_be_late() };
-        let timer_ms = read.envelope().timer_ms;
+        let (timer_ms, old_bytes) = (read.envelope().timer_ms, read.payload_bytes());
         read.on_event(io, event);
+        self.payload_bytes = self.payload_bytes + read.payload_bytes() - old_bytes;
         move_timer(&mut self.timers, timer_ms, read.envelope());
         if read.has_ended() {
             let read = self.reads.remove(&id).expect("it was just found");
-            self.close(io, read.envelope(), 0);
+            self.close(io, read.envelope(), read.payload_bytes());
         }
     }
 

@@ -163,6 +163,11 @@ impl Write {
         self.origin.is_none()
     }
 
+    /// Returns whether the write has responded, and only waits for replicas.
+    pub fn is_only_replicating(&self) -> bool {
+        self.has_responded() && matches!(self.stage, Stage::Stored { ack: Ack::Sent, .. })
+    }
+
     /// Returns whether the local store is assigning the write a dot.
     pub fn is_minting(&self) -> bool {
         matches!(self.stage, Stage::Storing(_))
@@ -269,6 +274,7 @@ impl Write {
                 Next::JoinGroup
             }
             Event::Timer => self.on_timer(io),
+            Event::Evicted => self.on_deadline(io),
             Event::ProcessPause if self.has_responded() || self.may_be_stored() => Next::Wait,
             Event::ProcessPause => {
                 self.reject(io, process_paused());

@@ -8,4 +8,5 @@ pub(super) mod bucket_hashes;
 pub(super) mod change_feed;
 pub(super) mod page;
 mod range_read;
+mod read_ahead;
 mod renderer;

@@ -6,16 +6,18 @@
 //! Deleted items are omitted, and no item appears twice. A page that misses its quorum is rejected,
 //! never truncated.
 //!
-//! A page can be short or empty once it has scanned enough rows. A scan is not a consistent
+//! A page consumes its partitions in order, and [reads ahead](super::read_ahead) while they are
+//! sparse. It can be short or empty once it has scanned enough rows. A scan is not a consistent
 //! snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kinfold_causality::id::{NodeId, Partition};
 use kinfold_cluster::catalog::Table;
 
 use super::range_read::{JoinedRow, QuorumRangeRead, QuorumStatus};
+use super::read_ahead::{MAX_READS_AHEAD, PageTotals, ReadAhead};
 use super::renderer::PageRenderer;
 use crate::anti_entropy::estimate_row_bytes;
 use crate::effect::{
@@ -43,6 +45,56 @@ const MAX_PAGE_MS: u64 = 1_000;
 /// milliseconds, but can take 100 times as long as a point read if the data is not cached.
 const HEDGE_DELAY_MS: u64 = 250;
 
+/// The quorum read of the next rows of one partition.
+struct PartitionRead {
+    partition: Partition,
+    range: KeyRange,
+    /// The maximum number of items per replica.
+    limit: u32,
+    quorum: QuorumRangeRead,
+    pending_rpcs: Vec<MessageId>,
+    /// Whether the read started before the page had reached its partition.
+    is_ahead: bool,
+}
+
+impl PartitionRead {
+    /// Sends the replica requests that the read still needs.
+    fn send_requests(&mut self, io: &mut Io<'_>, page_id: u64, page: &ScanPageRequest) {
+        if self.quorum.quorum_status() == QuorumStatus::Met {
+            self.quorum.refetch_mismatches();
+        }
+        for (node, hashes_only) in self.quorum.next_requests() {
+            let request = ScanRequest {
+                partition: self.partition,
+                range: self.range.clone(),
+                buckets: page.buckets.clone(),
+                reverse: page.reverse,
+                limit: self.limit,
+                background: page.low_priority,
+                hashes_only,
+            };
+            self.pending_rpcs.push(io.send_request(node, (page_id, self.partition), request));
+        }
+        if self.quorum.quorum_status() != QuorumStatus::Waiting {
+            self.cancel_rpcs(io);
+        }
+    }
+
+    fn cancel_rpcs(&mut self, io: &mut Io<'_>) {
+        for message_id in self.pending_rpcs.drain(..) {
+            io.take_pending_rpc(message_id);
+        }
+    }
+}
+
+/// What a page does after it has consumed a read.
+enum Progress {
+    NeedsMore,
+    /// The page is complete. The scan continues at this position, if any.
+    Ends(Option<ScanPosition>),
+    Fails(Rejection),
+}
+
 /// The state of a scan page that is being built.
 struct PendingPage {
     request_id: RequestId,
@@ -50,9 +102,9 @@ struct PendingPage {
     table: Arc<Table>,
     /// The current scan position.
     position: ScanPosition,
-    range: KeyRange,
-    range_read: Option<QuorumRangeRead>,
-    pending_rpcs: Vec<MessageId>,
+    /// The reads of consecutive partitions, from that of `position`. Empty once the page is rendered.
+    reads: VecDeque<PartitionRead>,
+    read_ahead: ReadAhead,
     /// The items collected so far, in scan order.
     items: Vec<JoinedRow>,
     /// The partition of each item, so that the page can end after any of them.
@@ -67,6 +119,106 @@ struct PendingPage {
     /// The start of the next page, set once this page has been read.
     next_position: Option<ScanPosition>,
     renderer: PageRenderer,
+}
+
+impl PendingPage {
+    fn totals(&self) -> PageTotals {
+        let (items, rows) = (self.items.len() as u64, self.rows_scanned as u64);
+        PageTotals { items, rows, bytes: self.buffered_bytes }
+    }
+
+    /// Returns how many items the page still needs. One more than fits shows that a next page exists.
+    fn missing_items(&self) -> u32 {
+        (self.params.limit + 1).saturating_sub(self.items.len() as u32)
+    }
+
+    /// Starts the read of up to `limit` items of a partition, from the page's position if that is in it.
+    fn start_read(
+        &mut self,
+        io: &mut Io<'_>,
+        page_id: u64,
+        (partition, limit): (Partition, u32),
+    ) -> PartitionRead {
+        let ring = io.cluster.read_ring().expect("a page advances only with a layout");
+        let preference_list = ring.preference_list(partition);
+        let (n, r) = io.cluster.read_quorum(&self.table, preference_list, self.params.r);
+        let quorum = QuorumRangeRead::new(
+            &io.cluster.local_zone_first(preference_list, n),
+            n,
+            r,
+            self.params.strict_quorum,
+            io.me,
+            |node| io.cluster.is_up(node),
+        );
+        let quorum = if self.params.hash_only { quorum.hashes_only() } else { quorum };
+        let (is_ahead, range) = (partition != self.position.partition, self.params.range.clone());
+        let range = match &self.position.after {
+            Some(last_key) if !is_ahead => range.advance_past(last_key, self.params.reverse),
+            _ => range,
+        };
+        self.hedge_at_ms =
+            io.now.monotonic_ms + HEDGE_DELAY_MS + io.cluster.latency_allowance_ms(partition, n);
+        let mut read =
+            PartitionRead { partition, range, limit, quorum, pending_rpcs: Vec::new(), is_ahead };
+        read.send_requests(io, page_id, &self.params);
+        read
+    }
+
+    /// Adds the rows of the read at the page's position, and advances that position.
+    fn consume(&mut self, io: &Io<'_>, read: QuorumRangeRead) -> Progress {
+        if self.position.after.is_none() {
+            self.read_ahead.on_partition_start(self.totals());
+        }
+        self.source_node = read.source_node();
+        let result = read.join(self.params.reverse);
+        self.rows_scanned += result.rows.len();
+        let (previous_item_count, has_scanned_rows) = (self.items.len(), !result.rows.is_empty());
+        let now_us = io.cluster_time_us();
+        let has_ttl = |row: &JoinedRow| row.visible_until_us.is_some_and(|until_us| until_us > 0);
+        if now_us == 0 && !self.params.include_deleted && result.rows.iter().any(has_ttl) {
+            return Progress::Fails(unknown_cluster_time());
+        }
+        for row in result.rows {
+            let key = row.key.clone();
+            let is_visible = row.visible_until_us.is_none_or(|until_us| until_us > now_us);
+            if is_visible || self.params.include_deleted {
+                if self.items.len() == self.params.limit as usize {
+                    // The page is full, so this item starts the next one.
+                    let mut next_position = self.position.clone();
+                    if is_planted(PlantedBug::CursorSkips) {
+                        next_position.after = Some(key);
+                    }
+                    return Progress::Ends(Some(next_position));
+                }
+                self.buffered_bytes +=
+                    row.set.as_ref().map_or(0, |set| estimate_row_bytes(&key, set));
+                self.items.push(row);
+                self.item_partitions.push(self.position.partition);
+            }
+            self.position.after = Some(key);
+        }
+        if has_scanned_rows
+            && self.items.len() == previous_item_count
+            && is_planted(PlantedBug::StopsAtTombstones)
+        {
+            return Progress::Ends(None);
+        }
+        self.position.after = result.last_key;
+        if self.position.after.is_none() {
+            self.position.partition.0 += 1;
+            self.read_ahead.on_partition_end();
+        }
+        Progress::NeedsMore
+    }
+
+    /// Returns whether the read at the page's position has started.
+    fn has_current_read(&self) -> bool {
+        self.reads.front().is_some_and(|read| read.partition == self.position.partition)
+    }
+
+    fn cancel_reads(&mut self, io: &mut Io<'_>) {
+        self.reads.drain(..).for_each(|mut read| read.cancel_rpcs(io));
+    }
 }
 
 /// Tracks the scan pages that this node is building.
@@ -106,10 +258,9 @@ impl ScanCoordinator {
         let pending_page = PendingPage {
             request_id,
             table,
-            range: remaining_range(&params, &position),
             position,
-            range_read: None,
-            pending_rpcs: Vec::new(),
+            reads: VecDeque::new(),
+            read_ahead: ReadAhead::default(),
             items: Vec::new(),
             item_partitions: Vec::new(),
             rows_scanned: 0,
@@ -123,157 +274,96 @@ impl ScanCoordinator {
             params,
         };
         self.pages.insert(page_id, pending_page);
-        self.start_range_read(io, page_id);
+        self.advance(io, page_id);
     }
 
-    /// Starts a quorum range read at the current position, or completes the page if no partitions
-    /// remain.
-    fn start_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending_page) = self.pages.get_mut(&page_id) else {
-            return;
-        };
-        let Some(ring) = io.cluster.read_ring() else {
-            let rejection = Rejection::NotReady("no layout is known yet".to_owned());
-            return self.finish_page(io, page_id, Err(rejection));
-        };
-        if pending_page.position.partition > pending_page.params.last_partition
-            || pending_page.position.partition.0 >= ring.layout().partitions()
-        {
-            return self.render_page(io, page_id, None);
-        }
-        let preference_list = ring.preference_list(pending_page.position.partition);
-        let (replication_factor, read_quorum) =
-            io.cluster.read_quorum(&pending_page.table, preference_list, pending_page.params.r);
-        let strict_quorum = pending_page.params.strict_quorum;
-        let is_up = |node| io.cluster.is_up(node);
-        let range_read = QuorumRangeRead::new(
-            &io.cluster.local_zone_first(preference_list, replication_factor),
-            replication_factor,
-            read_quorum,
-            strict_quorum,
-            io.me,
-            is_up,
-        );
-        pending_page.range_read =
-            Some(if pending_page.params.hash_only { range_read.hashes_only() } else { range_read });
-        let allowance_ms =
-            io.cluster.latency_allowance_ms(pending_page.position.partition, replication_factor);
-        pending_page.hedge_at_ms = io.now.monotonic_ms + HEDGE_DELAY_MS + allowance_ms;
-        self.advance_range_read(io, page_id);
-    }
-
-    /// Sends the replica requests that the range read needs, and consumes its rows once the quorum
-    /// is met.
-    fn advance_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending_page) = self.pages.get_mut(&page_id) else {
-            return;
-        };
-        let Some(range_read) = &mut pending_page.range_read else {
-            return;
-        };
-        if range_read.quorum_status() == QuorumStatus::Met {
-            range_read.refetch_mismatches();
-        }
-        for (node, hash_only) in range_read.next_requests() {
-            let params = ScanRequest {
-                partition: pending_page.position.partition,
-                range: pending_page.range.clone(),
-                buckets: pending_page.params.buckets.clone(),
-                reverse: pending_page.params.reverse,
-                // Request one extra item to detect whether there is a next page.
-                limit: (pending_page.params.limit + 1)
-                    .saturating_sub(pending_page.items.len() as u32),
-                background: pending_page.params.low_priority,
-                hashes_only: hash_only,
-            };
-            let message_id = io.send_request(node, page_id, params);
-            pending_page.pending_rpcs.push(message_id);
-        }
-        match range_read.quorum_status() {
-            QuorumStatus::Waiting => {}
-            QuorumStatus::Unmet(response_count) => {
-                io.counters.quorum_unmet += 1;
-                let rejection =
-                    Rejection::quorum_unmet(pending_page.params.r, response_count, false);
-                self.finish_page(io, page_id, Err(rejection));
-            }
-            QuorumStatus::Met => self.finish_range_read(io, page_id),
-        }
-    }
-
-    /// Adds the rows of a completed quorum range read to the page, and starts another range read
-    /// unless the page is full.
-    fn finish_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
-        let Some(pending_page) = self.pages.get_mut(&page_id) else {
-            return;
-        };
-        let Some(range_read) = pending_page.range_read.take() else {
-            return;
-        };
-        for message_id in pending_page.pending_rpcs.drain(..) {
-            io.take_pending_rpc(message_id);
-        }
-        pending_page.source_node = range_read.source_node();
-        let range_result = range_read.join(pending_page.params.reverse);
-        pending_page.rows_scanned += range_result.rows.len();
-        let limit = pending_page.params.limit as usize;
-        let (previous_item_count, has_scanned_rows) =
-            (pending_page.items.len(), !range_result.rows.is_empty());
-        let now_us = io.cluster_time_us();
-        let has_ttl = |row: &super::range_read::JoinedRow| {
-            row.visible_until_us.is_some_and(|until_us| until_us > 0)
-        };
-        if now_us == 0
-            && !pending_page.params.include_deleted
-            && range_result.rows.iter().any(has_ttl)
-        {
-            return self.finish_page(io, page_id, Err(unknown_cluster_time()));
-        }
-        for row in range_result.rows {
-            let key = row.key.clone();
-            let is_visible = row.visible_until_us.is_none_or(|until_us| until_us > now_us);
-            if is_visible || pending_page.params.include_deleted {
-                if pending_page.items.len() == limit {
-                    // The page is full, so this item starts the next one.
-                    let mut next_position = pending_page.position.clone();
-                    if is_planted(PlantedBug::CursorSkips) {
-                        next_position.after = Some(key);
-                    }
-                    return self.render_page(io, page_id, Some(next_position));
+    /// Consumes a page's finished reads in order, and starts the next ones until the page is complete.
+    fn advance(&mut self, io: &mut Io<'_>, page_id: u64) {
+        loop {
+            match self.step(io, page_id) {
+                None => return,
+                Some(Progress::NeedsMore) => {}
+                Some(Progress::Ends(position)) => return self.render_page(io, page_id, position),
+                Some(Progress::Fails(rejection)) => {
+                    return self.finish_page(io, page_id, Err(rejection));
                 }
-                let set = row.set.as_ref();
-                let row_bytes = set.map_or(0, |set| estimate_row_bytes(&key, set));
-                pending_page.buffered_bytes += row_bytes;
-                self.buffered_bytes += row_bytes;
-                pending_page.items.push(row);
-                pending_page.item_partitions.push(pending_page.position.partition);
-            }
-            pending_page.position.after = Some(key);
-        }
-        if has_scanned_rows
-            && pending_page.items.len() == previous_item_count
-            && is_planted(PlantedBug::StopsAtTombstones)
-        {
-            return self.render_page(io, page_id, None);
-        }
-        match range_result.last_key {
-            Some(key) => pending_page.position.after = Some(key),
-            None => {
-                pending_page.position.partition.0 += 1;
-                pending_page.position.after = None;
             }
         }
-        pending_page.range = remaining_range(&pending_page.params, &pending_page.position);
-        let is_scan_complete = pending_page.position.partition > pending_page.params.last_partition;
-        let is_page_full = pending_page.rows_scanned >= MAX_PAGE_ROWS
-            || pending_page.buffered_bytes >= MAX_PAGE_BYTES
-            || self.buffered_bytes >= MAX_BUFFERED_BYTES
-            || io.now.monotonic_ms >= pending_page.started_ms + MAX_PAGE_MS;
-        if is_page_full && !is_scan_complete {
-            let position = pending_page.position.clone();
-            return self.render_page(io, page_id, Some(position));
+    }
+
+    /// Starts or consumes the read at a page's position. Returns `None` while that waits for replicas.
+    fn step(&mut self, io: &mut Io<'_>, page_id: u64) -> Option<Progress> {
+        let page = self.pages.get_mut(&page_id)?;
+        if !page.has_current_read() {
+            return Some(self.start_reads(io, page_id));
         }
-        self.start_range_read(io, page_id);
+        let read =
+            page.reads.pop_front_if(|read| read.quorum.quorum_status() != QuorumStatus::Waiting)?;
+        if let QuorumStatus::Unmet(response_count) = read.quorum.quorum_status() {
+            if read.is_ahead {
+                // The replicas may have rejected it only because so many reads came at once.
+                return Some(Progress::NeedsMore);
+            }
+            io.counters.quorum_unmet += 1;
+            let rejection = Rejection::quorum_unmet(page.params.r, response_count, false);
+            return Some(Progress::Fails(rejection));
+        }
+        let old_bytes = page.buffered_bytes;
+        let progress = page.consume(io, read.quorum);
+        self.buffered_bytes += page.buffered_bytes - old_bytes;
+        // A read that has been sent already is worth its remaining wait.
+        let is_late =
+            io.now.monotonic_ms >= page.started_ms + MAX_PAGE_MS && !page.has_current_read();
+        let is_full = page.rows_scanned >= MAX_PAGE_ROWS
+            || page.buffered_bytes >= MAX_PAGE_BYTES
+            || self.buffered_bytes >= MAX_BUFFERED_BYTES;
+        let is_scan_complete = page.position.partition > page.params.last_partition;
+        Some(match progress {
+            Progress::NeedsMore if (is_full || is_late) && !is_scan_complete => {
+                Progress::Ends(Some(page.position.clone()))
+            }
+            progress => progress,
+        })
+    }
+
+    /// Starts the read at a page's position, and reads ahead unless it does so already.
+    fn start_reads(&mut self, io: &mut Io<'_>, page_id: u64) -> Progress {
+        let Some(ring) = io.cluster.read_ring() else {
+            return Progress::Fails(Rejection::NotReady("no layout is known yet".to_owned()));
+        };
+        let (page, partition_count) = (&self.pages[&page_id], ring.layout().partitions());
+        let first = page.position.partition.0;
+        let end = partition_count.min(page.params.last_partition.0.saturating_add(1));
+        if first >= end {
+            return Progress::Ends(None);
+        }
+        let mut ahead_count = 0;
+        // Replicas serve background reads one at a time.
+        if page.reads.is_empty() && !page.params.low_priority {
+            let capacity = PageTotals {
+                items: u64::from(page.params.limit) + 1,
+                rows: MAX_PAGE_ROWS as u64,
+                bytes: MAX_PAGE_BYTES,
+            };
+            let wanted = page.read_ahead.partition_count(page.totals(), capacity);
+            ahead_count = wanted.min(end - first).saturating_sub(1);
+        }
+        if ahead_count > 0 {
+            let in_use: usize =
+                self.pages.values().map(|it| it.reads.len().saturating_sub(1)).sum();
+            ahead_count = ahead_count.min(MAX_READS_AHEAD.saturating_sub(in_use as u32));
+        }
+
+        let page = self.pages.get_mut(&page_id).expect("it was just found");
+        let missing_items = page.missing_items();
+        let read = page.start_read(io, page_id, (Partition(first), missing_items));
+        page.reads.push_front(read);
+        let limit = ReadAhead::item_limit(missing_items, ahead_count + 1);
+        for partition in (first + 1..=first + ahead_count).map(Partition) {
+            let read = page.start_read(io, page_id, (partition, limit));
+            page.reads.push_back(read);
+        }
+        Progress::NeedsMore
     }
 
     /// Starts rendering the collected rows, merging siblings where needed.
@@ -281,6 +371,7 @@ impl ScanCoordinator {
         let Some(pending_page) = self.pages.get_mut(&page_id) else {
             return;
         };
+        pending_page.cancel_reads(io);
         pending_page.next_position = next_position;
         for row in std::mem::take(&mut pending_page.items) {
             let set = row.set.unwrap_or_default();
@@ -335,37 +426,27 @@ impl ScanCoordinator {
         self.merge_next(io, page_id);
     }
 
-    /// Handles a replica's response to a range read.
+    /// Handles a replica's response to a range read, which is `None` if the request has failed.
     pub fn on_response(
         &mut self,
         io: &mut Io<'_>,
-        page_id: u64,
+        (page_id, partition): (u64, Partition),
         from: NodeId,
-        response: Result<ScanResponse, Rejection>,
+        response: Option<ScanResponse>,
     ) {
-        let Some(pending_page) = self.pages.get_mut(&page_id) else {
+        let Some(page) = self.pages.get_mut(&page_id) else {
             return;
         };
-        if let Some(range_read) = &mut pending_page.range_read {
-            match response {
-                Ok(rows) => {
-                    range_read.on_rows(from, &pending_page.range, pending_page.params.reverse, rows)
-                }
-                Err(_) => range_read.on_failure(from),
-            }
+        let Ok(index) = page.reads.binary_search_by_key(&partition, |read| read.partition) else {
+            return;
+        };
+        let read = &mut page.reads[index];
+        match response {
+            Some(rows) => read.quorum.on_rows(from, &read.range, page.params.reverse, rows),
+            None => read.quorum.on_failure(from),
         }
-        self.advance_range_read(io, page_id);
-    }
-
-    /// Handles a range read request that will get no response.
-    pub fn on_lost(&mut self, io: &mut Io<'_>, page_id: u64, node: NodeId) {
-        let pending_page = self.pages.get_mut(&page_id);
-        if let Some(range_read) =
-            pending_page.and_then(|pending_page| pending_page.range_read.as_mut())
-        {
-            range_read.on_failure(node);
-        }
-        self.advance_range_read(io, page_id);
+        read.send_requests(io, page_id, &page.params);
+        self.advance(io, page_id);
     }
 
     /// Hedges slow range reads, and ends pages whose deadline has passed.
@@ -380,21 +461,27 @@ impl ScanCoordinator {
             let Some(pending_page) = self.pages.get_mut(&page_id) else {
                 continue;
             };
+            let is_rendering = pending_page.reads.is_empty();
+            let is_waiting =
+                |read: &&mut PartitionRead| read.quorum.quorum_status() == QuorumStatus::Waiting;
             if now_ms < pending_page.deadline_ms {
                 pending_page.hedge_at_ms = u64::MAX;
-                if let Some(range_read) = &mut pending_page.range_read {
+                for read in pending_page.reads.iter_mut().filter(is_waiting) {
                     io.counters.hedged += 1;
-                    range_read.on_hedge();
+                    read.quorum.on_hedge();
+                    read.send_requests(io, page_id, &pending_page.params);
                 }
-                self.advance_range_read(io, page_id);
+                if !is_rendering {
+                    self.advance(io, page_id);
+                }
                 continue;
             }
-            let Some(_) = &pending_page.range_read else {
+            if is_rendering {
                 pending_page.renderer.on_timeout();
                 self.merge_next(io, page_id);
                 continue;
-            };
-            for message_id in &pending_page.pending_rpcs {
+            }
+            for message_id in &pending_page.reads[0].pending_rpcs {
                 if let Some(node) = io.pending_rpc_target(*message_id) {
                     io.queue_event(InternalEvent::PeerTimedOut(node));
                 }
@@ -406,23 +493,11 @@ impl ScanCoordinator {
     }
 
     fn finish_page(&mut self, io: &mut Io<'_>, page_id: u64, page: Result<ScanPage, Rejection>) {
-        if let Some(pending_page) = self.pages.remove(&page_id) {
+        if let Some(mut pending_page) = self.pages.remove(&page_id) {
             self.buffered_bytes -= pending_page.buffered_bytes;
-            for message_id in pending_page.pending_rpcs {
-                io.take_pending_rpc(message_id);
-            }
+            pending_page.cancel_reads(io);
             let request = pending_page.request_id;
             io.effects.push(Effect::ScanPage { request, page });
         }
-    }
-}
-
-/// Returns the key range that remains to be scanned after `position`.
-fn remaining_range(params: &ScanPageRequest, position: &ScanPosition) -> KeyRange {
-    match &position.after {
-        Some(last_scanned_key) => {
-            params.range.clone().advance_past(last_scanned_key, params.reverse)
-        }
-        None => params.range.clone(),
     }
 }
