@@ -48,7 +48,7 @@ const REMOTE_POLL_INTERVAL_MS: u64 = 1_000;
 const LOCAL_POLL_INTERVAL_MS: u64 = 10_000;
 /// Delay between a change notification and the next poll, so that a burst of changes is returned
 /// together.
-const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
 
 /// The number of pages that are read at once, each of about 4 MiB. Further readers wait.
 const MAX_CONCURRENT_POLLS: usize = 32;

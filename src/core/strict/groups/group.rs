@@ -15,6 +15,7 @@ use super::Effect;
 use super::commits::CommitPipeline;
 use super::context::{GroupContext, Job, PendingCommit};
 use super::features::audit::PageComparison;
+use super::features::change_feed;
 use super::features::derived::PendingDerivations;
 use super::features::drop_table::GroupPurge;
 use super::features::expiry::LeaseTracker;
@@ -332,6 +333,7 @@ impl RaftGroup {
             }
         }
         self.core.overlay.commit(&entries);
+        change_feed::announce_changes(&mut self.core, &entries);
         self.log_retention.on_committed(&mut self.core, ctx);
         let group = self.core.id;
         if self.snapshot.is_active() {

@@ -13,7 +13,7 @@ use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// The heartbeat interval of a group that is not quiescent. Followers learn that an entry is
-/// committed with the next entry, or within two heartbeats.
+/// committed with the next entry, within two heartbeats, or by [`Raft::announce_commit`].
 const HEARTBEAT_INTERVAL_MS: u64 = 100;
 
 /// The maximum size of the entries in one AppendEntries message.
@@ -458,6 +458,22 @@ impl Raft {
             read_round: leader_state.sent_read_round,
             quiesce: leader_state.is_quiescent,
         })
+    }
+
+    /// Sends the commit index to the live followers that have been sent the whole log. Does nothing
+    /// unless this member is the leader and has committed its last entry.
+    pub fn announce_commit(&mut self, actions: &mut Vec<Action>) {
+        let last_index = self.log.last_index_and_term().0;
+        let header = self.append_header().filter(|header| header.commit_index == last_index);
+        let (Some(header), Role::Leader(leader_state)) = (header, &mut self.role) else {
+            return;
+        };
+        for follower in &mut leader_state.followers {
+            if follower.next_index > last_index && !self.down_nodes.contains(&follower.member.node)
+            {
+                header.send_heartbeat(follower, &self.log, actions);
+            }
+        }
     }
 
     /// Sends a heartbeat to a member, or a removal notice if it no longer belongs to the group.

@@ -8,9 +8,11 @@
 //! newer one, and misses no change after its cursor. ReadIndex is not needed: a deposed leader
 //! knows fewer changes, but only committed ones.
 
+use std::sync::Arc;
+
 use kinfold_causality::id::TableId;
 
-use crate::entry::{Change, Command};
+use crate::entry::{Change, Command, Entry};
 use crate::groups::context::{GroupContext, PendingRequest};
 use crate::groups::group::leader_reads::{ClientRead, LeaderRead};
 use crate::groups::group_core::GroupCore;
@@ -55,6 +57,19 @@ pub(crate) fn read_changes(
         max_bytes: query.max_bytes,
     };
     core.submit_read(ctx, read_request, LeaderRead::Client(pending_request, ClientRead::Changes));
+}
+
+/// Tells the followers at once that these entries are committed, if they change a table with a feed
+/// or a history. A waiting consumer wakes when the replica on its node learns of the commit.
+pub(crate) fn announce_changes(core: &mut GroupCore, entries: &[Arc<Entry>]) {
+    let has_consumers = |table: TableId| {
+        core.state.tracked_tables.contains_key(&table)
+            || core.state.derivations.get(&table).is_some_and(|it| it.derivation.history.is_some())
+    };
+    let mut writes = entries.iter().flat_map(|entry| entry.command.writes());
+    if core.is_leader && writes.any(|write| has_consumers(write.key.table())) {
+        core.raft.announce_commit(&mut core.actions);
+    }
 }
 
 /// Proposes a log entry that enables the table's change feed, and responds with a cursor that

@@ -2,13 +2,13 @@
 
 use super::contention::{call, idle_cluster, send};
 use super::operations::{add_request, counter_value};
-use super::outages::item_value;
+use super::outages::{call_node, is_success, item_value, three_node_cluster};
 use super::test_cluster::TestCluster;
 use crate::groups::Event;
 use crate::groups::requests::group_commit::{
     MAX_BATCH_BYTES, MAX_BATCH_DELAY_MS, MAX_BATCH_ENTRIES, MIN_REMAINING_MS,
 };
-use crate::request::RequestKind;
+use crate::request::{ChangeQuery, ChangeQueryStart, RequestKind};
 use crate::tests::requests::put;
 
 /// Returns a cluster in which store reads are immediate and each operation takes `latency_ms`.
@@ -108,4 +108,24 @@ fn held_entry_is_unacknowledged_and_lost_in_a_crash() {
     cluster.crash(0);
     assert!(!cluster.responses.contains_key(&ids[0]));
     assert_eq!(item_value(call(&mut cluster, 1, 0, RequestKind::Get)), Some("0".into()));
+}
+
+#[test]
+fn followers_learn_of_a_commit_at_once_only_if_its_table_has_a_feed() {
+    let mut cluster = three_node_cluster();
+    let lag_after_write = |cluster: &mut TestCluster| {
+        cluster.run_until(cluster.now_ms + 1_000);
+        assert!(is_success(&call_node(cluster, 0, &put("value"), 5_000)));
+        // Less than a heartbeat interval.
+        cluster.run_until(cluster.now_ms + 20);
+        let commit_index = |node: usize| {
+            let groups = cluster.nodes[node].groups.as_ref().expect("the node is up");
+            groups.groups.running.values().map(|group| group.core.commit_index).sum::<u64>()
+        };
+        [1, 2].map(|follower| commit_index(0) - commit_index(follower))
+    };
+    assert_eq!(lag_after_write(&mut cluster), [1, 1]);
+    let query = ChangeQuery { start: ChangeQueryStart::Now, until: None, limit: 1, max_bytes: 1 };
+    call_node(&mut cluster, 0, &RequestKind::ReadChanges(query), 5_000);
+    assert_eq!(lag_after_write(&mut cluster), [0, 0]);
 }
