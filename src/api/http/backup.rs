@@ -61,9 +61,8 @@ const YIELD_INTERVAL_ITEMS: usize = 32;
 const MAX_KEY_LIST_BYTES: u64 = 64 << 20;
 /// Maximum body size of a restore, equal to the largest peer message.
 const MAX_BODY_BYTES: u64 = MAX_FRAME_BYTES as u64;
-/// Number of items restored concurrently, so that their writes share storage commits. Kept small:
-/// 100 would delay client requests by tens of milliseconds.
-const CHUNK_SIZE: usize = 20;
+/// The size at which a chunk of concurrently restored items ends, whatever their number.
+const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 impl Endpoint {
     /// Reads and writes raw items for backup and restore.
@@ -437,7 +436,15 @@ async fn restore_items(
     RateLimitScope::for_background_work(request.caller, table).admit(node, cost)?;
     let mut items = items;
     loop {
-        let chunk: Vec<_> = items.by_ref().take(CHUNK_SIZE).collect();
+        let (mut chunk, mut chunk_bytes) = (Vec::new(), 0);
+        let max_items = node.storage.restore_chunk_items();
+        while chunk.len() < max_items
+            && chunk_bytes < MAX_CHUNK_BYTES
+            && let Some((key, set)) = items.next()
+        {
+            chunk_bytes += set.max_encoded_bytes();
+            chunk.push((key, set));
+        }
         if chunk.is_empty() {
             break;
         }

@@ -37,6 +37,7 @@ use kinfold_cluster::membership::{
     DiskHealth, GossipTiming, MemberStatus, Membership, MembershipEffect, MembershipRecord,
     NodeIdentity,
 };
+use kinfold_strict::request::RequestKind as StrictRequestKind;
 
 use crate::cluster::ClusterView;
 pub use crate::cluster::Tables;
@@ -292,7 +293,10 @@ impl Machine {
                 self.change_feed.on_request(io!(self), request, params);
             }
             Input::Strict { request, item } => {
-                self.node_state.budget.on_client_request();
+                match item.kind {
+                    StrictRequestKind::Restore { .. } => self.node_state.budget.on_request(),
+                    _ => self.node_state.budget.on_client_request(),
+                }
                 self.strict.on_client_request(io!(self), request, *item);
             }
         }

@@ -54,6 +54,11 @@ impl Storage {
         self.cluster.machine().is_data_loss_saved()
     }
 
+    /// Returns how many items a restore may write at once. That is fewer while clients use the node.
+    pub fn restore_chunk_items(&self) -> usize {
+        self.driver.lock().restore_chunk_items()
+    }
+
     /// Sleeps after restoring `item_count` items from a backup, to give client requests priority.
     pub async fn throttle_restore(&self, item_count: usize) {
         let delay_ms = self.driver.lock().restore_delay_ms(item_count);

@@ -19,7 +19,7 @@ use kinfold_strict::request::{
 };
 
 use super::{
-    BACKGROUND_PARAM, CHUNK_SIZE, backup_response, is_in_background, item_request, parse_quorum,
+    BACKGROUND_PARAM, backup_response, is_in_background, item_request, parse_quorum,
     unexpected_response,
 };
 use crate::access::rate_limits::{RateLimitScope, usage};
@@ -27,6 +27,9 @@ use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{Query, QuorumOptions};
 use crate::{ApiRequest, ApiResult};
+
+/// Number of items that are read concurrently. More would delay client requests.
+const CHUNK_SIZE: usize = 20;
 
 /// No more items are added once the response reaches this size.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;

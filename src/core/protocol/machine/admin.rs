@@ -250,6 +250,11 @@ impl Machine {
         self.tombstone_gc.set_holds(holds);
     }
 
+    /// Returns how many items a restore may write at once.
+    pub fn restore_chunk_items(&self) -> usize {
+        self.node_state.budget.restore_chunk_items()
+    }
+
     /// Returns the throttling delay after restoring this many items, in milliseconds.
     pub fn restore_delay_ms(&self, item_count: usize) -> u64 {
         self.node_state.budget.restore_delay_ms(item_count)

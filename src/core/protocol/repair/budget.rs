@@ -60,6 +60,10 @@ const MIN_BATCHES_PER_SECOND: u64 = 16;
 /// nodes and the delay that those commits cause for clients. Halving this value raised client p99
 /// latency by 40%.
 const RESTORE_ITEM_COST_US: u64 = 2_000;
+/// Items that one request of a restore writes at once on an idle node, which takes about 10 ms.
+const RESTORE_ITEMS: usize = 250;
+/// The same while clients use the node.
+const THROTTLED_RESTORE_ITEMS: usize = 20;
 /// The fixed-point value for 100% load, which means that requests arrived during every tick.
 const FULL_LOAD: u64 = 1_000;
 
@@ -219,6 +223,11 @@ impl BackgroundBudget {
     pub fn on_client_request(&mut self) {
         self.saw_request = true;
         self.saw_client_request = true;
+    }
+
+    /// Returns how many items a restore writes at once, so that they share messages and commits.
+    pub fn restore_chunk_items(&self) -> usize {
+        if self.client_load > 0 { THROTTLED_RESTORE_ITEMS } else { RESTORE_ITEMS }
     }
 
     /// Returns how many milliseconds the runtime should sleep after restoring `items` items.
@@ -481,11 +490,12 @@ mod tests {
     #[test]
     fn restore_is_throttled_only_by_other_clients() {
         let mut budget = budget_under_load(20);
-        assert_eq!(budget.restore_delay_ms(100), 0);
+        assert_eq!((budget.restore_delay_ms(100), budget.restore_chunk_items()), (0, 250));
         for _ in 0..200 {
             budget.on_client_request();
             budget.on_tick();
         }
+        assert_eq!(budget.restore_chunk_items(), 20);
         // With a 20% budget, 20 ms of work incurs an 80 ms delay.
         let delay_ms = budget.restore_delay_ms(10);
         assert!((78..=80).contains(&delay_ms), "{delay_ms}");
