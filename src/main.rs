@@ -10,11 +10,6 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// jemalloc options. jemalloc reads this symbol at startup, and the `MALLOC_CONF` environment
 /// variable overrides it.
 ///
-/// Larger thread caches: a group commit frees the allocations of dozens of requests at once. That
-/// overflows the default 200 slots per size class, and each overflow takes a lock and a search. The
-/// caches hold eight slabs' worth of objects, up to 1,000 per size class, which changes memory use
-/// under load by less than 1 MB.
-///
 /// Transparent huge pages (`thp`), where available: lookups are scattered over hash tables and
 /// trees, so small pages cause many TLB misses. Huge pages save 6 to 10% of the cost of a put and
 /// 3% of a get. They use about 40 MB more, because each table becomes fully resident.
@@ -22,7 +17,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[allow(unsafe_code)]
 #[unsafe(export_name = "malloc_conf")]
 pub static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
-    let text = c"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000,thp:always";
+    let text = c"thp:always";
     // SAFETY: the string is NUL-terminated and has static lifetime, as jemalloc requires.
     Some(unsafe { &*text.as_ptr() })
 };
