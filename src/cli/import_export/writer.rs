@@ -19,8 +19,10 @@ use super::{call_dynamodb, retry_with_backoff, retryable_error, usage_error};
 use crate::cli::error::{CliError, EXIT_UNAVAILABLE, expect_success};
 use crate::cli::output::{array_field, encode_base64};
 
-/// Items per request. This is DynamoDB's `BatchWriteItem` limit.
-const BATCH_SIZE: usize = 25;
+/// Items per request to a DynamoDB table, which is the limit of `BatchWriteItem`.
+const DYNAMODB_BATCH_SIZE: usize = 25;
+/// Items per request to a native table: as many as a node executes at once.
+const NATIVE_BATCH_SIZE: usize = 100;
 /// The code of the warning that a document's field has kept its value.
 const NOT_CHANGED: &str = "not_changed";
 
@@ -146,8 +148,10 @@ impl Writer {
         warnings: &mut WriteWarnings,
     ) -> Result<Outcome, CliError> {
         let (mut tasks, mut round) = (JoinSet::new(), round.into_iter().peekable());
+        let batch_size =
+            if self.records.is_some() { NATIVE_BATCH_SIZE } else { DYNAMODB_BATCH_SIZE };
         while round.peek().is_some() {
-            let (writer, items) = (self.clone(), Vec::from_iter(round.by_ref().take(BATCH_SIZE)));
+            let (writer, items) = (self.clone(), Vec::from_iter(round.by_ref().take(batch_size)));
             tasks.spawn(async move {
                 match writer.records {
                     Some(records) => writer.write_native(records, &items).await,
