@@ -1,4 +1,4 @@
-// UTF-8 conversion.
+// Byte arrays and UTF-8 conversion.
 
 const encoder = new TextEncoder();
 // Preserve a leading byte order mark.
@@ -32,4 +32,15 @@ export function toExactText(data: string | Uint8Array): string | undefined {
   } catch {
     return undefined;
   }
+}
+
+/** Joins byte arrays. The result has a buffer of its own. */
+export function concat(parts: readonly Uint8Array[]): Uint8Array {
+  const joined = new Uint8Array(parts.reduce((length, part) => length + part.length, 0));
+  let offset = 0;
+  for (const part of parts) {
+    joined.set(part, offset);
+    offset += part.length;
+  }
+  return joined;
 }

@@ -21,7 +21,7 @@ import {
   type TransactionResults,
   transact,
 } from "./transactions.js";
-import type { Fetch, Message } from "./transport.js";
+import { type Fetch, type Message, Transport } from "./transport.js";
 
 /** Default timeout per attempt. It exceeds the 5-second timeout between nodes, so that the server's
  * error arrives first. */
@@ -32,7 +32,7 @@ export interface ClientOptions {
   key?: string | undefined;
   /** Timeout per attempt; defaults to 10,000. A call fails after three times this duration. */
   timeoutMs?: number | undefined;
-  /** Replaces the platform's `fetch`. */
+  /** Sends all requests, instead of the platform's HTTP client. */
   fetch?: Fetch | undefined;
 }
 
@@ -45,16 +45,12 @@ export class Client {
   /** @param endpoints Node or load balancer URLs, as an array or a comma-separated string. */
   constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
     checkOptionNames(options, OPTIONS);
-    const {
-      key,
-      timeoutMs = TIMEOUT_MS,
-      fetch = (url, init) => globalThis.fetch(url, init),
-    } = options;
+    const { key, timeoutMs = TIMEOUT_MS, fetch } = options;
     this.#delivery = new Delivery({
       endpoints: toEndpoints(endpoints),
       headers: authorization(key),
       timeoutMs,
-      fetch,
+      transport: new Transport(fetch),
     });
   }
 

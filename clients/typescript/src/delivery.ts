@@ -6,10 +6,11 @@ import { Nodes } from "./nodes.js";
 import type { Problem, Reply } from "./replies.js";
 import { RetryPlan, type Step } from "./retry.js";
 import type { RoutingKey } from "./ring.js";
-import { type Fetch, type Message, roundTrip, type TransportFailure } from "./transport.js";
+import type { Message, Transport, TransportFailure } from "./transport.js";
 
 export interface Request extends Omit<Message, "headers"> {
   headers?: Record<string, string>;
+  signal?: AbortSignal | undefined;
   /** The key to route by, if the request addresses one partition key. */
   routingKey?: RoutingKey | undefined;
   kind?: RequestKind;
@@ -29,7 +30,7 @@ export interface Settings {
   headers: Record<string, string>;
   /** Timeout per attempt. */
   timeoutMs: number;
-  fetch: Fetch;
+  transport: Transport;
 }
 
 export class Delivery {
@@ -37,13 +38,11 @@ export class Delivery {
   readonly #nodes: Nodes;
 
   constructor(settings: Settings) {
-    const { endpoints, fetch } = settings;
-    const headers = new Headers(settings.headers);
+    const { endpoints, headers, transport } = settings;
     this.#settings = settings;
-    this.#nodes = new Nodes(endpoints, (url, path, timeoutMs, signal) => {
-      const message = { method: "GET", path, headers, signal } as const;
-      return roundTrip(fetch, url, message, timeoutMs);
-    });
+    this.#nodes = new Nodes(endpoints, (url, path, timeoutMs, signal) =>
+      transport.roundTrip(url, { method: "GET", path, headers }, timeoutMs, signal),
+    );
   }
 
   get endpointCount(): number {
@@ -92,17 +91,15 @@ export class Delivery {
   }
 }
 
-/** The largest timer delay. Requests need no timeout, because their call cancels them. */
-const NO_TIMEOUT_MS = 2 ** 31 - 1;
+const PROBE: Message = { method: "GET", path: "/healthz", headers: {} };
 
 /** The in-flight requests of one call. */
 class RequestGroup {
   readonly #settings: Settings;
   readonly #request: Request;
-  readonly #headers: Record<string, string>;
   readonly #completed: [number, Reply | TransportFailure][] = [];
-  readonly #controller = new AbortController();
-  #count = 0;
+  /** The function that cancels each request, in the order in which they were sent. */
+  readonly #cancels: (() => void)[] = [];
   #wake: () => void = () => {};
   /** The abort reason from the caller's signal. */
   #error: { reason: unknown } | undefined;
@@ -110,7 +107,6 @@ class RequestGroup {
   constructor(settings: Settings, request: Request) {
     this.#settings = settings;
     this.#request = request;
-    this.#headers = { ...settings.headers, ...request.headers };
     request.signal?.addEventListener("abort", this.#stop, { once: true });
     if (request.signal?.aborted) this.#stop();
   }
@@ -122,22 +118,19 @@ class RequestGroup {
 
   send({ endpoint, isProbe, headers }: Step): void {
     if (!endpoint || this.#error) return;
-    const number = this.#count++;
-    const { signal } = this.#controller;
-    const message: Message = isProbe
-      ? { method: "GET", path: "/healthz", headers: new Headers(), signal }
-      : { ...this.#request, headers: new Headers({ ...this.#headers, ...headers }), signal };
-    const { fetch } = this.#settings;
-    roundTrip(fetch, endpoint.url, message, NO_TIMEOUT_MS).then(
-      (result) => {
-        this.#completed.push([number, result]);
-        this.#wake();
-      },
-      (reason: unknown) => {
-        this.#error ??= { reason };
-        this.#wake();
-      },
-    );
+    const number = this.#cancels.length;
+    const message = isProbe ? PROBE : this.#message(headers);
+    const cancel = this.#settings.transport.send(endpoint.url, message, (result) => {
+      this.#completed.push([number, result]);
+      this.#wake();
+    });
+    this.#cancels.push(cancel);
+  }
+
+  #message(attemptHeaders: Step["headers"]): Message {
+    const { method, path, headers, body, isRaw } = this.#request;
+    const allHeaders = { ...this.#settings.headers, ...headers, ...attemptHeaders };
+    return { method, path, headers: allHeaders, body, isRaw };
   }
 
   /** Waits for any request to complete. Returns undefined after `ms` milliseconds. */
@@ -161,7 +154,7 @@ class RequestGroup {
   /** Cancels all in-flight requests. */
   cancelAll(): void {
     this.#request.signal?.removeEventListener("abort", this.#stop);
-    this.#controller.abort();
+    for (const cancel of this.#cancels) cancel();
   }
 }
 

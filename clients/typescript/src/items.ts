@@ -4,7 +4,14 @@ import { toExactText, toText } from "./bytes.js";
 import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
 import { elements, members } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
-import { errorFromReply, isAbsent, jsonBody, type Reply, writeWarning } from "./replies.js";
+import {
+  errorFromReply,
+  isAbsent,
+  jsonBody,
+  type Reply,
+  type ResponseHeaders,
+  writeWarning,
+} from "./replies.js";
 import { decode, describes, isJson } from "./values.js";
 
 /** The undecoded body and content type of one sibling. */
@@ -275,7 +282,7 @@ export function itemError(reply: Reply, table: string): Rejected {
 }
 
 /** Returns the item version, or undefined if the response has none. */
-export function parseVersion(headers: Headers): number | undefined {
+export function parseVersion(headers: ResponseHeaders): number | undefined {
   const version = headers.get("kinfold-version");
   return version === null ? undefined : Number(version);
 }

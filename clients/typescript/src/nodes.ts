@@ -11,7 +11,7 @@
 import { toText } from "./bytes.js";
 import { ClusterTime } from "./clustertime.js";
 import { HedgeBudget, LatencyEstimator, type RequestKind } from "./hedging.js";
-import type { Problem, Reply } from "./replies.js";
+import type { Problem, Reply, ResponseHeaders } from "./replies.js";
 import { writeWarning } from "./replies.js";
 import { primariesOf, type Ring, type RoutingKey, toRing } from "./ring.js";
 import { SuspendDetector } from "./suspend.js";
@@ -149,7 +149,7 @@ export class Nodes {
   }
 
   /** Updates the clock estimate from response headers, and logs their warning. */
-  observe(endpoint: Endpoint, headers: Headers): void {
+  observe(endpoint: Endpoint, headers: ResponseHeaders): void {
     this.#time.observe(endpoint.url, headers.get("date"));
     const warning = writeWarning(headers);
     if (warning) console.warn(`kinfold: ${warning}`);

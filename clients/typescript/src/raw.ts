@@ -38,8 +38,10 @@ export async function sendRaw(
     path,
     headers: fields,
     body: encoded && (await readBody(encoded.body)),
+    isRaw: true,
     sendOnce: method !== "GET",
     signal: options.signal,
   });
-  return { status, headers, body, json: () => JSON.parse(toText(body)) };
+  // The cast is safe because a raw request is sent with `fetch`.
+  return { status, headers: headers as Headers, body, json: () => JSON.parse(toText(body)) };
 }

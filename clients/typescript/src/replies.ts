@@ -3,10 +3,17 @@
 import { toText } from "./bytes.js";
 import { DeduplicationExpired, OperationRefused, PreconditionFailed, Rejected } from "./errors.js";
 
-export interface Reply {
+/** The headers of a response, by lowercase name. */
+export type ResponseHeaders = Pick<Headers, "get">;
+
+/** A complete HTTP response of any status. */
+export interface HttpResponse {
   status: number;
-  headers: Headers;
+  headers: ResponseHeaders;
   body: Uint8Array;
+}
+
+export interface Reply extends HttpResponse {
   /** Whether the request was a write that may have been stored despite an error. */
   mayBeStored: boolean;
   /** The request's idempotency key. */
@@ -28,7 +35,7 @@ export interface Problem {
 }
 
 /** Parses a response body. Returns an empty object if the body is not a JSON object. */
-export function jsonBody(reply: Reply): Problem {
+export function jsonBody(reply: HttpResponse): Problem {
   try {
     const body: unknown = JSON.parse(toText(reply.body));
     return typeof body === "object" && body !== null ? body : {};
@@ -48,7 +55,7 @@ export function mayBeStored(status: number, body: Problem): boolean {
 }
 
 /** Returns a response's warning about a write, if it has one. */
-export function writeWarning(headers: Headers): string | undefined {
+export function writeWarning(headers: ResponseHeaders): string | undefined {
   const warning = headers.get("kinfold-warning");
   return warning?.startsWith("not_") ? warning : undefined;
 }

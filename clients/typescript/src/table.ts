@@ -387,7 +387,7 @@ export class Table<T = unknown> {
       throw errorFromReply(reply, this.name);
     }
     // Every response for an existing item includes a causal context.
-    if (reply.status <= 300 && !reply.headers.has("kinfold-context")) {
+    if (reply.status <= 300 && reply.headers.get("kinfold-context") === null) {
       if (!("cursor" in jsonBody(reply))) throw errorFromReply(reply, this.name);
       // Without a sort key, the server treated the request as a range query.
       const detail = `${SORT_KEY_HINT}; use list() to read all items of a partition key`;
