@@ -1,5 +1,8 @@
 //! Reads a table's change feed and history.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
 use crate::item_json;
 use crate::path::segment;
 use crate::{Call, ClientError, Item, Key, Reply, Request, Table};
@@ -40,12 +43,35 @@ pub struct HistoryRecord {
     pub transaction: Option<String>,
 }
 
+/// The endpoint that last served each table's change feed.
+///
+/// A cursor reads the change log of the node that issued it, and other nodes poll that log only
+/// periodically. A feed therefore stays on one endpoint until it fails. It starts on the first one,
+/// which is also where a cursor that an earlier process saved most likely came from.
+#[derive(Default)]
+pub(crate) struct FeedEndpoints(Mutex<BTreeMap<String, usize>>);
+
+impl FeedEndpoints {
+    /// Returns the index of the endpoint to try first.
+    pub(crate) fn get(&self, table: &str) -> usize {
+        let by_table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        by_table.get(table).copied().unwrap_or_default()
+    }
+
+    /// Keeps the feed on the endpoint that has just served it.
+    pub(crate) fn set(&self, table: &str, endpoint_index: usize) {
+        let mut by_table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        by_table.insert(table.to_owned(), endpoint_index);
+    }
+}
+
 impl Table {
     /// Reads the table's change feed. Without a cursor, returns no changes, only a cursor for
     /// future ones. `parameter("cursor", "start")` starts at the oldest retained change.
     pub fn changes(&self) -> Call<Changes> {
         let path = format!("/v1/tables/{}/changes", segment(self.name.as_bytes()));
-        Call::new(&self.client, Request::get(path), parse_changes)
+        let request = Request { feed_table: Some(self.name.to_string()), ..Request::get(path) };
+        Call::new(&self.client, request, parse_changes)
     }
 
     /// Reads the history of a strict table: every change, in order for each item. Cursors work as

@@ -19,6 +19,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::AUTHORIZATION;
 use tokio::time::{Instant, timeout};
 
+use crate::changes::FeedEndpoints;
 use crate::cluster_time::ClusterTime;
 use crate::endpoint::Endpoint;
 use crate::endpoint_health::EndpointHealth;
@@ -52,6 +53,7 @@ pub(crate) struct ClientState {
     /// Whether the initial health probe of the endpoints has run.
     pub(crate) has_probed: AtomicBool,
     pub(crate) ring: RingCache,
+    pub(crate) feed_endpoints: FeedEndpoints,
     pub(crate) health: EndpointHealth,
     pub(crate) cluster_time: ClusterTime,
     pub(crate) timeout: Duration,
@@ -97,6 +99,7 @@ impl Client {
                 preferred_endpoint: AtomicUsize::new(0),
                 has_probed: AtomicBool::new(false),
                 ring: RingCache::default(),
+                feed_endpoints: FeedEndpoints::default(),
                 health: EndpointHealth::new(count),
                 cluster_time: ClusterTime::new(count),
                 timeout: timeout.min(MAX_TIMEOUT),

@@ -25,6 +25,8 @@ pub struct Request {
     pub(crate) body: Bytes,
     /// Position of the item on the hash ring, used to route the request to a replica.
     pub(crate) ring_position: Option<RingPosition>,
+    /// The table whose change feed or history the request reads.
+    pub(crate) feed_table: Option<String>,
     pub(crate) key_source: IdempotencyKeySource,
     /// Endpoints to try last, because they failed to reach a quorum for part of a batch.
     pub(crate) avoid: QuorumFailures,
@@ -80,6 +82,7 @@ impl Request {
             headers: Vec::new(),
             body: Bytes::new(),
             ring_position: None,
+            feed_table: None,
             avoid: QuorumFailures::new(),
             key_source: IdempotencyKeySource::Unset,
         }

@@ -132,6 +132,9 @@ impl Client {
             if retry_state.on_result(attempt_index, result, now) {
                 if is_response {
                     self.set_preferred_endpoint(endpoint_index);
+                    if let Some(table) = &request.feed_table {
+                        inner.feed_endpoints.set(table, endpoint_index);
+                    }
                     served_by = Some(endpoint_index);
                 }
                 break;

@@ -121,8 +121,9 @@ fn primaries_by_partition(ring: &RingResponse, node_names: &[Option<String>]) ->
 }
 
 impl Client {
-    /// Returns all endpoint indices in the order to try them: the item's primaries first, and
-    /// last those that are demoted, failed to reach a quorum for this request, or are suspected.
+    /// Returns all endpoint indices in the order to try them: the item's primaries or the feed's
+    /// endpoint first, and last those that are demoted, failed to reach a quorum for this request,
+    /// or are suspected.
     pub(crate) fn endpoint_order(
         &self,
         request: &Request,
@@ -130,7 +131,10 @@ impl Client {
     ) -> Vec<usize> {
         let inner = &*self.inner;
         let count = inner.endpoints.len();
-        let first = self.preferred_endpoint();
+        let first = match &request.feed_table {
+            Some(table) => inner.feed_endpoints.get(table),
+            None => self.preferred_endpoint(),
+        };
         let mut order = Vec::with_capacity(count);
         if let Some(position) = &request.ring_position {
             order = inner.ring.primaries_of(position);

@@ -3,6 +3,7 @@
 
 mod attempts;
 mod definitions;
+mod feeds;
 mod hedging;
 mod isolation;
 mod lists_and_batches;
