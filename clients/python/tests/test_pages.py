@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from simulation import Simulation
+from simulation import GET, OK, REFUSED, ScriptedResult, Simulation
 
 from kinfold.messages import Reply
 from kinfold.pages import ChangePages, ListPages
@@ -61,3 +61,21 @@ def test_long_polling_continues_after_empty_pages() -> None:
     pages = ChangePages(simulation.delivery, "t", None, "30s")
     assert read(simulation, pages, [page("", "1"), page("", "2"), page("a", "3")])[0].cursor == "3"
     assert pages.more
+
+
+def test_feed_stays_on_one_endpoint_until_it_fails() -> None:
+    simulation = Simulation("a", "b", "c")
+
+    def poll(table: str, *script: ScriptedResult) -> list[str]:
+        """Reads a page with a new reader, after another call. Returns the endpoints tried."""
+        simulation.send(GET, [OK])
+        simulation.tried.clear()
+        pages = ChangePages(simulation.delivery, table, "0", "30s")
+        simulation.run(pages.next(), iter([*script, page("", "1")]))
+        return simulation.tried[:]
+
+    assert [poll("t") for _ in range(3)] == [["a"]] * 3
+    assert poll("t", REFUSED) == ["a", "b"]
+    simulation.nodes.record_response(simulation.nodes.endpoints[0])
+    assert [poll("t") for _ in range(3)] == [["b"]] * 3
+    assert poll("other") == ["a"]

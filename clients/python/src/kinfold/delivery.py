@@ -180,7 +180,9 @@ class _Call:
         if not self._untried:
             self._round_delivered = False
             avoid = request.avoid | self._quorum_failures
-            self._untried = nodes.order(request.table, request.partition_key, avoid)
+            self._untried = nodes.order(
+                request.table, request.partition_key, avoid, request.is_feed
+            )
         endpoint = self._untried.pop(0)
         step.endpoint, step.is_first = endpoint.url, not self._attempts
         if self._attempt_counter:
@@ -293,6 +295,8 @@ class _Call:
         code = None if is_final else json_body(result).get("code")
         nodes.record_outcome(self._quorum_failures, result.endpoint, result.status, code)
         if is_final:
+            if request.is_feed:
+                nodes.record_feed(request.table, attempt.endpoint)
             nodes.hedge_budget.deposit(1.0 if self._hedges and is_newest else HEDGE_RATIO)
             return True
         # A node that is still starting does not indicate cluster overload.

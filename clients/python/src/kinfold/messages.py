@@ -51,6 +51,8 @@ class Request:
     """Whether the request may be retried after a node may have received it."""
     avoid: frozenset[str] = frozenset()
     """URLs of endpoints to try last, because they failed to reach a quorum for part of a batch."""
+    is_feed: bool = False
+    """Whether the request reads the change feed or history of `table`."""
 
     @property
     def is_write(self) -> bool:

@@ -5,6 +5,10 @@ reads `/v1/cluster/ring` to learn the ring and each endpoint's node name. It run
 an endpoint is down, so that calls need not probe for recovery. Without ring information, such as
 behind a load balancer, any endpoint works because nodes forward requests.
 
+A change feed's cursor reads the change log of the node that issued it, and other nodes poll that
+log only periodically. A feed therefore stays on one endpoint until it fails. It starts on the first
+one, which is also where a cursor that an earlier process saved most likely came from.
+
 An isolated node responds, but cannot reach a quorum. It is demoted when another node serves a
 request that it failed, and the refresh restores it once it reports ready.
 """
@@ -80,18 +84,26 @@ class Nodes:
         self._last_response_at = 0.0
         self._ring: Ring | None = None
         self._round_robin = itertools.count()
+        self._feed_endpoints: dict[str, int] = {}
+        """The index of the endpoint that last served each table's change feed."""
         self._next_refresh = 0.0
         self._lock = threading.Lock()
 
     def order(
-        self, table: str = "", partition_key: bytes | None = None, avoid: Container[str] = ()
+        self,
+        table: str = "",
+        partition_key: bytes | None = None,
+        avoid: Container[str] = (),
+        is_feed: bool = False,
     ) -> list[Endpoint]:
-        """Returns all endpoints in order of preference for the partition key. `avoid` has the URLs
-        of those that already failed to reach a quorum for this request."""
-        endpoints, offset = self.endpoints, next(self._round_robin)
+        """Returns all endpoints in order of preference for the partition key, or for the table's
+        change feed. `avoid` has the URLs of those that already failed to reach a quorum for this
+        request."""
+        endpoints = self.endpoints
         if len(endpoints) == 1:
             return endpoints[:]
         # Break ties by round-robin.
+        offset = self._feed_endpoints.get(table, 0) if is_feed else next(self._round_robin)
         offset %= len(endpoints)
         order = endpoints[offset:] + endpoints[:offset]
         if self._ring and partition_key is not None:
@@ -106,6 +118,10 @@ class Nodes:
             )
         )
         return order
+
+    def record_feed(self, table: str, endpoint: Endpoint) -> None:
+        """Keeps a table's change feed on the endpoint that has just served it."""
+        self._feed_endpoints[table] = self.endpoints.index(endpoint)
 
     def record_response(
         self, endpoint: Endpoint, kind: RequestKind | None = None, seconds: float = 0.0

@@ -171,7 +171,7 @@ class ChangePages:
             self._path, cursor=self.cursor, wait=self._wait, limit=self._page, every=every or None
         )
         wait = seconds(self._wait) if self._wait else 0.0
-        request = Request("GET", path, table=self._table, wait=wait)
+        request = Request("GET", path, table=self._table, is_feed=True, wait=wait)
         body = yield from _fetch_page(self._delivery, request)
         # Cursors have page granularity, so resuming mid-page redelivers the whole page.
         page_start, self.cursor = self.cursor or body["cursor"], body["cursor"]
