@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import uuid
 from datetime import timedelta
 from typing import Any
 
@@ -108,3 +109,33 @@ def test_batch_requests_match_wire_format() -> None:
 def test_batch_rejects_invalid_request_type() -> None:
     with pytest.raises(TypeError, match="Get, Put, Delete and Operate"):
         encode_request({"get": "a"})  # type: ignore[arg-type]
+
+
+class CountingDict(dict[str, int]):
+    """A value that counts how often it is serialized."""
+
+    serializations = 0
+
+    def items(self) -> Any:
+        self.serializations += 1
+        return super().items()
+
+
+@pytest.mark.parametrize("request_type", [Put, Operate])
+def test_value_is_serialized_once(request_type: type[Put | Operate]) -> None:
+    value = CountingDict(add=1)
+    assert b'{"add":1}' in encode_request(request_type("t", "a", value))
+    assert value.serializations == 1
+
+
+@pytest.mark.parametrize("request_type", [Put, Operate])
+@pytest.mark.parametrize("value", [[float("nan")], {1: 0, "1": 0}, ["\ud800"], "\ud800", [b""]])
+def test_invalid_value_is_rejected(request_type: type[Put | Operate], value: object) -> None:
+    with pytest.raises((TypeError, ValueError), match=r"JSON|Unicode"):
+        encode_request(request_type("t", "a", value))
+
+
+def test_generated_idempotency_keys_are_distinct_uuids() -> None:
+    keys = {json.loads(encode_request(PUTS[0]))["put"]["idempotency_key"] for _ in range(100)}
+    assert len(keys) == 100
+    assert all(str(uuid.UUID(key, version=4)) == key for key in keys)

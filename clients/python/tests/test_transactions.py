@@ -34,6 +34,12 @@ def aborted_reply(*responses: dict[str, Any]) -> Reply:
     return Reply(409, {}, json.dumps(body).encode())
 
 
+def commit_requests(transaction: Transaction) -> list[tuple[str, dict[str, Any]]]:
+    """Returns the verb and the JSON fields of each request that a commit would send."""
+    entries = transaction._entries(transaction._writes)
+    return [json.loads(entry.encoded.to_json()).popitem() for entry in entries]
+
+
 NOT_DONE = {"status": 424, "code": "not_done", "detail": "not done"}
 CHANGED = {"status": 412, "code": "precondition_failed", "detail": "changed", "etag": '"8"'}
 
@@ -55,11 +61,8 @@ def test_reads_become_preconditions() -> None:
     _, transaction = begin(iter([ITEM, ABSENT]))
     move(transaction)
     requests = [
-        (
-            entry.verb,
-            {name: value for name, value in entry.fields.items() if not name.endswith("base64")},
-        )
-        for entry in transaction._entries(transaction._writes)
+        (verb, {name: value for name, value in fields.items() if not name.endswith("base64")})
+        for verb, fields in commit_requests(transaction)
     ]
     value = {"value": 4, "content_type": "application/json"}
     assert requests == [
@@ -128,5 +131,5 @@ def test_write_keeps_its_value_if_the_caller_changes_it() -> None:
     transaction.put("t", "a", value)
     transaction.operate("t", "b", value)
     value["months"].append(2)
-    put, operation = transaction._entries(transaction._writes)
-    assert put.fields["value"] == operation.fields["body"] == {"months": [1]}
+    (_, put), (_, operation) = commit_requests(transaction)
+    assert put["value"] == operation["body"] == {"months": [1]}

@@ -28,7 +28,7 @@ from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps
 from .options import Quorum
 from .times import Expiry, format_expiry
-from .values import DECIMAL, JSON, contains_decimal, encode, is_json, to_json
+from .values import DECIMAL, JSON, dump, encode, is_json, to_json
 
 MAX_REQUESTS = 1_000
 """The server's limit on requests per batch."""
@@ -251,20 +251,34 @@ def batch_size(lengths: Sequence[int]) -> int:
     return min(len(lengths), MAX_REQUESTS)
 
 
+@dataclass(slots=True)
+class EncodedRequest:
+    """A request of a batch or transaction. It shares no mutable value with the caller."""
+
+    verb: str
+    fields: dict[str, Any]
+    payload: bytes = b""
+    """The JSON member that has a put's value or an operation, if there is one."""
+
+    def to_json(self) -> bytes:
+        text = to_json({self.verb: self.fields})
+        return b"%b,%b}}" % (text[:-2], self.payload) if self.payload else text
+
+
 def encode_request(request: BatchRequest) -> bytes:
     """Serializes one request of a batch as JSON."""
     if not isinstance(request, (Get, Put, Delete, Operate)):
         raise TypeError(
             f"invalid request {request!r}: a batch accepts Get, Put, Delete and Operate"
         )
-    verb, fields = request_fields(request)
+    encoded = encode_fields(request)
     if not isinstance(request, Get):
-        fields.setdefault("idempotency_key", new_idempotency_key())
-    return to_json({verb: fields})
+        encoded.fields.setdefault("idempotency_key", new_idempotency_key())
+    return encoded.to_json()
 
 
-def request_fields(request: BatchRequest | Check) -> tuple[str, dict[str, Any]]:
-    """Returns the verb and the JSON fields of a request in a batch or transaction."""
+def encode_fields(request: BatchRequest | Check) -> EncodedRequest:
+    """Encodes the fields of a request in a batch or transaction."""
     partition, sort = parts(request.key)
     fields: dict[str, Any] = {"table": request.table, "partition_key_base64": to_base64(partition)}
     if sort is not None:
@@ -273,37 +287,47 @@ def request_fields(request: BatchRequest | Check) -> tuple[str, dict[str, Any]]:
         if (option := getattr(request, name, None)) is not None:
             fields[name] = option
     if isinstance(request, Get):
-        return "get", fields
+        return EncodedRequest("get", fields)
     headers = precondition_headers(request.if_match, getattr(request, "if_absent", False))
-    fields |= {name.replace("-", "_"): etag for name, etag in headers.items() if name != "prefer"}
+    for name, etag in headers.items():
+        if name != "prefer":
+            fields[name.replace("-", "_")] = etag
     if isinstance(request, Check):
-        return "check", fields
+        return EncodedRequest("check", fields)
     if request.idempotency_key:
         fields["idempotency_key"] = request.idempotency_key
     if not isinstance(request, Operate) and (context := context_token(request.context)):
         fields["context"] = context
     if isinstance(request, Delete):
-        return "delete", fields
+        return EncodedRequest("delete", fields)
     if request.expires is not None:
         fields["expires"] = format_expiry(request.expires)
     if isinstance(request, Operate):
+        body, has_decimals = dump(request.operation)
         # Nodes before release 0.8 reject a content type, so send one only if it has an effect.
-        if contains_decimal(request.operation):
+        if has_decimals:
             fields["content_type"] = f"{JSON}; {DECIMAL}"
-        return "operation", fields | {"body": request.operation}
+        return EncodedRequest("operation", fields, b'"body":' + body)
     if request.replace:
         fields["replace"] = True
-    return "put", fields | value_fields(request.value, request.content_type)
+    payload, fields["content_type"] = _value_payload(request.value, request.content_type)
+    return EncodedRequest("put", fields, payload)
 
 
-def value_fields(value: object, content_type: str | None) -> dict[str, Any]:
-    """Returns the JSON request fields for a value and its content type."""
+def _value_payload(value: object, content_type: str | None) -> tuple[bytes, str]:
+    """Returns the JSON member that has a put's value, and the value's content type. A string that
+    the caller has labelled as JSON may be anything, so it is sent as bytes."""
     body, content_type = encode(value, content_type)
-    if is_json(content_type) and not isinstance(value, (str, bytes, bytearray, memoryview)):
-        return {"value": value, "content_type": content_type}
+    if not isinstance(value, (str, bytes, bytearray, memoryview)):
+        return b'"value":' + body, content_type
     if isinstance(value, str) and not is_json(content_type):
-        return {"value": value, "content_type": content_type}
-    return {"value_base64": to_base64(body), "content_type": content_type}
+        return b'"value":' + to_json(value), content_type
+    return b'"value_base64":"%b"' % base64.b64encode(body), content_type
+
+
+def requests_body(encoded: Iterable[bytes]) -> bytes:
+    """Returns the body of a batch or transaction, given the JSON of each request."""
+    return b'{"requests":[%b]}' % b",".join(encoded)
 
 
 def to_base64(data: bytes) -> str:
@@ -318,7 +342,7 @@ def is_noop(request: BatchRequest | Check) -> bool:
 def _send(
     delivery: Delivery, encoded: list[bytes], timeout_ms: int | None, avoid: frozenset[str]
 ) -> Steps[Reply]:
-    body = b'{"requests":[' + b",".join(encoded) + b"]}"
+    body = requests_body(encoded)
     path = with_query("/v1/batch", timeout_ms=timeout_ms)
     return delivery.send(Request("POST", path, {"content-type": JSON}, body, avoid=avoid))
 
@@ -344,7 +368,7 @@ def parse_result(
         if isinstance(error, PreconditionFailed):
             error.etag, error.version = result.get("etag", ""), result.get("version")
         return error
-    item = Item(**item_fields(result))
     if isinstance(request, (Get, Operate)):
-        return item
-    return Written(item.context, item.etag, item.version, item.warning)
+        return Item(**item_fields(result))
+    field = result.get
+    return Written(field("context", ""), field("etag", ""), field("version"), field("warning", ""))

@@ -6,13 +6,22 @@ with the reads as preconditions, so nothing is applied if an item has changed si
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, overload
 
-from .batch import BatchRequest, Check, Delete, Operate, Put, is_noop, parse_result, request_fields
+from .batch import (
+    BatchRequest,
+    Check,
+    Delete,
+    Operate,
+    Put,
+    encode_fields,
+    is_noop,
+    parse_result,
+    requests_body,
+)
 from .calls import ItemForUpdate, TableCalls, write_headers
 from .delivery import Delivery
 from .errors import PreconditionFailed, Rejected, error_from_reply, json_body
@@ -20,7 +29,7 @@ from .items import Item, Written
 from .keys import Key, parts, with_query
 from .messages import Pause, Reply, Request, Steps, T, check_headers
 from .times import Expiry
-from .values import JSON, encode_like, is_json, to_json
+from .values import JSON, encode_like, is_json
 
 MAX_RUNS = 5
 """Maximum number of times that a transaction function runs."""
@@ -67,16 +76,15 @@ class _Entry:
             raise ValueError("a delete in a transaction has an empty context: pass that of a read")
         self.request = request
         self.item_id = to_item_id(request.table, request.key)
-        # The caller may change its value before the commit.
-        self.verb, self.fields = copy.deepcopy(request_fields(request))
+        self.encoded = encode_fields(request)
         self.pending: PendingResult[Any] = PendingResult()
 
     def accepts(self, item: Item) -> bool:
         """Returns whether the item meets the request's condition."""
         if not item.exists:
-            return "if_match" not in self.fields
-        etag = self.fields.get("if_match", "*")
-        return "if_none_match" not in self.fields and (etag == "*" or item.etag in etag)
+            return "if_match" not in self.encoded.fields
+        etag = self.encoded.fields.get("if_match", "*")
+        return "if_none_match" not in self.encoded.fields and (etag == "*" or item.etag in etag)
 
 
 def _as_update(put: Put, original: ItemForUpdate) -> Put:
@@ -177,9 +185,10 @@ class TransactionBuffer:
             table, partition, sort = item_id
             key = partition if sort is None else (partition, sort)
             entry = entries[item_id] = writes.get(item_id) or _Entry(Check(table, key))
-            entry.fields |= {"if_match": item.etag} if item.exists else {"if_none_match": "*"}
+            fields = entry.encoded.fields
+            fields |= {"if_match": item.etag} if item.exists else {"if_none_match": "*"}
             if item.exists and isinstance(entry.request, Put):
-                entry.fields.setdefault("expires", "keep")
+                fields.setdefault("expires", "keep")
         return list((entries | writes).values())
 
 
@@ -269,7 +278,7 @@ def _send(
 ) -> Steps[tuple[Reply, dict[ItemId, Rejected]]]:
     """Sends a transaction, and stores the results in `entries` if it commits. Returns the response
     and the rejections that aborted the transaction. A transient abort has none."""
-    body = to_json({"requests": [{entry.verb: entry.fields} for entry in entries]})
+    body = requests_body(entry.encoded.to_json() for entry in entries)
     headers = {"content-type": JSON} | write_headers(idempotency_key)
     check_headers(headers)
     path = with_query("/v1/transaction", timeout_ms=timeout_ms)

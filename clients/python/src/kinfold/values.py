@@ -44,12 +44,16 @@ def _media_type(content_type: str) -> str:
 
 
 def is_json(content_type: str) -> bool:
+    if content_type == JSON:
+        return True
     media_type = _media_type(content_type)
     return media_type == JSON or media_type.endswith("+json")
 
 
 def _charset(content_type: str) -> str:
     """Returns the charset that a content type names, in lower case, or "utf-8" if it names none."""
+    if ";" not in content_type:
+        return "utf-8"
     for name, quoted, plain in PARAMETER.findall(content_type):
         if name.lower() == "charset":
             return str(quoted or plain).lower()
@@ -87,7 +91,7 @@ def encode(value: object, content_type: str | None = None) -> tuple[bytes, str]:
             f"cannot encode a {type(value).__name__} as {content_type}: use a JSON content type,"
             " or pass str or bytes"
         )
-    text, has_decimals = _dump(value)
+    text, has_decimals = dump(value)
     content_type = content_type or JSON
     if has_decimals and not DECIMAL_PATTERN.search(content_type):
         content_type += f"; {DECIMAL}"
@@ -158,12 +162,7 @@ def with_floats(value: Any) -> Any:
 
 
 def to_json(value: object) -> bytes:
-    return _dump(value)[0]
-
-
-def contains_decimal(value: object) -> bool:
-    """Returns whether a JSON value is or contains a `Decimal`."""
-    return _dump(value)[1]
+    return dump(value)[0]
 
 
 def utf8(text: str) -> bytes:
@@ -173,9 +172,11 @@ def utf8(text: str) -> bytes:
         raise ValueError(f"invalid Unicode in {text!r}: unpaired surrogate") from error
 
 
-_DECIMAL_MARKER = secrets.token_hex(16)
+_NUMBER_MARKER = "~" + secrets.token_hex(16)
 """Marks strings that hold a number, to be unquoted later. `json` cannot emit raw numbers."""
-
+_DECIMAL_MARKER = _NUMBER_MARKER + "d"
+"""Marks those that hold a `Decimal`."""
+_MARKED_NUMBER = re.compile(f'"{_NUMBER_MARKER}d?([^"]*)"')
 
 _CONVERTED_KEY = re.compile(r'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
 """Matches each name that `json` may have made from a key that is not a string."""
@@ -187,41 +188,41 @@ def _reject_repeated_names(members: list[tuple[str, object]]) -> None:
         raise ValueError(f"two keys of a dict are both {name!r} in JSON: use only string keys")
 
 
-def _dump(value: object) -> tuple[bytes, bool]:
+def _mark_number(value: object) -> object:
+    """Converts a `RawNumber` or `Decimal` to a marked string. Raises for any other value."""
+    if isinstance(value, RawNumber):
+        return _NUMBER_MARKER + value.text
+    if not isinstance(value, Decimal):
+        return _raise_unserializable(value)
+    if not value.is_finite():
+        raise ValueError(f"JSON cannot represent {value}")
+    digits = str(value)
+    # Add an exponent so that an integral `Decimal` is not decoded as `int`.
+    return _DECIMAL_MARKER + (digits if set(digits) & set(".E") else f"{digits}E0")
+
+
+_ENCODER = json.JSONEncoder(
+    ensure_ascii=False,
+    allow_nan=False,
+    check_circular=False,
+    separators=(",", ":"),
+    default=_mark_number,
+)
+
+
+def dump(value: object) -> tuple[bytes, bool]:
     """Returns the value as JSON, and whether it contains a `Decimal`."""
-    has_decimals = has_markers = False
-
-    def encode_decimal(value: object) -> object:
-        nonlocal has_decimals, has_markers
-        has_markers = True
-        if isinstance(value, RawNumber):
-            return _DECIMAL_MARKER + value.text
-        if not isinstance(value, Decimal):
-            return _raise_unserializable(value)
-        if not value.is_finite():
-            raise ValueError(f"JSON cannot represent {value}")
-        has_decimals = True
-        digits = str(value)
-        # Add an exponent so that an integral `Decimal` is not decoded as `int`.
-        return _DECIMAL_MARKER + (digits if set(digits) & set(".E") else f"{digits}E0")
-
     try:
-        text = json.dumps(
-            value,
-            ensure_ascii=False,
-            allow_nan=False,
-            check_circular=False,
-            separators=(",", ":"),
-            default=encode_decimal,
-        )
+        text = _ENCODER.encode(value)
     except RecursionError as error:
         raise ValueError("the value is nested too deeply for JSON or is circular") from error
     names = _CONVERTED_KEY.findall(text)
-    if len(set(names)) < len(names):
+    if names and len(set(names)) < len(names):
         json.loads(text, object_pairs_hook=_reject_repeated_names, parse_int=str, parse_float=str)
-    if has_markers:
-        text = re.sub(f'"{_DECIMAL_MARKER}([^"]*)"', r"\1", text)
-    return utf8(text), has_decimals
+    # A search for one character is many times faster than one for the whole marker.
+    if _NUMBER_MARKER[0] not in text or _NUMBER_MARKER not in text:
+        return utf8(text), False
+    return utf8(_MARKED_NUMBER.sub(r"\1", text)), _DECIMAL_MARKER in text
 
 
 def _raise_unserializable(value: object) -> object:
