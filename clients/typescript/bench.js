@@ -1,5 +1,4 @@
-// Measures the CPU cost of a get with this client, undici and plain fetch, which the client uses.
-// See clients/bench.
+// Measures the CPU cost of a get with this client, undici and plain fetch. See clients/bench.
 
 import { Pool } from "undici";
 

@@ -3,11 +3,10 @@
 // Results are returned in request order. Transient failures are retried, and each write has its own
 // idempotency key so that retries are deduplicated.
 
-import { toBytes, toText } from "./bytes.js";
+import { toBytes } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { PreconditionFailed, Rejected } from "./errors.js";
 import { Item, JsonItem } from "./items.js";
-import { elements, members } from "./json.js";
 import { type Key, partitionKey, query, sortKey } from "./keys.js";
 import {
   type CallOptions,
@@ -119,6 +118,8 @@ interface PendingRequest {
   index: number;
   request: BatchRequest;
   text: string;
+  /** The length of `text` in bytes. */
+  size: number;
   isUncertain: boolean;
   /** URLs of the endpoints that failed to reach a quorum for this request. */
   quorumFailures: Set<string>;
@@ -141,15 +142,17 @@ export async function batch(
       const encoded = encodeRequest(request);
       if (encoded.verb !== "get") encoded.fields.idempotency_key ??= newIdempotencyKey();
       const text = await requestText(encoded);
-      return { index, request, text, isUncertain: false, quorumFailures: new Set() };
+      const size = toBytes(text).length;
+      return { index, request, text, size, isUncertain: false, quorumFailures: new Set() };
     }),
   );
   for (let tries = 1; pending.length > 0; tries++) {
     const retries: PendingRequest[] = [];
     while (pending.length > 0) {
-      const chunk = pending.slice(0, batchSize(pending.slice(0, MAX_REQUESTS).map(length)));
+      const sizes = pending.slice(0, MAX_REQUESTS).map(({ size }) => size);
+      const chunk = pending.slice(0, batchSize(sizes));
       const [first] = chunk;
-      if (first && length(first) > MAX_BYTES) {
+      if (first && first.size > MAX_BYTES) {
         // A request that exceeds the batch size limit is sent individually.
         results[first.index] = await sendIndividually(delivery, first.request, signal);
         pending = pending.slice(1);
@@ -157,7 +160,8 @@ export async function batch(
       }
       const reply = await send(delivery, chunk, { signal, timeoutMs });
       // After a partial failure, the error response also contains the per-request results.
-      if (!("answers" in jsonBody(reply))) {
+      const answers = JsonItem.parse(reply).list("answers");
+      if (!answers) {
         const oversized = await isolateOversized(delivery, jsonBody(reply), chunk, signal);
         if (oversized.size === 0) throw batchError(reply, chunk);
         for (const [{ index }, result] of oversized) results[index] = result;
@@ -165,15 +169,14 @@ export async function batch(
         continue;
       }
       pending = pending.slice(chunk.length);
-      const resultTexts = elements(members(toText(reply.body)).get("answers") ?? "[]");
       for (const [position, entry] of chunk.entries()) {
-        const text = resultTexts[position] ?? "{}";
-        const fields = JSON.parse(text) as Problem;
+        const answer = answers[position] ?? JsonItem.EMPTY;
+        const fields: Problem = answer.fields;
         const status = fields.status ?? 0;
         delivery.recordOutcome(entry.quorumFailures, reply, fields);
         entry.isUncertain ||=
           !("get" in entry.request) && status >= 400 && mayBeStored(status, fields);
-        results[entry.index] = parseResult(entry.request, text, entry.isUncertain);
+        results[entry.index] = parseResult(entry.request, answer, entry.isUncertain);
         if ("get" in entry.request && fields.code === "answer_too_large") {
           results[entry.index] = await sendIndividually(delivery, entry.request, signal);
         }
@@ -193,10 +196,6 @@ export async function batch(
 /** Returns whether the request is a delete with an empty context. See `Table.delete`. */
 export function isNoOp(request: TransactionRequest): boolean {
   return "delete" in request && contextToken(request.delete.context) === "";
-}
-
-function length({ text }: PendingRequest): number {
-  return toBytes(text).length;
 }
 
 /** Returns how many leading requests fit in one batch, given their sizes in bytes. */
@@ -238,10 +237,9 @@ function batchError(reply: Reply, chunk: readonly PendingRequest[]): Rejected {
 /** Parses a request's entry in the response to a batch or transaction. */
 export function parseResult(
   request: TransactionRequest,
-  text: string,
+  item: JsonItem,
   isUncertain = false,
 ): RequestResult {
-  const item = new JsonItem(text);
   const metadata = item.metadata();
   const { context, etag, version, warning } = metadata;
   const status = item.number("status") ?? 0;

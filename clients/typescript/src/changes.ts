@@ -1,7 +1,7 @@
 // The reader of the change feed and the history.
 
 import type { Delivery } from "./delivery.js";
-import { JsonItem } from "./items.js";
+import type { JsonItem } from "./items.js";
 import { query, tablePath } from "./keys.js";
 import { type Page, readPage } from "./lists.js";
 import { checkOptionNames, type OptionNames } from "./options.js";
@@ -46,7 +46,7 @@ export async function* changes<C>(
     const next = page.cursor ?? cursor;
     for (const [index, item] of page.items.entries()) {
       // Cursors have page granularity, so resuming mid-page redelivers the whole page.
-      yield new ChangeType(new JsonItem(item), index < page.items.length - 1 ? cursor : next);
+      yield new ChangeType(item, index < page.items.length - 1 ? cursor : next);
     }
     cursor = next;
     if (wait === undefined && page.items.length === 0) return;
@@ -74,6 +74,7 @@ function read(
   return readPage(delivery, table, {
     method: "GET",
     path,
+    feedTable: table,
     waitMs: wait === undefined ? 0 : durationMs(wait),
     signal,
   });

@@ -13,6 +13,8 @@ export interface Request extends Omit<Message, "headers"> {
   signal?: AbortSignal | undefined;
   /** The key to route by, if the request addresses one partition key. */
   routingKey?: RoutingKey | undefined;
+  /** The table whose change feed or history the request reads. */
+  feedTable?: string | undefined;
   kind?: RequestKind;
   /** The long-poll duration. */
   waitMs?: number;
@@ -76,7 +78,13 @@ export class Delivery {
     const info = { kind, routingKey, isWrite, hasGeneratedKey, bodyLength, waitMs, timeoutMs };
     const idempotencyKey = request.headers?.["idempotency-key"];
     const hasKey = idempotencyKey !== undefined;
-    const plan = new RetryPlan(this.#nodes, { ...info, hasKey, sendOnce, avoid });
+    const plan = new RetryPlan(this.#nodes, {
+      ...info,
+      hasKey,
+      sendOnce,
+      avoid,
+      feedTable: request.feedTable,
+    });
     for (;;) {
       void this.#nodes.refresh();
       const step = plan.next();

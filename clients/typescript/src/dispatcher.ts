@@ -49,9 +49,10 @@ export function fetchDispatcher(): Dispatcher | undefined {
     // The source text also reveals a replacement that preceded this module's import.
     const source = typeof fetch === "function" ? Function.prototype.toString.call(fetch) : "";
     examined = { fetch, isBuiltIn: source.includes("internal/deps/undici") };
+    // Node.js creates the dispatcher when one of undici's classes is first used.
+    if (examined.isBuiltIn) new Headers();
   }
   if (!examined.isBuiltIn) return undefined;
-  // Node.js creates the dispatcher during the first `fetch`.
   return (globalThis as { [GLOBAL_DISPATCHER]?: Dispatcher })[GLOBAL_DISPATCHER];
 }
 

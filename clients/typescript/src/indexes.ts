@@ -1,7 +1,7 @@
 // Secondary index queries.
 
 import type { Delivery } from "./delivery.js";
-import { Entry, JsonItem } from "./items.js";
+import { Entry } from "./items.js";
 import { type KeyPart, query, segment, tablePath } from "./keys.js";
 import { FIRST_PAGE_SIZE, type ListOptions, readPage } from "./lists.js";
 import { checkOptionNames, type OptionNames } from "./options.js";
@@ -93,7 +93,7 @@ export async function queryPage<T>(
   do {
     const path = indexPath + query({ ...parameters, limit: size - entries.length, cursor });
     const page = await readPage(delivery, table, { method: "GET", path, routingKey, signal });
-    entries.push(...page.items.map((item) => new Entry<T>(new JsonItem(item))));
+    entries.push(...page.items.map((item) => new Entry<T>(item)));
     cursor = page.cursor;
   } while (cursor !== undefined && entries.length < size);
   return { entries, next: cursor, previous: undefined };

@@ -2,7 +2,7 @@
 
 import { toExactText, toText } from "./bytes.js";
 import { Conflict, PreconditionFailed, type Rejected } from "./errors.js";
-import { elements, members } from "./json.js";
+import { asObject, JsonSource, parseObject } from "./json.js";
 import type { Key, KeyPart } from "./keys.js";
 import {
   errorFromReply,
@@ -14,10 +14,19 @@ import {
 } from "./replies.js";
 import { decode, describes, isJson } from "./values.js";
 
-/** The undecoded body and content type of one sibling. */
-interface RawSibling {
-  body: string | Uint8Array;
+/** One sibling's value, with its undecoded body and content type. */
+interface Sibling {
+  value: unknown;
+  body: string | Uint8Array | JsonSource;
   contentType: string;
+}
+
+function decodeSibling(body: string | Uint8Array, contentType: string): Sibling {
+  return { value: decode(body, contentType), body, contentType };
+}
+
+function bodyOf({ body }: Sibling): string | Uint8Array {
+  return body instanceof JsonSource ? body.text : body;
 }
 
 /** The attributes of an item other than its values. */
@@ -55,13 +64,13 @@ export class Item<T> {
   readonly warning: string | undefined;
   /** The number of a JSON document's conflicts, which `Table.conflicts` lists. */
   readonly conflicts: number;
-  readonly #siblings: readonly RawSibling[];
+  readonly #siblings: readonly Sibling[];
   readonly #reason: string;
 
   /** @internal */
-  constructor(siblings: readonly RawSibling[], metadata: ItemMetadata) {
+  constructor(siblings: readonly Sibling[], metadata: ItemMetadata) {
     // The caller chooses `T`; it is not checked at run time.
-    this.versions = siblings.map(({ body, contentType }) => decode(body, contentType) as T);
+    this.versions = siblings.map(({ value }) => value as T);
     this.context = metadata.context;
     this.rawExpiry = metadata.rawExpiry;
     this.expires = parseTimestamp(metadata.rawExpiry);
@@ -92,8 +101,8 @@ export class Item<T> {
     this.#throwIfConflict();
     const [sibling] = this.#siblings;
     if (!sibling) return undefined;
-    const { body, contentType } = sibling;
-    const text = toExactText(body);
+    const { contentType } = sibling;
+    const text = toExactText(bodyOf(sibling));
     if (text !== undefined && (isJson(contentType) || describes(contentType, text))) return text;
     throw new TypeError("the item is not UTF-8 text: read its bytes from `value`");
   }
@@ -109,7 +118,9 @@ export class Item<T> {
   get rawTexts(): string[] {
     const isParsed = (index: number) =>
       !(this.versions[index] instanceof Uint8Array) && typeof this.versions[index] !== "string";
-    return this.#siblings.filter((_, index) => isParsed(index)).map(({ body }) => toText(body));
+    return this.#siblings
+      .filter((_, index) => isParsed(index))
+      .map((sibling) => toText(bodyOf(sibling)));
   }
 
   #throwIfConflict() {
@@ -134,8 +145,8 @@ export class Entry<T> extends Item<T> {
   /** @internal */
   constructor(parsed: JsonItem) {
     super(parsed.siblings(), parsed.metadata());
-    this.partitionKey = parsed.bytes("partition_key") ?? "";
-    this.sortKey = parsed.bytes("sort_key");
+    this.partitionKey = parsed.bytes("partition_key", "partition_key_base64") ?? "";
+    this.sortKey = parsed.bytes("sort_key", "sort_key_base64");
     this.writtenAt = parseTimestamp(parsed.text("written_at"));
   }
 
@@ -178,57 +189,70 @@ export class HistoryRecord<T> extends Change<T> {
   }
 }
 
-/** An item in a scan, change feed or batch response. Preserves the raw JSON of its values. */
+/** A page, a batch response or an item in one. Preserves the raw JSON of its values. */
 export class JsonItem {
-  readonly #members: Map<string, string>;
+  static readonly EMPTY = new JsonItem({}, new JsonSource("{}"));
 
-  constructor(json: string) {
-    this.#members = members(json);
+  readonly fields: Readonly<Record<string, unknown>>;
+  readonly #source: JsonSource;
+
+  private constructor(fields: Record<string, unknown>, source: JsonSource) {
+    this.fields = fields;
+    this.#source = source;
   }
 
-  /** Parses a member. Returns undefined if it is missing or null. */
-  #read(name: string): unknown {
-    const text = this.#members.get(name);
-    return text === undefined ? undefined : (JSON.parse(text) ?? undefined);
+  /** Parses a response body. The result has no fields if the body is not a JSON object. */
+  static parse({ body }: Pick<Reply, "body">): JsonItem {
+    const text = toText(body);
+    return new JsonItem(parseObject(text), new JsonSource(text));
   }
 
   text(name: string): string | undefined {
-    const parsed = this.#read(name);
-    return typeof parsed === "string" ? parsed : undefined;
+    const field = this.fields[name];
+    return typeof field === "string" ? field : undefined;
   }
 
   number(name: string): number | undefined {
-    const parsed = this.#read(name);
-    return typeof parsed === "number" ? parsed : undefined;
+    const field = this.fields[name];
+    return typeof field === "number" ? field : undefined;
   }
 
   flag(name: string): boolean {
-    return this.#read(name) === true;
+    return this.fields[name] === true;
   }
 
-  bytes(name: string): KeyPart | undefined {
-    const base64 = this.text(`${name}_base64`);
+  /** Returns a member that is either text or, under its other name, base64. */
+  bytes<Name extends string>(name: Name, base64Name: `${Name}_base64`): KeyPart | undefined {
+    const base64 = this.text(base64Name);
     return base64 === undefined ? this.text(name) : Uint8Array.fromBase64(base64);
   }
 
-  /** Parses a member that is itself an item. Returns undefined if it is missing. */
+  /** Returns the elements of a member, or undefined if it is not an array. */
+  list(name: string): JsonItem[] | undefined {
+    const field = this.fields[name];
+    if (!Array.isArray(field)) return undefined;
+    const source = this.#source.at(name);
+    return field.map((element, index) => new JsonItem(asObject(element), source.at(index)));
+  }
+
+  /** Returns a member that is itself an item, or undefined if it is missing. */
   item<T>(name: string): Item<T> | undefined {
-    const json = this.#members.get(name);
-    if (json === undefined) return undefined;
-    const parsed = new JsonItem(json);
+    const field = this.fields[name];
+    if (field === undefined) return undefined;
+    const parsed = new JsonItem(asObject(field), this.#source.at(name));
     return new Item(parsed.siblings(), parsed.metadata());
   }
 
-  siblings(): RawSibling[] {
-    const conflict = this.#members.get("conflict");
-    if (conflict !== undefined) {
-      return elements(conflict).flatMap((version) => new JsonItem(version).siblings());
-    }
+  siblings(): Sibling[] {
+    const conflict = this.list("conflict");
+    if (conflict) return conflict.flatMap((version) => version.siblings());
     const contentType = this.text("content_type") ?? "";
-    const json = this.#members.get("value");
-    if (json !== undefined && isJson(contentType)) return [{ body: json, contentType }];
-    const body = this.bytes("value");
-    return body === undefined ? [] : [{ body, contentType }];
+    const { value } = this.fields;
+    if (value !== undefined && isJson(contentType)) {
+      return [{ value, body: this.#source.at("value"), contentType }];
+    }
+    const body = this.bytes("value", "value_base64");
+    return body === undefined ? [] : [decodeSibling(body, contentType)];
   }
 
   metadata(): ItemMetadata {
@@ -248,9 +272,9 @@ export class JsonItem {
 export function parseItem<T>(reply: Reply, table: string, unmerged = false): Item<T> {
   const { status, headers, body } = reply;
   const header = (name: string) => headers.get(name) ?? "";
-  let siblings: RawSibling[] = [];
+  let siblings: Sibling[] = [];
   if (status === 200 && !unmerged) {
-    siblings = [{ body, contentType: header("content-type") }];
+    siblings = [decodeSibling(body, header("content-type"))];
   } else if (status === 200 || status === 300) {
     siblings = parseSiblings(toText(body));
   } else if (status !== 204 && !isAbsent(status, jsonBody(reply))) {
@@ -274,7 +298,7 @@ export function itemError(reply: Reply, table: string): Rejected {
   const context = reply.headers.get("kinfold-context") ?? "";
   error.etag = reply.headers.get("etag") ?? "";
   error.version = parseVersion(reply.headers);
-  error.item = new JsonItem(toText(reply.body)).item("item");
+  error.item = JsonItem.parse(reply).item("item");
   const { etag, version } = error;
   if (etag === "")
     error.item ??= new Item([], { context, etag, version, rawExpiry: undefined, reason: "" });
@@ -288,12 +312,12 @@ export function parseVersion(headers: ResponseHeaders): number | undefined {
 }
 
 /** Parses the siblings of a 300 response, skipping tombstones. */
-function parseSiblings(json: string): RawSibling[] {
+function parseSiblings(json: string): Sibling[] {
   const parsed = JSON.parse(json) as {
     siblings: { value: string | null; content_type: string }[];
   };
   return parsed.siblings.flatMap(({ value, content_type }) =>
-    value === null ? [] : [{ body: Uint8Array.fromBase64(value), contentType: content_type }],
+    value === null ? [] : [decodeSibling(Uint8Array.fromBase64(value), content_type)],
   );
 }
 

@@ -6,6 +6,56 @@ const PRIMITIVE = /[^\s,:{}[\]]*/y;
 // Comparing character codes is several times faster than comparing strings.
 const [QUOTE, BACKSLASH, BRACE, BRACKET, BRACE_END, BRACKET_END] = [34, 92, 123, 91, 125, 93];
 
+/** The source text of a JSON value. That of a nested value is located only when it is read. */
+export class JsonSource {
+  #text: string | undefined;
+  readonly #parent: JsonSource | undefined;
+  readonly #key: string | number;
+  #members: Map<string, string> | undefined;
+  #elements: string[] | undefined;
+
+  /** @param origin A valid JSON text, or the array or object that has the value at `key`. */
+  constructor(origin: string | JsonSource, key: string | number = "") {
+    if (typeof origin === "string") this.#text = origin;
+    else this.#parent = origin;
+    this.#key = key;
+  }
+
+  /** The text, which is empty if the value does not exist. */
+  get text(): string {
+    if (this.#parent) this.#text ??= this.#parent.#textAt(this.#key);
+    return this.#text ?? "";
+  }
+
+  /** Returns the source of a member or an element. */
+  at(key: string | number): JsonSource {
+    return new JsonSource(this, key);
+  }
+
+  #textAt(key: string | number): string | undefined {
+    if (typeof key === "number") {
+      this.#elements ??= elements(this.text);
+      return this.#elements[key];
+    }
+    this.#members ??= members(this.text);
+    return this.#members.get(key);
+  }
+}
+
+/** Parses a JSON object. Returns an empty object for any other text. */
+export function parseObject(text: string): Record<string, unknown> {
+  try {
+    return asObject(JSON.parse(text));
+  } catch {
+    return {};
+  }
+}
+
+/** Returns the members of a parsed value, or none if it is a primitive. */
+export function asObject(value: unknown): Record<string, unknown> {
+  return typeof value === "object" && value !== null ? (value as Record<string, unknown>) : {};
+}
+
 /** Returns the source text of each element. The input must be a valid JSON array. */
 export function elements(array: string): string[] {
   return [...parts(array)];

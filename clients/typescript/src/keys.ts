@@ -71,10 +71,12 @@ export function quote(part: KeyPart): string {
 
 /** Builds a query string, omitting undefined parameters. */
 export function query(parameters: Record<string, KeyPart | number | boolean | undefined>): string {
-  const pairs = Object.entries(parameters).flatMap(([name, value]) => {
-    if (value === undefined) return [];
-    return `${name}=${quote(value instanceof Uint8Array ? value : String(value))}`;
-  });
+  const pairs: string[] = [];
+  for (const name of Object.keys(parameters)) {
+    const value = parameters[name];
+    if (value === undefined) continue;
+    pairs.push(`${name}=${quote(value instanceof Uint8Array ? value : String(value))}`);
+  }
   return pairs.length === 0 ? "" : `?${pairs.join("&")}`;
 }
 

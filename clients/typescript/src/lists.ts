@@ -1,10 +1,8 @@
 // Table scans and range queries.
 
-import { toText } from "./bytes.js";
 import type { Delivery, Request } from "./delivery.js";
 import { Rejected } from "./errors.js";
 import { Entry, JsonItem } from "./items.js";
-import { elements, members } from "./json.js";
 import { itemPath, type KeyPart, query, tablePath } from "./keys.js";
 import type { ReadOptions } from "./options.js";
 import { errorFromReply, jsonBody, type Reply } from "./replies.js";
@@ -47,7 +45,8 @@ export async function* list<T>(
   let cursor: string | undefined;
   do {
     const result = await listPage<T>(delivery, table, partition, options, limit, cursor);
-    yield* result.entries;
+    // `yield*` would wrap the array in an async iterator, which costs more promises per item.
+    for (const entry of result.entries) yield entry;
     cursor = result.cursor;
     limit = page ?? MAX_PAGE_SIZE;
   } while (cursor !== undefined);
@@ -74,7 +73,7 @@ export async function listPage<T>(
   }
   const result = parsePage(reply, table);
   return {
-    entries: result.items.map((item) => new Entry<T>(new JsonItem(item))),
+    entries: result.items.map((item) => new Entry<T>(item)),
     cursor: result.cursor,
   };
 }
@@ -86,8 +85,7 @@ function isItemRead(reply: Reply): boolean {
 }
 
 export interface Page {
-  /** The JSON of each item. */
-  items: string[];
+  items: JsonItem[];
   /** Cursor of the next page, if there is one. */
   cursor: string | undefined;
 }
@@ -97,8 +95,7 @@ export async function readPage(delivery: Delivery, table: string, request: Reque
 }
 
 function parsePage(reply: Reply, table: string): Page {
-  if (reply.status !== 200 || !("cursor" in jsonBody(reply))) throw errorFromReply(reply, table);
-  const result = members(toText(reply.body));
-  const cursor = JSON.parse(result.get("cursor") ?? "null") as string | null;
-  return { items: elements(result.get("items") ?? "[]"), cursor: cursor ?? undefined };
+  const page = JsonItem.parse(reply);
+  if (reply.status !== 200 || !("cursor" in page.fields)) throw errorFromReply(reply, table);
+  return { items: page.list("items") ?? [], cursor: page.text("cursor") };
 }

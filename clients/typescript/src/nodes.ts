@@ -5,6 +5,10 @@
 // while an endpoint is down, so that calls need not probe for recovery. Without ring information,
 // such as behind a load balancer, any endpoint works because nodes forward requests.
 //
+// A change feed's cursor reads the change log of the node that issued it, and other nodes poll that
+// log only periodically. A feed therefore stays on one endpoint until it fails. It starts on the
+// first one, which is also where a cursor that an earlier process saved most likely came from.
+//
 // An isolated node responds, but cannot reach a quorum. It is demoted when another node serves a
 // request that it failed, and the refresh restores it once it reports ready.
 
@@ -61,6 +65,8 @@ export class Nodes {
   readonly #fetchStatus: StatusFetcher;
   readonly #clock: () => number;
   #ring: Ring | undefined;
+  /** The index of the endpoint that last served each table's change feed. */
+  readonly #feedEndpoints = new Map<string, number>();
   /** A token bucket that limits hedged requests. */
   readonly hedgeBudget = new HedgeBudget();
   readonly suspendDetector: SuspendDetector;
@@ -103,11 +109,15 @@ export class Nodes {
   }
 
   /** Returns all endpoints in order of preference for the key, breaking ties by round-robin.
-   * `avoid` has the URLs of those that already failed to reach a quorum for this request. */
-  order(routingKey?: RoutingKey, avoid: readonly string[] = []): Endpoint[] {
+   * `avoid` has the URLs of those that already failed to reach a quorum for this request.
+   * `feedTable` is the table whose change feed the request reads. */
+  order(routingKey?: RoutingKey, avoid: readonly string[] = [], feedTable?: string): Endpoint[] {
     const { endpoints } = this;
     const primaries = this.#ring && routingKey ? primariesOf(this.#ring, routingKey) : [];
-    const first = this.#roundRobin++ % endpoints.length;
+    const first =
+      feedTable === undefined
+        ? this.#roundRobin++ % endpoints.length
+        : (this.#feedEndpoints.get(feedTable) ?? 0);
     const rank = ({ node }: Endpoint) => {
       const position = node === undefined ? -1 : primaries.indexOf(node);
       return position < 0 ? primaries.length : position;
@@ -120,6 +130,11 @@ export class Nodes {
         Number(one.demotedAt !== undefined) - Number(other.demotedAt !== undefined) ||
         rank(one) - rank(other),
     );
+  }
+
+  /** Keeps a table's change feed on the endpoint that has just served it. */
+  recordFeed(table: string, endpoint: Endpoint): void {
+    this.#feedEndpoints.set(table, this.endpoints.indexOf(endpoint));
   }
 
   now(): number {

@@ -2,6 +2,7 @@
 
 import { toText } from "./bytes.js";
 import { DeduplicationExpired, OperationRefused, PreconditionFailed, Rejected } from "./errors.js";
+import { parseObject } from "./json.js";
 
 /** The headers of a response, by lowercase name. */
 export type ResponseHeaders = Pick<Headers, "get">;
@@ -36,12 +37,7 @@ export interface Problem {
 
 /** Parses a response body. Returns an empty object if the body is not a JSON object. */
 export function jsonBody(reply: HttpResponse): Problem {
-  try {
-    const body: unknown = JSON.parse(toText(reply.body));
-    return typeof body === "object" && body !== null ? body : {};
-  } catch {
-    return {};
-  }
+  return parseObject(toText(reply.body));
 }
 
 /** Returns whether the item does not exist. Other 404s, such as an unknown table, are errors. */

@@ -42,6 +42,8 @@ export interface RequestProfile {
   kind: RequestKind;
   /** The key to route by, if the request addresses one partition key. */
   routingKey: RoutingKey | undefined;
+  /** The table whose change feed or history the request reads. */
+  feedTable?: string | undefined;
   isWrite: boolean;
   /** Whether the idempotency key was generated for this call, so no earlier call has sent it. */
   hasGeneratedKey?: boolean;
@@ -142,8 +144,8 @@ export class RetryPlan {
   #start(step: Step, now: number): void {
     if (this.#untried.length === 0) {
       this.#roundDelivered = false;
-      const { routingKey, avoid = [] } = this.#request;
-      this.#untried = this.#nodes.order(routingKey, [...avoid, ...this.#quorumFailures]);
+      const { routingKey, avoid = [], feedTable } = this.#request;
+      this.#untried = this.#nodes.order(routingKey, [...avoid, ...this.#quorumFailures], feedTable);
     }
     const [endpoint, ...untried] = this.#untried as [Endpoint, ...Endpoint[]];
     this.#untried = untried;
@@ -281,6 +283,8 @@ export class RetryPlan {
     this.#nodes.recordResponse(endpoint);
     this.#nodes.recordOutcome(this.#quorumFailures, endpoint.url, { status: result.status, code });
     if (isFinal) {
+      const { feedTable } = this.#request;
+      if (feedTable !== undefined) this.#nodes.recordFeed(feedTable, endpoint);
       if (this.#request.waitMs === 0) endpoint.latency[this.#request.kind].record(now - startedAt);
       this.#nodes.hedgeBudget.deposit(this.#hasHedged && isNewest ? 1 : undefined);
       return true;

@@ -2,7 +2,6 @@
 
 import { md5 } from "js-md5";
 
-import { toBytes } from "./bytes.js";
 import type { KeyPart } from "./keys.js";
 
 /** An item's table and partition key. */
@@ -11,9 +10,8 @@ export type RoutingKey = readonly [table: string, partitionKey: KeyPart];
 /** Returns an item's partition: the top bits of its hash. `partitions` is a power of two, at most
  * 65,536. */
 export function partition([table, partitionKey]: RoutingKey, partitions: number): number {
-  const [first = 0, second = 0] = md5.array(
-    new Uint8Array([...toBytes(table), 0, ...toBytes(partitionKey)]),
-  );
+  // The hash reads strings as UTF-8.
+  const [first = 0, second = 0] = md5.create().update(`${table}\0`).update(partitionKey).array();
   return Math.floor(((first * 256 + second) * partitions) / 65_536);
 }
 

@@ -16,11 +16,9 @@ import {
   requestText,
   type TransactionRequest,
 } from "./batch.js";
-import { toText } from "./bytes.js";
 import { type Delivery, pause } from "./delivery.js";
 import { PreconditionFailed, Rejected } from "./errors.js";
-import type { Item } from "./items.js";
-import { elements, members } from "./json.js";
+import { type Item, JsonItem } from "./items.js";
 import { type Key, query } from "./keys.js";
 import {
   type CallOptions,
@@ -29,7 +27,7 @@ import {
   type WriteOptions,
   writeHeaders,
 } from "./options.js";
-import { errorFromReply, jsonBody, type Reply } from "./replies.js";
+import { errorFromReply, type Reply } from "./replies.js";
 import { Table } from "./table.js";
 import { JSON_TYPE, toJson } from "./values.js";
 import type { Written } from "./written.js";
@@ -213,10 +211,10 @@ async function send(
     body: `{"requests":[${(await Promise.all(entries.map(requestText))).join(",")}]}`,
     signal: options.signal,
   });
-  if (!("answers" in jsonBody(reply))) throw errorFromReply(reply);
-  const texts = elements(members(toText(reply.body)).get("answers") ?? "[]");
+  const answers = JsonItem.parse(reply).list("answers");
+  if (!answers) throw errorFromReply(reply);
   const errors = entries.map((entry, index) => {
-    const result = parseResult(entry.request, texts[index] ?? "{}");
+    const result = parseResult(entry.request, answers[index] ?? JsonItem.EMPTY);
     if (reply.status === 200) entry.result = result;
     const isCause =
       result instanceof Rejected && ![FAILED_DEPENDENCY, 404, 503].includes(result.status);

@@ -30,6 +30,7 @@ function mediaType(contentType: string): string {
 }
 
 export function isJson(contentType: string): boolean {
+  if (contentType === JSON_TYPE) return true;
   const type = mediaType(contentType);
   return type === JSON_TYPE || type.endsWith("+json");
 }

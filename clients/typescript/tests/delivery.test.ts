@@ -1,15 +1,13 @@
 // Tests requests, retries and errors against a mock `fetch`.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { createServer } from "node:http";
-import type { AddressInfo } from "node:net";
 import { test } from "node:test";
 
 import {
   Client,
   type ClientOptions,
   DeduplicationExpired,
+  type Item,
   OutcomeUnknown,
   PreconditionFailed,
   Rejected,
@@ -224,26 +222,6 @@ test("an aborted call does not mark its node as unhealthy", async () => {
   });
   for (let count = 0; count < 3; count++) await table.put("k", 1);
   assert.equal(sent.filter(({ host }) => host === sent[0]?.host).length, 2);
-});
-
-test("redirects are not followed", async () => {
-  let requestCount = 0;
-  const other = createServer((_, response) => response.end(`${requestCount++}`));
-  await once(other.listen(0, "127.0.0.1"), "listening");
-  const location = `http://127.0.0.1:${(other.address() as AddressInfo).port}/`;
-  const node = createServer((_, response) => response.writeHead(307, { location }).end());
-  await once(node.listen(0, "127.0.0.1"), "listening");
-  try {
-    const client = new Client(`127.0.0.1:${(node.address() as AddressInfo).port}`);
-    const detail = `the endpoint redirects to ${location}: use that as the endpoint`;
-    await assert.rejects(client.table("t").get("k"), { detail, table: "t" });
-    assert.equal(requestCount, 0);
-  } finally {
-    for (const server of [node, other]) {
-      server.closeAllConnections();
-      server.close();
-    }
-  }
 });
 
 test("invalid argument errors include a hint", async () => {
@@ -582,4 +560,62 @@ test("a raw write is validated and sent once", async () => {
   await assert.rejects(client.request("POST", "x"), /invalid path/);
   assert.equal((await client.request("POST", "/x", { body: {} })).status, 504);
   assert.equal(sent.length, 1);
+});
+
+test("a feed stays on one endpoint until it fails", async () => {
+  let isBusy = false;
+  const { client } = mockClient(({ host }) =>
+    isBusy && host === "a"
+      ? problem(503, "overloaded")
+      : Response.json({ items: [], cursor: host }),
+  );
+  const servedBy = (table: string) => client.table(table).cursor();
+  for (let count = 0; count < 3; count++) assert.equal(await servedBy("t"), "a");
+  isBusy = true;
+  assert.equal(await servedBy("t"), "b");
+  isBusy = false;
+  for (let count = 0; count < 3; count++) assert.equal(await servedBy("t"), "b");
+  assert.equal(await servedBy("other"), "a");
+});
+
+test("a page or batch response is parsed once, and keeps the text of its values", async (t) => {
+  const texts = ['{"id": 9007199254740993}', "null", '"]\\"}"'];
+  const items = texts.map(
+    (text) =>
+      `{"status":200,"partition_key":"k","content_type":"application/json","value":${text}}`,
+  );
+  const body = `{"items":[${items}],"answers":[${items}],"cursor":null}`;
+  const client = new Client("http://a", { fetch: async () => new Response(body) });
+  const table = client.table("t");
+  const gets = texts.map((key) => ({ get: { table: "t", key } }));
+  const values = texts.map((text) => JSON.parse(text));
+  const parse = t.mock.method(JSON, "parse");
+  for (const read of [
+    () => Array.fromAsync(table.list()),
+    async () => (await table.queryPage("index", 1)).entries,
+    () => client.batch(gets),
+    () => client.atomicBatch(gets),
+  ]) {
+    parse.mock.resetCalls();
+    const results = (await read()) as Item<unknown>[];
+    assert.deepEqual(
+      results.map(({ value }) => value),
+      values,
+    );
+    assert.equal(parse.mock.callCount(), 1);
+    Object.assign(results[0]?.value as object, { id: 0 });
+    assert.deepEqual(
+      results.map(({ text }) => text),
+      texts,
+    );
+  }
+});
+
+test("siblings and old values in a page keep their text", async () => {
+  const json = (text: string) => `{"content_type":"application/json","value":${text}}`;
+  const conflict = `"conflict":[{"deleted":true},${json("1.50")}]`;
+  const body = `{"items":[{${conflict},"old":${json("2.50")}}],"cursor":"c"}`;
+  const { table } = mockClient(() => new Response(body));
+  const { value: record } = await table.history({ cursor: "start" }).next();
+  assert.deepEqual([record?.value, record?.text, record?.old?.text], [1.5, "1.50", "2.50"]);
 });

@@ -22,6 +22,7 @@ test("partitioning matches the server", () => {
     ["raw", "note", [0, 0, 16, 4135]],
     ["carts", "ada", [0, 1, 168, 43061]],
     ["carts", "ü/日本", [0, 0, 119, 30572]],
+    ["carts", "🍏", [0, 0, 40, 10326]],
     ["orders", Uint8Array.of(0, 255, 254), [0, 0, 1, 327]],
     ["a", "", [0, 0, 65, 16708]],
   ] as const;
