@@ -6,7 +6,6 @@ import { once } from "node:events";
 import { readFile } from "node:fs/promises";
 import { createServer, type RequestListener, type Server } from "node:http";
 import { type AddressInfo, connect } from "node:net";
-import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { buffer } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
@@ -17,7 +16,7 @@ import { build } from "esbuild";
 import { Agent, type Dispatcher, getGlobalDispatcher, setGlobalDispatcher } from "undici";
 
 import { KINFOLD } from "../../../tests/common/cluster.mjs";
-import { start, tempDir } from "../../../tests/common/processes.mjs";
+import { start } from "../../../tests/common/processes.mjs";
 import { Client } from "../src/index.js";
 import { freeAddresses } from "./cluster.js";
 import { TRANSPORTS } from "./transports.js";
@@ -93,17 +92,11 @@ test("a bundle for browsers needs no module of Node.js", async () => {
 });
 
 test("both transports verify certificates, and trust NODE_EXTRA_CA_CERTS", async (context) => {
-  const args = [
-    "dev",
-    "--secure",
-    "--json",
-    "--port-base",
-    "0",
-    "--data-dir",
-    join(tempDir, "tls"),
-  ];
+  const args = ["dev", "--secure", "--json", "--port-base", "0"];
   const dev = start(KINFOLD, args, { stdio: ["ignore", "pipe", "ignore"] });
-  context.after(() => dev.kill());
+  // The cluster deletes its data before it exits.
+  const exited = once(dev, "exit");
+  context.after(() => dev.kill() && exited);
   const [line] = await once(createInterface(dev.stdout), "line");
   const { nodes, ca, key_file } = JSON.parse(line);
   const endpoints = nodes.map(({ endpoint }: { endpoint: string }) => endpoint);
