@@ -95,5 +95,10 @@ export async function startPostgres(program) {
     if (!response.endsWith(` 1\0${READY}`)) throw new Error(`PostgreSQL has no document ${key}`);
   };
   const version = /\d+\.\d+/.exec(execFileSync(program, ["--version"]))[0];
-  return { name: `PostgreSQL ${version}`, members, execute };
+  /** Returns the command line of a client program, such as `psql`, for the primary. */
+  const client = (tool, ...args) => {
+    const login = ["--host", "127.0.0.1", "--port", primary, "--username", USER, "--dbname", "postgres"];
+    return [join(tools, tool), ...login, ...args];
+  };
+  return { name: `PostgreSQL ${version}`, members, execute, client, sql: (text) => query(admin, text) };
 }

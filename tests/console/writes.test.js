@@ -105,11 +105,11 @@ for (const route of ['directly', 'behind Apache']) {
         await dialog.getByRole('button', { name, exact: true }).click();
         await dialog.waitFor({ state: 'detached' });
       };
-      const submitInVain = async (message, name = 'Save') => {
+      const expectRejection = async (message, name = 'Save') => {
         await dialog.getByRole('button', { name, exact: true }).click();
         await dialog.getByRole('alert').getByText(message).waitFor();
       };
-      return { page, check, dialog, press, submit, submitInVain };
+      return { page, check, dialog, press, submit, expectRejection };
     }
 
     test('a change of the TTL or the content type keeps the bytes', async () => {
@@ -175,10 +175,10 @@ for (const route of ['directly', 'behind Apache']) {
     test('typed text is never saved under a charset that would misread it', async () => {
       const [key, latin1] = [own('charset'), 'text/plain; charset=ISO-8859-1'];
       await put('plain', key, 'Hello', latin1);
-      const { check, dialog, press, submit, submitInVain } = await visit('plain', key);
+      const { check, dialog, press, submit, expectRejection } = await visit('plain', key);
       await press('Edit…');
       await dialog.getByLabel('Value').fill('Hello Jürgen');
-      await submitInVain('would read differently as ISO-8859-1');
+      await expectRejection('would read differently as ISO-8859-1');
       await assertStored('plain', key, 'Hello', latin1);
       await dialog.getByLabel('Content type').fill('text/plain; charset=utf-8');
       await submit();
@@ -246,7 +246,7 @@ for (const route of ['directly', 'behind Apache']) {
       await stock.press('Apply operation…');
       await operate('stock', key, { add: 5 }, 'never');
       await stock.dialog.getByRole('textbox').fill('{"set": 2}');
-      await stock.submitInVain('Another client changed the item.', 'Apply');
+      await stock.expectRejection('Another client changed the item.', 'Apply');
       await stock.page.reload();
       await stock.press('Apply operation…');
       await stock.submit('Apply');
@@ -254,16 +254,16 @@ for (const route of ['directly', 'behind Apache']) {
       await stock.check();
 
       await put('latest', key, 'old', 'text/plain');
-      const { check, dialog, press, submitInVain } = await visit('latest', key);
+      const { check, dialog, press, expectRejection } = await visit('latest', key);
       await press('Edit…');
       await dialog.getByLabel('TTL').fill('');
-      await submitInVain('Enter a TTL');
+      await expectRejection('Enter a TTL');
       await dialog.getByLabel('TTL').fill(LATER);
       await put('latest', key, 'newer', 'text/plain');
-      await submitInVain('Another client changed the item.');
+      await expectRejection('Another client changed the item.');
       await press('Cancel');
       await press('Delete…');
-      await submitInVain('Another client changed the item.', 'Delete');
+      await expectRejection('Another client changed the item.', 'Delete');
       await assertStored('latest', key, 'newer', 'text/plain');
       await check();
     });
@@ -287,7 +287,7 @@ for (const route of ['directly', 'behind Apache']) {
       for (const table of ['plain', 'latest', 'documents', 'locks', 'counters', 'stock']) {
         const isCounter = ['counters', 'stock'].includes(table);
         const takenKeys = table === 'latest' ? [own('taken'), dots] : [own('taken')];
-        const { check, dialog, press, submit, submitInVain } = await visit(table);
+        const { check, dialog, press, submit, expectRejection } = await visit(table);
         await press('Create item…');
         await dialog.locator('textarea').fill('{"add":1}');
         for (const key of takenKeys) {
@@ -295,7 +295,7 @@ for (const route of ['directly', 'behind Apache']) {
           else await put(table, key, '{"old":1}', JSON_TYPE);
           const before = await stored(table, key);
           await dialog.getByLabel('Key', { exact: true }).fill(key);
-          await submitInVain('The item already exists.');
+          await expectRejection('The item already exists.');
           assert.deepEqual(await stored(table, key), before, table);
         }
         await dialog.getByLabel('Key', { exact: true }).fill(own('free'));
@@ -321,11 +321,11 @@ for (const route of ['directly', 'behind Apache']) {
 
     test('a write whose response was lost is applied once', async () => {
       const key = own('retried');
-      const { page, check, dialog, press, submit, submitInVain } = await visit('counters');
+      const { page, check, dialog, press, submit, expectRejection } = await visit('counters');
       await page.route('**/operations*', (it) => it.fetch().then(() => it.abort()), { times: 1 });
       await press('Create item…');
       await dialog.getByLabel('Key', { exact: true }).fill(key);
-      await submitInVain('The write may have succeeded.');
+      await expectRejection('The write may have succeeded.');
       await submit();
       await assertCreated('counters', key, '1', JSON_TYPE);
       await check();
@@ -335,7 +335,7 @@ for (const route of ['directly', 'behind Apache']) {
       const key = [own('file'), 'logo'];
       await put('sorted', key, PNG, 'image/png', LATER);
       const [, , expires] = await stored('sorted', key);
-      const { page, check, dialog, press, submit, submitInVain } = await visit('sorted', key);
+      const { page, check, dialog, press, submit, expectRejection } = await visit('sorted', key);
       const [download] = await Promise.all([page.waitForEvent('download'), press('Download')]);
       assert.deepEqual(readFileSync(await download.path()), PNG);
 
@@ -344,7 +344,7 @@ for (const route of ['directly', 'behind Apache']) {
       await press('Edit…');
       assert.deepEqual(await accessibilityViolations(page), []);
       await choose(Buffer.alloc(1001));
-      await submitInVain('a.gif is 1001 B, but the table’s limit is 1000 B.');
+      await expectRejection('a.gif is 1001 B, but the table’s limit is 1000 B.');
       await choose(GIF);
       await submit();
       await assertStored('sorted', key, GIF, 'image/png', expires);
@@ -365,11 +365,11 @@ for (const route of ['directly', 'behind Apache']) {
       const key = own('rekeyed');
       await put('locks', key, 'old', 'text/plain');
       const reader = await cluster.createKey('read:*');
-      const { page, check, dialog, press, submit, submitInVain } = await visit('locks', key, reader);
+      const { page, check, dialog, press, submit, expectRejection } = await visit('locks', key, reader);
       await page.getByText('old', { exact: true }).waitFor();
       await press('Edit…');
       await dialog.getByLabel('Value').fill('new');
-      await submitInVain('Your access key needs the permission write:');
+      await expectRejection('Your access key needs the permission write:');
       await press('Enter access key…');
       const keyDialog = page.getByRole('dialog', { name: 'Access key' });
       await keyDialog.getByLabel('Key').fill(accessKey);

@@ -6,7 +6,7 @@
 /// Maximum number of reads that a node's pages have started ahead of their positions: a quarter of
 /// what a replica accepts.
 pub(super) const MAX_READS_AHEAD: u32 = 128;
-/// How far a page extrapolates. This bounds what it reads in vain if the first partitions are unusual.
+/// How far a page extrapolates. This bounds the wasted reads if the first partitions are unusual.
 const GROWTH: u64 = 8;
 /// The smallest item limit of a read ahead. Small partitions vary too much for a mere share.
 const MIN_ITEM_LIMIT: u32 = 16;

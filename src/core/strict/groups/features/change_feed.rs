@@ -59,7 +59,7 @@ pub(crate) fn read_changes(
     core.submit_read(ctx, read_request, LeaderRead::Client(pending_request, ClientRead::Changes));
 }
 
-/// Tells the followers at once that these entries are committed, if they change a table with a feed
+/// Reports to the followers at once that these entries are committed, if they change a table with a feed
 /// or a history. A waiting consumer wakes when the replica on its node learns of the commit.
 pub(crate) fn announce_changes(core: &mut GroupCore, entries: &[Arc<Entry>]) {
     let has_consumers = |table: TableId| {
