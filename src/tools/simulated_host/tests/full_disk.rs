@@ -1,5 +1,13 @@
 //! Fills a disk through the store.
 
+use std::sync::mpsc;
+
+use kinfold_causality::context::ContextLimits;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::samples::peer_delta;
+use kinfold_protocol::effect::StoreRequest;
+use kinfold_store::Store;
+
 use super::items::Item;
 use super::world::World;
 
@@ -33,4 +41,39 @@ fn both_table_types_together_leave_the_reserve() {
         world.stop();
         assert_eq!(world.disk.failed_call_count(), 0, "seed {seed}: a write found no space");
     }
+}
+
+/// Each deleted row may rewrite a page, so a large transaction might not fit in the reserve.
+#[test]
+fn deletions_share_a_commit_unless_the_disk_is_nearly_full() {
+    let commit_count = |free_bytes| {
+        let mut world = World::new(0);
+        (world.items, world.options.file_count) = (Vec::new(), Some(1));
+        world.disk.set_free_bytes(free_bytes);
+        world.start();
+        let (partition, set) = (Partition(0), peer_delta(1, "value"));
+        let items = (0..600_u32).map(|number| {
+            let key = ItemKey::new(TableId(1), &number.to_be_bytes(), None);
+            let limits = ContextLimits::new(20);
+            let request = StoreRequest::sync(partition, key.clone(), set.clone(), limits, vec![]);
+            world.call(request).expect("the row fits");
+            (key, set.hash())
+        });
+        let items: Vec<_> = items.collect();
+
+        let (store, (sender, replies)) = (world.server().store.clone(), mpsc::channel());
+        let entered = world.server().process.enter();
+        let commits_before = store.stats().commits;
+        for items in items.chunks(100) {
+            let (items, sender) = (items.to_vec(), sender.clone());
+            let request = StoreRequest::DeleteRows { partition, items, hints: true };
+            store.submit(request, Box::new(move |reply| drop(sender.send(reply))));
+        }
+        drop(entered);
+        world.call(StoreRequest::CountPartitionHints { partition }).expect("an ordered read");
+        assert_eq!(replies.try_iter().filter(Result::is_ok).count(), 6);
+        let _entered = world.server().process.enter();
+        store.stats().commits - commits_before
+    };
+    assert_eq!([None, Some(12 << 20)].map(commit_count), [1, 2]);
 }

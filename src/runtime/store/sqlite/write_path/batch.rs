@@ -121,6 +121,11 @@ impl<'t, 'c> WriteBatch<'t, 'c> {
         self.size_bytes
     }
 
+    /// Returns the approximate number of rows of eventual tables that the transaction changes.
+    pub fn row_count(&self) -> usize {
+        self.row_cache.len()
+    }
+
     /// Executes one write. An inner error fails only this write; an outer error makes the
     /// transaction unusable.
     pub fn execute(

@@ -55,6 +55,9 @@ pub const CHECKPOINT_THRESHOLD_PAGES: u64 = 8192;
 /// WAL size that triggers a checkpoint on a nearly full disk (1 MiB), so that the WAL does not use
 /// up the space reserved for deletions.
 const LOW_SPACE_CHECKPOINT_PAGES: u64 = 256;
+/// Number of rows after which a transaction takes no further request on such a disk. Each row may
+/// rewrite a page.
+pub const LOW_SPACE_BATCH_ROWS: usize = 256;
 /// Minimum WAL size that is worth truncating to free disk space for a write.
 const MIN_RECLAIMABLE_WAL_PAGES: u64 = 32;
 
@@ -477,13 +480,15 @@ impl<'c> Writer<'c> {
         };
         set_durability(Durability::Commit)?;
         self.begin().map_err(TransactionError::BeforeCommit)?;
+        let max_rows = if self.needs_short_wal() { LOW_SPACE_BATCH_ROWS } else { usize::MAX };
         let shared = &self.ctx.shared;
         let unindexed_rows = &shared.unindexed_rows[self.ctx.file_index as usize];
         let mut batch = WriteBatch::new(&mut self.state, unindexed_rows, self.ctx.file_index);
         let mut replies = Vec::with_capacity(jobs.len());
         let (mut value_bytes, mut unapplied_bytes) = (0, 0);
         for WriterJob { request, .. } in jobs {
-            let is_batch_full = batch.size_bytes() > MAX_BATCH_BYTES;
+            let is_batch_full =
+                batch.size_bytes() > MAX_BATCH_BYTES || batch.row_count() >= max_rows;
             let WriterRequest::Write(write_op) = request else { break };
             if !replies.is_empty()
                 && (force_fsync || request.needs_own_transaction() || is_batch_full)
@@ -599,6 +604,10 @@ impl<'c> Writer<'c> {
         }
     }
 
+    fn needs_short_wal(&self) -> bool {
+        self.is_low_on_space || self.is_nearly_full
+    }
+
     /// Starts or completes a checkpoint if the WAL is large enough. Runs after the responses are
     /// sent; the checkpoint thread does most of the work.
     fn checkpoint_if_due(&mut self) {
@@ -608,7 +617,7 @@ impl<'c> Writer<'c> {
         }
         // Checkpoint when enough WAL pages have accumulated, not counting pages pinned by a
         // long-running reader. Block on such a reader again only once the WAL has doubled in size.
-        let needs_short_wal = self.is_low_on_space || self.is_nearly_full;
+        let needs_short_wal = self.needs_short_wal();
         let pages = self.ctx.checkpoint_pages;
         let threshold_pages =
             if needs_short_wal { LOW_SPACE_CHECKPOINT_PAGES.min(pages) } else { pages };
