@@ -28,6 +28,7 @@
 mod leaf_pages;
 mod session;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
@@ -179,6 +180,12 @@ pub enum AntiEntropyRequest {
     /// Sent by a replica that is missing most of these trees, which are sorted, to fetch a page of the
     /// receiver's store file that holds the first of them.
     PullFile { trees: Vec<(Partition, ReplicationFactor)>, row_ids: Range<u64> },
+    /// Like `PushRows`, for rows of several partitions that should share a commit. Sent by a primary
+    /// that removes expired items. Each partition has at least one row.
+    PushPartitions {
+        #[serde(serialize_with = "kinfold_causality::format::only_since::<11, _, _>")]
+        rows: BTreeMap<Partition, Vec<(ItemKey, SiblingSet)>>,
+    },
 }
 
 /// The response to an [`AntiEntropyRequest`].
@@ -270,6 +277,9 @@ impl PeerRpc for AntiEntropyRequest {
             AntiEntropyRequest::PushRows { rows, .. } => {
                 rows.iter().all(|(_, set)| set.is_well_formed())
             }
+            AntiEntropyRequest::PushPartitions { rows } => rows
+                .values()
+                .all(|rows| !rows.is_empty() && rows.iter().all(|(_, set)| set.is_well_formed())),
             AntiEntropyRequest::PullFile { trees, .. } => trees.is_sorted(),
             AntiEntropyRequest::CompareRoots { .. }
             | AntiEntropyRequest::CompareBranches { .. }

@@ -360,8 +360,13 @@ pub enum StoreRequest {
     ///
     /// Ordered with writes: the result reflects exactly the partition's previously completed
     /// writes. Rows are read in full to detect corruption. Large rows reduce the batch, but it is
-    /// empty only at the end.
-    ScanLeaves { partition: Partition, after: Option<ItemKey>, limit: usize },
+    /// empty only at the end. If `table` is set, the batch ends with the first row of another table.
+    ScanLeaves {
+        partition: Partition,
+        after: Option<ItemKey>,
+        table: Option<TableId>,
+        limit: usize,
+    },
     /// Returns the Merkle tree of the partition's first table whose id is at least `from`.
     ///
     /// Ordered with writes, like `ScanLeaves`. Until the store has recovered its leaf index, it
@@ -515,6 +520,16 @@ pub struct MerkleLeaf {
     pub deleted_at_us: Option<u64>,
     /// The item's expiry times.
     pub expiry: kinfold_causality::expiry::ItemExpiry,
+    pub placement: RowPlacement,
+}
+
+/// Where a row lies in its store file. It differs between replicas, and serves only to order writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RowPlacement {
+    /// Rows with similar ids share pages.
+    pub row_id: u64,
+    /// The row's approximate size without its key, or 0 if it is corrupt.
+    pub size_bytes: usize,
 }
 
 /// A change to a row's state hash, for updating the Merkle tree. The changes of an item can be

@@ -50,6 +50,8 @@ pub enum PlantedBug {
     RebuildTrustsFilePull,
     /// A handoff in storage order also deletes the rows that a primary has rejected.
     FilePassDeletesUnconfirmedRows,
+    /// Expired and dropped rows are removed partition by partition.
+    RemovalByPartition,
     /// A node reports its rebuild as complete without transferring data.
     RebuildSkipped,
     /// A rebuild never returns to a source that was down.

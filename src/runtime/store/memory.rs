@@ -259,8 +259,8 @@ impl MemoryStoreState {
                 let count = hints.filter(|hint| hint.1 == partition).count();
                 return Ok(StoreReply::Count(count as u64));
             }
-            StoreRequest::ScanLeaves { partition, after, limit } => {
-                return Ok(contents.scan_leaves(partition, after, limit, corruption_count));
+            StoreRequest::ScanLeaves { partition, after, table, limit } => {
+                return Ok(contents.scan_leaves(partition, after, table, limit, corruption_count));
             }
             StoreRequest::LoadTree { partition, from, max_rows } => {
                 let task = Task::LoadTree { partition, from, max_rows };

@@ -132,6 +132,8 @@ pub(super) struct SimDisk {
     pub bulk_rows_read: usize,
     /// Number of rows that scans in storage order have visited.
     pub sequential_rows_read: usize,
+    /// If set, records the rows of multi-row writes, with the time at which they were submitted.
+    pub bulk_writes: Option<Vec<(u64, Partition, ItemKey)>>,
     /// The state that would survive a power failure. Tracked under [`Durability::Os`] or while
     /// fsync is ignored.
     synced_state: Option<StoreSnapshot>,
@@ -178,6 +180,7 @@ impl SimDisk {
             slowdown_factor: 1,
             bulk_rows_read: 0,
             sequential_rows_read: 0,
+            bulk_writes: None,
             synced_state: None,
             ignores_fsync: false,
             last_written_rows: BTreeMap::new(),
@@ -333,6 +336,18 @@ impl SimDisk {
         reply.inspect(|reply| crate::limits::count_full_page(&request, reply))
     }
 
+    fn record_bulk_write(&mut self, now_ms: u64, request: &StoreRequest) {
+        match (&mut self.bulk_writes, request) {
+            (Some(writes), StoreRequest::UpdateMany { partition, rows }) => {
+                writes.extend(rows.iter().map(|(key, _)| (now_ms, *partition, key.clone())));
+            }
+            (Some(writes), StoreRequest::DeleteRows { partition, items, .. }) => {
+                writes.extend(items.iter().map(|(key, _)| (now_ms, *partition, key.clone())));
+            }
+            _ => {}
+        }
+    }
+
     /// Returns the database file that a write goes to.
     fn file_of(request: &StoreRequest) -> u32 {
         match request {
@@ -391,6 +406,7 @@ impl Simulation {
         }
         self.check_write_deadline(&request);
         self.record_slow_clock(node, &request);
+        self.nodes[node].disk.record_bulk_write(self.now_ms, &request);
         if let Some(storage) = self.nodes[node].disk.storage() {
             return self.submit_to_storage(node, &*storage, job, request);
         }

@@ -78,6 +78,7 @@ impl TestReplica {
                 hash: Some(set.hash()),
                 deleted_at_us: None,
                 expiry: ItemExpiry::default(),
+                placement: Default::default(),
             })
             .collect();
         let is_complete = leaves.len() <= limit;

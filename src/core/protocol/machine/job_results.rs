@@ -78,8 +78,7 @@ impl Machine {
             Job::LocalReadRepair => {}
             Job::CorruptRow => self.corrupt_rows.on_store_reply(io!(self), reply),
             Job::SaveDataLoss => io!(self).on_data_loss_written(reply.is_ok()),
-            Job::DeleteDroppedRows if reply.is_err() => self.dropped_tables.on_failure(io!(self)),
-            Job::DeleteDroppedRows => {}
+            Job::DeleteDroppedRows => self.dropped_tables.on_deleted(io!(self), reply.is_ok()),
             Job::FindDroppedRows => {
                 self.dropped_tables.on_leaves(io!(self), reply.map(StoreReply::into_payload))
             }

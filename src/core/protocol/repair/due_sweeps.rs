@@ -103,23 +103,29 @@ impl DueSweeps {
         *earliest_us = Some(at_us.min(earliest_us.unwrap_or(u64::MAX)));
     }
 
+    /// Returns whether a sweep is in progress.
+    pub fn is_sweeping(&self) -> bool {
+        self.reading.is_some() || !self.sweeps.is_empty()
+    }
+
     /// Requests the next page of due rows, if any. Call it only when another page can be processed.
     ///
     /// `due_until_us` returns the latest time that is due now, or `None` if this node must not sweep
-    /// those rows. A sweep that found rows is repeated no sooner than `pause_ms` after the call that
-    /// follows its last page. That call returns the sweep's rows, provided that it has read all that
-    /// were due.
+    /// those rows. A sweep finishes in the call that follows its last page. That call returns the
+    /// sweep's rows, provided that it has read all that were due. If it found any, `pause_end_ms`
+    /// gets the time of that call, and returns when the sweep may be repeated.
     pub fn request_page(
         &mut self,
         io: &mut Io<'_>,
-        (kind, pause_ms): (DueKind, u64),
+        kind: DueKind,
+        pause_end_ms: impl Fn(u64) -> u64,
         due_until_us: impl Fn(&Io<'_>, TablePartition) -> Option<u64>,
     ) -> Vec<TablePartition> {
         let now_ms = io.now.monotonic_ms;
         let mut completed = Vec::new();
         if now_ms >= self.next_poll_ms {
             self.next_poll_ms = now_ms + POLL_INTERVAL_MS;
-            self.start_due_sweeps(io, pause_ms, &due_until_us);
+            self.start_due_sweeps(io, pause_end_ms, &due_until_us);
         }
         while self.reading.is_none()
             && let Some(sweep) = self.sweeps.pop_front()
@@ -143,9 +149,12 @@ impl DueSweeps {
             let query = DueQuery { partition, table, kind, from, until_us, limit };
             let request = match &sweep.key_scan {
                 None => StoreRequest::ReadDueRows(query),
-                Some(scan) => {
-                    StoreRequest::ScanLeaves { partition, after: scan.after.clone(), limit }
-                }
+                Some(scan) => StoreRequest::ScanLeaves {
+                    partition,
+                    after: scan.after.clone(),
+                    table: None,
+                    limit,
+                },
             };
             io.store(Job::ReadDueRows(kind), request);
             self.reading = Some((sweep, now_ms));
@@ -156,12 +165,12 @@ impl DueSweeps {
     fn start_due_sweeps(
         &mut self,
         io: &Io<'_>,
-        pause_ms: u64,
+        pause_end_ms: impl Fn(u64) -> u64,
         due_until_us: impl Fn(&Io<'_>, TablePartition) -> Option<u64>,
     ) {
         let is_paused = |schedule: &Schedule| {
             let last_sweep_ms = schedule.last_sweep_ms;
-            last_sweep_ms.is_some_and(|ms| io.now.monotonic_ms < ms.saturating_add(pause_ms))
+            last_sweep_ms.is_some_and(|ms| io.now.monotonic_ms < pause_end_ms(ms))
         };
         self.schedules.retain(|&rows, schedule| {
             if schedule.is_sweeping || is_paused(schedule) {

@@ -26,7 +26,7 @@ use crate::replica::Mutation;
 const INGEST_BATCH_ROWS: usize = 64;
 /// Number of rows stored per batch when the batch holds only tombstones of expired items, which are
 /// small and arrive by the hundreds.
-const INGEST_BATCH_EMPTY_ROWS: usize = 256;
+pub(super) const INGEST_BATCH_EMPTY_ROWS: usize = 256;
 /// Soft limit on value bytes stored per batch. The last row may exceed it.
 const INGEST_BATCH_BYTES: u64 = 64 << 10;
 /// How much larger batches are while whole replicas are copied. Each waits for an fsync, so small ones

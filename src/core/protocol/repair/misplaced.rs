@@ -414,6 +414,7 @@ impl MisplacedHandoff {
         let request = StoreRequest::ScanLeaves {
             partition: handoff.partition,
             after: handoff.cursor.clone(),
+            table: None,
             limit,
         };
         io.store(Job::MisplacedHandoff(step_id), request);

@@ -14,6 +14,7 @@
 //! - [`expired_items`]: removes items whose TTL has passed.
 //! - [`tombstone_gc`]: purges tombstones.
 //! - [`dropped_tables`]: deletes the rows of dropped tables.
+//! - [`removal_window`]: orders expired and dropped rows, so that neighbours share a commit.
 //! - [`idempotency_expiry`]: expires evicted idempotency keys.
 //! - [`change_log`], [`change_record_expiry`]: manage change feed retention.
 //!
@@ -37,6 +38,7 @@ pub(super) mod missed_writes;
 pub(super) mod pulls;
 pub(super) mod rebuild;
 pub(super) mod rebuild_meter;
+mod removal_window;
 pub(super) mod saved_cursors;
 pub(super) mod scrub;
 pub(super) mod storage_order;

@@ -3,14 +3,16 @@
 //! Rows are stored in insertion order, so key order costs a random read or write per row. Storage order
 //! also reads unwanted rows, and scatters the updates of the key index.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use kinfold_causality::id::Partition;
+use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::limits::Limit;
+use kinfold_causality::siblings::StateHash;
 
 use super::budget::BackgroundBudget;
 use super::pulls::TreeId;
-use crate::effect::FileScan;
+use crate::effect::{FileScan, StoreRequest};
 use crate::trees::MerkleTrees;
 
 /// The number of rows that a pass visits in the time of one random read.
@@ -24,6 +26,11 @@ const PAGE_ROWS: usize = 4_096;
 const THROTTLED_PAGE_ROWS: usize = 512;
 /// A transfer of fewer pages ends within a second in key order.
 const MIN_PASS_PAGES: usize = 4;
+/// Maximum rows per deletion. Fewer share too few pages of the key index, and more block the file's
+/// writes for too long.
+pub(super) const DELETION_ROWS: usize = 4_096;
+/// Soft limit on the size of the rows per deletion, which the store reads again.
+pub(super) const DELETION_BYTES: u64 = 4 << 20;
 
 /// Returns whether a transfer of this many items is large enough for a pass.
 pub(super) fn is_large(item_count: u64) -> bool {
@@ -62,4 +69,13 @@ pub(crate) fn page_request(
         max_bytes: budget.sequential_batch_bytes(),
         precedes_deletion: false,
     }
+}
+
+/// Builds the requests that delete these rows and their hints. Submit them together, so that they share
+/// a transaction.
+pub(super) fn deletion_requests(
+    rows: BTreeMap<Partition, Vec<(ItemKey, StateHash)>>,
+) -> Vec<StoreRequest> {
+    let request = |(partition, items)| StoreRequest::DeleteRows { partition, items, hints: true };
+    rows.into_iter().map(request).collect()
 }

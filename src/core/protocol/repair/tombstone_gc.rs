@@ -183,8 +183,9 @@ impl TombstoneGc {
         if self.round.is_none() && self.queue.is_empty() {
             // A sweep ends after its last vote, so all its tombstones are ready for the next sweep.
             let pause_ms = io.repair_settings.tombstone_grace_ms;
+            let pause_end_ms = |finished_ms: u64| finished_ms.saturating_add(pause_ms);
             let swept =
-                self.sweeps.request_page(io, (DueKind::Tombstone, pause_ms), purgeable_until_us);
+                self.sweeps.request_page(io, DueKind::Tombstone, pause_end_ms, purgeable_until_us);
             for rows in swept {
                 self.votes.remove_unseen(rows);
             }
@@ -433,6 +434,7 @@ mod tests {
             hash: Some(HELD),
             deleted_at_us: Some(0),
             expiry: Default::default(),
+            placement: Default::default(),
         };
         Ok(StoreReply::DueRows(DuePage { rows: vec![(0, leaf)], next: None }))
     }

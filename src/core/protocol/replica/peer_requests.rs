@@ -32,7 +32,7 @@ use crate::effect::{
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
 use crate::repair::budget::{BackgroundTask, StepTiming};
-use crate::repair::ingest::RowSource;
+use crate::repair::ingest::{RowSource, RowsByPartition};
 use crate::repair::pulls::TreeId;
 use crate::trees::{MerkleTrees, ReplicationFactor};
 
@@ -241,7 +241,10 @@ impl PeerRequestHandler {
                 pull_file(io, trees, wanted_trees, row_ids)
             }
             AntiEntropyRequest::PushRows { partition, rows } => {
-                return self.ingest_rows(io, sender, partition, rows);
+                return self.ingest_rows(io, sender, [(partition, rows)].into());
+            }
+            AntiEntropyRequest::PushPartitions { rows } => {
+                return self.ingest_rows(io, sender, rows);
             }
             AntiEntropyRequest::FindMissing { partition, items } => {
                 find_missing(trees, partition, items)
@@ -325,24 +328,17 @@ impl PeerRequestHandler {
     }
 
     /// Queues rows pushed by a peer. The response is sent once they are stored.
-    fn ingest_rows(
-        &mut self,
-        io: &mut Io<'_>,
-        sender: RequestSender,
-        partition: Partition,
-        rows: Vec<(ItemKey, SiblingSet)>,
-    ) {
-        if rows.is_empty() {
+    fn ingest_rows(&mut self, io: &mut Io<'_>, sender: RequestSender, rows: RowsByPartition) {
+        let rows_remaining = rows.values().map(Vec::len).sum();
+        if rows_remaining == 0 {
             return send_response(io, sender, Ok(AntiEntropyResponse::PushAck));
         }
-        let operation =
-            PendingOperation::StorePushedRows { rows_remaining: rows.len(), first_error: None };
+        let bytes = rows.values().map(|rows| anti_entropy::estimate_rows_bytes(rows)).sum();
+        let now_ms = io.now.monotonic_ms;
+        io.budget.received.charge(bytes, now_ms);
+        let operation = PendingOperation::StorePushedRows { rows_remaining, first_error: None };
         let request_id = self.register_request(io, sender, operation);
-        io.queue_event(InternalEvent::IngestRows(
-            RowSource::PeerRequest(request_id),
-            partition,
-            rows,
-        ));
+        io.queue_event(InternalEvent::IngestPartitions(RowSource::PeerRequest(request_id), rows));
     }
 
     /// Returns `None` if this node must vote against purging tombstones. Otherwise returns whether

@@ -71,7 +71,7 @@ impl Scans {
         let request = if self.cluster.strict_table(query.table).is_some() {
             StoreRequest::Strict(StrictStoreRequest::FindCorruptRows { group: partition, after })
         } else {
-            StoreRequest::ScanLeaves { partition, after, limit: CHECKED_ROWS }
+            StoreRequest::ScanLeaves { partition, after, table: None, limit: CHECKED_ROWS }
         };
         let (unreadable, last_checked) = match self.driver.call_store(request).await? {
             StoreReply::Strict(StrictStoreReply::CorruptRows { keys, resume_after, .. }) => {

@@ -7,12 +7,13 @@ use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::SiblingSet;
 use kinfold_protocol::effect::{
-    BucketSet, FilePage, FileRow, FileScan, MerkleLeaf, StoreReply, StoreResult,
+    BucketSet, FilePage, FileRow, FileScan, MerkleLeaf, RowPlacement, StoreReply, StoreResult,
 };
 use kinfold_protocol::scan::{self, StoreScan};
 
 use super::{FILE_COUNT, StoreSnapshot, StoredRow, corruption_error, file_for_partition};
 use crate::LARGE_ROW_BYTES;
+use crate::leaf_index::RowId;
 use crate::row::deleted_at_us;
 
 pub(super) fn value_bytes(set: &SiblingSet) -> usize {
@@ -21,12 +22,15 @@ pub(super) fn value_bytes(set: &SiblingSet) -> usize {
 
 pub(super) fn merkle_leaf(
     key: &ItemKey,
+    row_id: RowId,
     stored_row: &StoredRow,
     corrupt_count: &mut u64,
 ) -> MerkleLeaf {
     let intact_row = stored_row.intact_row();
     *corrupt_count += u64::from(intact_row.is_none());
+    let size_bytes = intact_row.map_or(0, |stored_row| value_bytes(&stored_row.row.set));
     MerkleLeaf {
+        placement: RowPlacement { row_id, size_bytes },
         key: key.clone(),
         hash: intact_row.map(|stored_row| stored_row.state_hash),
         deleted_at_us: intact_row.and_then(|stored_row| deleted_at_us(&stored_row.row.set)),
@@ -42,6 +46,10 @@ impl StoreSnapshot {
         let bytes = rows.map(|(_, stored_row)| value_bytes(&stored_row.row.set));
         let large_sizes = bytes.filter(|bytes| *bytes >= LARGE_ROW_BYTES);
         large_sizes.max().unwrap_or_default() as u64
+    }
+
+    fn row_id(&self, partition: Partition, key: &ItemKey) -> RowId {
+        self.files[file_for_partition(partition) as usize].ids_by_key[&(partition, key.clone())]
     }
 
     fn rows_after(
@@ -63,13 +71,18 @@ impl StoreSnapshot {
         &self,
         partition: Partition,
         after: Option<ItemKey>,
+        table: Option<TableId>,
         limit: usize,
         corrupt_count: &mut u64,
     ) -> StoreReply {
         let mut rows = self.rows_after(partition, after);
-        let batch = rows.by_ref().take(limit.max(1));
-        let leaves =
-            batch.map(|(key, stored_row)| merkle_leaf(key, stored_row, corrupt_count)).collect();
+        let mut leaves = Vec::new();
+        for (key, stored_row) in rows.by_ref().take(limit.max(1)) {
+            leaves.push(merkle_leaf(key, self.row_id(partition, key), stored_row, corrupt_count));
+            if table.is_some_and(|table| key.table() != table) {
+                break;
+            }
+        }
         let done = rows.next().is_none();
         StoreReply::MerkleLeaves { leaves, done }
     }
@@ -124,7 +137,7 @@ impl StoreSnapshot {
             if leaves.len() >= limit {
                 return StoreReply::MerkleLeaves { leaves, done: false };
             }
-            let leaf = merkle_leaf(key, stored_row, corrupt_count);
+            let leaf = merkle_leaf(key, self.row_id(partition, key), stored_row, corrupt_count);
             leaves.extend(Some(leaf).filter(|leaf| leaf.hash.is_some()));
         }
         StoreReply::MerkleLeaves { leaves, done: true }

@@ -29,7 +29,7 @@ type RowKey = (Partition, ItemKey);
 /// The row ids and the leaf index of one simulated file, as far as they survive a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct IndexedFile {
-    ids_by_key: BTreeMap<RowKey, RowId>,
+    pub ids_by_key: BTreeMap<RowKey, RowId>,
     pub keys_by_id: BTreeMap<RowId, RowKey>,
     records: BTreeMap<Bytes, Bytes>,
     journal: Vec<Bytes>,
@@ -267,7 +267,10 @@ impl MemoryStoreState {
                 let row_key @ (partition, key) = storage.file.keys_by_id.get(&position.row_id)?;
                 let is_selected = (*partition, key.table()) == (query.partition, query.table);
                 let row = storage.rows.get(row_key).filter(|_| is_selected)?;
-                Some((position.at_us, merkle_leaf(key, row, storage.corruption_count)))
+                Some((
+                    position.at_us,
+                    merkle_leaf(key, position.row_id, row, storage.corruption_count),
+                ))
             });
             Ok(StoreReply::DueRows(DuePage { rows: rows.collect(), next }))
         })

@@ -161,8 +161,8 @@ impl SqliteStore {
                 let force_fsync = self.strict_store.get().is_some();
                 self.enqueue_write(0, WriteOp::PutMeta { name, bytes, force_fsync }, callback);
             }
-            StoreRequest::ScanLeaves { partition, after, limit } => {
-                let ordered_read = OrderedRead::ScanLeaves { partition, after, limit };
+            StoreRequest::ScanLeaves { partition, after, table, limit } => {
+                let ordered_read = OrderedRead::ScanLeaves { partition, after, table, limit };
                 self.enqueue_ordered_read(partition, ordered_read, callback);
             }
             StoreRequest::CountPartitionHints { partition } => {

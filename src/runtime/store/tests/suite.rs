@@ -19,7 +19,7 @@ mod differential;
 mod evicted_keys;
 mod hints;
 pub mod leaf_index;
-mod merkle_leaves;
+pub mod merkle_leaves;
 mod merkle_trees;
 pub mod strict;
 mod strict_differential;
@@ -520,6 +520,7 @@ suite!(
     batch_update_stores_the_other_rows_if_one_fails,
     purge_requires_matching_state_hash,
     merkle_leaves_are_scanned_in_batches,
+    leaf_scan_ends_after_its_table_and_locates_rows,
     merkle_leaves_are_filtered_by_bucket,
     bulk_reads_respect_row_and_byte_limits,
     bulk_reads_skip_corrupt_rows,

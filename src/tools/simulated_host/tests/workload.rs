@@ -165,7 +165,7 @@ impl World {
         match self.below(12) {
             0..4 => StoreRequest::LoadTree { partition, from: TABLE, max_rows },
             4..7 => StoreRequest::Scrub { file: partition.0 % self.file_count(), max_rows },
-            7 => StoreRequest::ScanLeaves { partition, after: None, limit: max_rows },
+            7 => StoreRequest::ScanLeaves { partition, after: None, table: None, limit: max_rows },
             8 => StoreRequest::ReadHints { target: HINT_TARGET, limit: max_rows },
             9 => {
                 let buckets =

@@ -1,5 +1,7 @@
 //! Counts the rows that background work reads. The count must depend on what has changed, and not on
-//! what else is stored.
+//! what else is stored. Also counts the pages that removals write.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kinfold_causality::context::{Context, ContextLimits};
@@ -7,11 +9,14 @@ use kinfold_causality::dot::{Actor, Dot, Epoch};
 use kinfold_causality::expiry::Expiry;
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::limits::{Limit, Limits, with_limits};
+use kinfold_causality::planted_bugs::assert_detects;
 use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_cluster::catalog::CatalogChange;
 use kinfold_protocol::effect::StoreRequest;
 use kinfold_protocol::machine::{Counters, RepairSettings};
 use kinfold_protocol::message::ItemRequest;
+use kinfold_protocol::planted_bugs::PlantedBug;
+use kinfold_store::memory::file_for_partition;
 
 use super::repair::key;
 use crate::client_requests::put_text;
@@ -186,4 +191,75 @@ fn dropping_a_table_reads_only_its_rows_and_keeps_those_of_unknown_tables() {
         sim.run(3_000);
         assert_eq!(row_count(sim, 1), OTHER_ITEMS);
     });
+}
+
+/// Number of items in the tests that count pages.
+const REMOVED_ITEMS: usize = 4_000;
+const ROWS_PER_PAGE: usize = 16;
+
+/// Stores items with these expiry times on three nodes, and calls `remove`. Returns the pages that the
+/// last node has rewritten, if the writes that a file gets in one millisecond share a commit.
+fn count_rewritten_pages(
+    expires_in_us: impl Fn(usize) -> Option<u64>,
+    remove: impl FnOnce(&mut Simulation),
+) -> usize {
+    let sim =
+        &mut Simulation::new(1, SimSettings { partitions: 128, ..SimSettings::fault_free(3) });
+    assert!(sim.run_until(MINUTE_MS, Simulation::is_stable));
+    let (mut pages, mut row_counts) = (BTreeMap::new(), BTreeMap::<u32, usize>::new());
+    for index in 0..REMOVED_ITEMS {
+        let expires_at_us = expires_in_us(index).map(|us| sim.now(0).wall_us + us);
+        store_items(sim, &[0, 1, 2], (RAW_TABLE, index..index + 1), expires_at_us);
+        let (partition, key) = sim.locate_item(RAW_TABLE, &key(index)).expect("a table and a ring");
+        let row_count = row_counts.entry(file_for_partition(partition)).or_default();
+        pages.insert(key, *row_count / ROWS_PER_PAGE);
+        *row_count += 1;
+    }
+    (0..3).for_each(|node| sim.crash(node));
+    (0..3).for_each(|node| sim.start(node));
+    sim.run(10_000);
+
+    sim.nodes[2].disk.bulk_writes = Some(Vec::new());
+    remove(sim);
+    assert_eq!(sim.violation, None);
+    let writes = sim.nodes[2].disk.bulk_writes.take().expect("writes are recorded");
+    assert!(writes.len() >= REMOVED_ITEMS, "only {} rows were written", writes.len());
+    let page_writes =
+        writes.iter().map(|(ms, partition, key)| (ms, file_for_partition(*partition), pages[key]));
+    page_writes.collect::<BTreeSet<_>>().len()
+}
+
+#[test]
+fn dropping_a_table_rewrites_each_page_about_once() {
+    assert_detects(PlantedBug::RemovalByPartition, "pages were rewritten", || {
+        let page_count = count_rewritten_pages(
+            |_| None,
+            |sim| {
+                sim.publish(0, CatalogChange::DeleteTable { name: RAW_TABLE.into() }, MINUTE_MS);
+                assert!(sim.run_until(MINUTE_MS, |sim| row_count(sim, 2) == 0));
+            },
+        );
+        let max_count = REMOVED_ITEMS / ROWS_PER_PAGE * 5 / 4;
+        assert!(page_count <= max_count, "{page_count} pages were rewritten");
+    });
+}
+
+#[test]
+fn expiry_rewrites_each_page_about_once_per_coordinator() {
+    // The items expire all at once, or one after another for 80 seconds.
+    for interval_us in [0, 20_000] {
+        assert_detects(PlantedBug::RemovalByPartition, "pages were rewritten", || {
+            let expires_in_us = |index: usize| 20_000_000 + index as u64 * interval_us;
+            let page_count = count_rewritten_pages(
+                |index| Some(expires_in_us(index)),
+                |sim| {
+                    // Ten seconds have passed, and the last removal may take fifteen.
+                    sim.run(expires_in_us(REMOVED_ITEMS) / 1_000 + 5_000);
+                    assert_eq!(total(sim, |counters| counters.expired_removed), REMOVED_ITEMS);
+                },
+            );
+            let max_count = REMOVED_ITEMS / ROWS_PER_PAGE * if interval_us == 0 { 4 } else { 8 };
+            assert!(page_count <= max_count, "{page_count} pages were rewritten");
+        });
+    }
 }

@@ -21,16 +21,11 @@ use crate::effect::{ALL_ROW_IDS, FilePage, FileRow, FileScan, StoreRequest};
 use crate::io::Io;
 use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::repair::pulls::TreeId;
-use crate::repair::storage_order::{self, MAX_PASS_ITEMS, file_of};
+use crate::repair::storage_order::{self, DELETION_BYTES, DELETION_ROWS, MAX_PASS_ITEMS, file_of};
 use crate::trees::MerkleTrees;
 
 /// Maximum number of trees per pass. With more, a window would have too few rows per request.
 const MAX_TREES: usize = 256;
-/// Maximum rows per deletion. Fewer share too few pages of the key index, and more block the file's
-/// writes for too long.
-const DELETION_ROWS: usize = 4_096;
-/// Soft limit on the size of the rows per deletion, which the store reads again.
-const DELETION_BYTES: u64 = 4 << 20;
 /// The size of a window, in deletions. It takes about 6 MB of memory with typical keys.
 const WINDOW_DELETIONS: usize = 8;
 
@@ -177,8 +172,6 @@ impl FilePass {
                 (row_count, bytes) = (row_count + 1, bytes + row.size_bytes);
             }
         }
-        let request =
-            |(partition, items)| StoreRequest::DeleteRows { partition, items, hints: true };
-        partitions.into_iter().map(request).collect()
+        storage_order::deletion_requests(partitions)
     }
 }

@@ -60,7 +60,8 @@ fn pushed_rows_are_stored_before_response() {
         BTreeSet::new,
     );
     let events = node.take_internal_events();
-    let [InternalEvent::IngestRows(RowSource::PeerRequest(request_id), _, _)] = &events[..] else {
+    let [InternalEvent::IngestPartitions(RowSource::PeerRequest(request_id), _)] = &events[..]
+    else {
         panic!("{events:?}");
     };
     handler.on_rows_ingested(&mut node.io(), *request_id, 1, Some(StoreError::Full));

@@ -103,7 +103,7 @@ impl PartitionScanner<'_> {
                 if let Some(key) = key.filter(|key| key.table() == query.table) {
                     let location = RowLocation::unverified(position.row_id.cast_signed());
                     let leaf = scanner.read_leaf(location, key).map_err(IndexError::Storage)?;
-                    rows.extend(leaf.map(|(leaf, _)| (position.at_us, leaf)));
+                    rows.extend(leaf.map(|leaf| (position.at_us, leaf)));
                 }
             }
             Ok(DuePage { rows, next })

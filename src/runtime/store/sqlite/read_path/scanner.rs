@@ -9,10 +9,12 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::merkle;
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_protocol::effect::{BucketSet, MerkleLeaf, StoreError, StoreReply, StoreResult};
+use kinfold_protocol::effect::{
+    BucketSet, MerkleLeaf, RowPlacement, StoreError, StoreReply, StoreResult,
+};
 use kinfold_protocol::replica::Row;
 use kinfold_protocol::scan::{self, KeyRange, StoreScan};
 use rusqlite::{CachedStatement, Connection, OptionalExtension};
@@ -285,12 +287,12 @@ impl<'c> PartitionScanner<'c> {
         Ok(RowLookup::Corrupt)
     }
 
-    /// Returns a row's Merkle leaf and size in bytes, or `None` if the row was deleted.
+    /// Returns a row's Merkle leaf, or `None` if the row was deleted.
     pub(super) fn read_leaf(
         &mut self,
         location: RowLocation,
         key: ItemKey,
-    ) -> rusqlite::Result<Option<(MerkleLeaf, usize)>> {
+    ) -> rusqlite::Result<Option<MerkleLeaf>> {
         let lookup = self.read_row(location, &key, |bytes| {
             row::decode_summary(&key, bytes).map(|summary| (summary, bytes.len()))
         })?;
@@ -298,32 +300,37 @@ impl<'c> PartitionScanner<'c> {
             RowLookup::Deleted => return Ok(None),
             lookup => lookup.into_row(),
         };
-        let leaf = MerkleLeaf {
+        let size_bytes = summary.map_or(0, |(_, bytes)| bytes);
+        Ok(Some(MerkleLeaf {
+            placement: RowPlacement { row_id: location.row_id.cast_unsigned(), size_bytes },
             hash: summary.map(|(summary, _)| summary.state_hash),
             deleted_at_us: summary.and_then(|(summary, _)| summary.deleted_at_us),
             expiry: summary.map(|(summary, _)| summary.expiry).unwrap_or_default(),
             key,
-        };
-        Ok(Some((leaf, summary.map_or(0, |(_, bytes)| bytes))))
+        }))
     }
 
-    /// Returns the Merkle leaves of up to `limit` rows following `after`.
+    /// Returns the Merkle leaves of up to `limit` rows following `after`. Stops after the first row
+    /// that is not in `table`, if that is set.
     pub fn scan_leaves(
         &mut self,
         after: Option<&ItemKey>,
+        table: Option<TableId>,
         limit: usize,
     ) -> rusqlite::Result<StoreReply> {
-        let mut leaves = Vec::new();
+        let mut leaves: Vec<MerkleLeaf> = Vec::new();
         let mut scanned_bytes = 0;
         let limit = limit.max(1);
         let done =
             self.for_each_key(&KeyRange::after(after), false, limit, |scanner, location, key| {
-                if leaves.len() >= limit || scanned_bytes > MAX_LEAF_SCAN_BYTES {
+                let has_left_table =
+                    table.zip(leaves.last()).is_some_and(|(table, leaf)| leaf.key.table() != table);
+                if leaves.len() >= limit || scanned_bytes > MAX_LEAF_SCAN_BYTES || has_left_table {
                     return Ok(ControlFlow::Break(()));
                 }
-                if let Some((leaf, row_bytes)) = scanner.read_leaf(location, key)? {
+                if let Some(leaf) = scanner.read_leaf(location, key)? {
+                    scanned_bytes += leaf.placement.size_bytes;
                     leaves.push(leaf);
-                    scanned_bytes += row_bytes;
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -364,7 +371,7 @@ impl<'c> PartitionScanner<'c> {
         leaves: &mut Vec<MerkleLeaf>,
     ) -> rusqlite::Result<ControlFlow<()>> {
         let leaf = self.read_leaf(location, key)?;
-        leaves.extend(leaf.map(|(leaf, _)| leaf).filter(|leaf| leaf.hash.is_some()));
+        leaves.extend(leaf.filter(|leaf| leaf.hash.is_some()));
         Ok(ControlFlow::Continue(()))
     }
 

@@ -89,6 +89,7 @@ fn scan_leaves(store: &SqliteStore, partition: u32) -> Result<Vec<MerkleLeaf>, S
     let request = StoreRequest::ScanLeaves {
         partition: Partition(partition),
         after: None,
+        table: None,
         limit: usize::MAX,
     };
     execute(store, request).map(|reply| match reply {

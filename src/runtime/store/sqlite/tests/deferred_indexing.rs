@@ -5,6 +5,7 @@ use bytes::Bytes;
 use kinfold_causality::context::{Context, ContextLimits};
 use kinfold_causality::samples::{mint_params, row_from_writes};
 use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::effect::MerkleLeaf;
 use kinfold_protocol::replica::{ClientWrite, Mutation, SiblingLimits};
 use kinfold_protocol::scan::KeyRange;
 use proptest::prelude::*;
@@ -15,6 +16,7 @@ use crate::sqlite::read_path::scanner::PartitionScanner;
 use crate::sqlite::unindexed::{self, UnindexedLimits};
 use crate::sqlite::write_path::batch::WriteBatch;
 use crate::sqlite::write_path::statements::WriterState;
+use crate::tests::suite::merkle_leaves::without_placement;
 
 const PARTITION: Partition = Partition(3);
 
@@ -169,10 +171,16 @@ impl TestDatabase {
         (indexed_keys, unindexed_keys)
     }
 
-    fn leaves(&self) -> StoreReply {
+    /// Returns all leaves. Omits their row ids, which the two stores reuse differently after a restart.
+    fn leaves(&self) -> Vec<MerkleLeaf> {
         let mut scanner = PartitionScanner::new(&self.connection, &self.shared, PARTITION)
             .expect("create scanner");
-        scanner.scan_leaves(None, 99).expect("derives")
+        let Ok(StoreReply::MerkleLeaves { leaves, done: true }) =
+            scanner.scan_leaves(None, None, 99)
+        else {
+            panic!("not all leaves");
+        };
+        leaves.into_iter().map(without_placement).collect()
     }
 
     fn state(&self, key: &ItemKey) -> Option<StateHash> {

@@ -75,7 +75,8 @@ fn file_shrinks_without_further_writes() {
 #[test]
 fn purge_waits_for_vacuum_to_catch_up() {
     let (dir, store) = new_store(1);
-    let scan = StoreRequest::ScanLeaves { partition: Partition(0), after: None, limit: 1 };
+    let scan =
+        StoreRequest::ScanLeaves { partition: Partition(0), after: None, table: None, limit: 1 };
     fill_and_purge(&store);
     execute(&*store, scan).expect("scan");
     let free_pages = file::free_pages(&external_connection(&dir, 0)).expect("count");

@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kinfold_base::clock::Stopwatch;
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_protocol::effect::{FileScan, StoreError, StoreReply};
 use rusqlite::Connection;
 
@@ -84,6 +84,7 @@ pub enum OrderedRead {
     ScanLeaves {
         partition: Partition,
         after: Option<ItemKey>,
+        table: Option<TableId>,
         limit: usize,
     },
     ScanFile(FileScan),
@@ -562,9 +563,9 @@ impl<'c> Writer<'c> {
                 Ok(reply) => return reply,
                 Err(error) => Err(error),
             },
-            OrderedRead::ScanLeaves { partition, after, limit } => {
+            OrderedRead::ScanLeaves { partition, after, table, limit } => {
                 PartitionScanner::new(self.connection, &self.ctx.shared, *partition)
-                    .and_then(|mut scanner| scanner.scan_leaves(after.as_ref(), *limit))
+                    .and_then(|mut scanner| scanner.scan_leaves(after.as_ref(), *table, *limit))
             }
             OrderedRead::ScanFile(scan) => {
                 let scanner = PartitionScanner::new(

@@ -13,6 +13,7 @@ use kinfold_protocol::scan::{BucketFilter, KeyRange, StoreScan};
 use proptest::prelude::*;
 
 use super::change_feed::{read_feed, set_retention};
+use super::merkle_leaves::without_placement;
 use super::{
     TestStore, bucket_set, execute, key, memory_store, peer_delta, read_request, sqlite_store,
     update, write_with_context,
@@ -172,9 +173,12 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
         TestOperation::CountPartitionHints(p) => {
             StoreRequest::CountPartitionHints { partition: Partition(*p) }
         }
-        TestOperation::ScanLeaves(p, k, limit) => {
-            StoreRequest::ScanLeaves { partition: Partition(*p), after: after(k), limit: *limit }
-        }
+        TestOperation::ScanLeaves(p, k, limit) => StoreRequest::ScanLeaves {
+            partition: Partition(*p),
+            after: after(k),
+            table: None,
+            limit: *limit,
+        },
         TestOperation::BucketLeaves(p, buckets, limit) => StoreRequest::ReadBucketLeaves {
             buckets: bucket_set(*p, 16, buckets),
             after: None,
@@ -289,8 +293,8 @@ fn request(step: &TestOperation, model: &MemoryStore, step_number: u64) -> Optio
     Some(request)
 }
 
-/// Erases implementation-specific details from a reply: corruption messages, hint file numbers and
-/// sequence numbers.
+/// Erases implementation-specific details from a reply: corruption messages, hint file numbers,
+/// sequence numbers and the placement of rows.
 fn normalize_reply(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, StoreError> {
     match reply {
         Err(StoreError::Corrupt(_)) => Err(StoreError::Corrupt(String::new())),
@@ -299,6 +303,10 @@ fn normalize_reply(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, 
                 hint.id.file = 0;
             }
             Ok(StoreReply::Hints(hints))
+        }
+        Ok(StoreReply::MerkleLeaves { leaves, done }) => {
+            let leaves = leaves.into_iter().map(without_placement).collect();
+            Ok(StoreReply::MerkleLeaves { leaves, done })
         }
         // Zero the change log sequence number: sequence numbers are per database file, so the two
         // stores assign different ones.

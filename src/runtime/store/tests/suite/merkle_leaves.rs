@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use kinfold_causality::context::ContextLimits;
 use kinfold_causality::merkle;
-use kinfold_protocol::effect::{ALL_ROW_IDS, FileScan};
+use kinfold_protocol::effect::{ALL_ROW_IDS, FileScan, RowPlacement};
 use kinfold_protocol::scan::StoreScan;
 
 use super::*;
@@ -196,6 +196,32 @@ pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
     assert!(matches!(put(store, 0, "a", "again"), MutationOutcome::Written(_)));
 }
 
+/// Erases the part of a leaf that depends on the store.
+pub fn without_placement(leaf: MerkleLeaf) -> MerkleLeaf {
+    MerkleLeaf { placement: RowPlacement::default(), ..leaf }
+}
+
+pub fn leaf_scan_ends_after_its_table_and_locates_rows(store: &impl TestStore) {
+    let partition = Partition(0);
+    let keys = [(2, b"b"), (2, b"a"), (1, b"b"), (1, b"a")];
+    let keys = keys.map(|(table, name)| ItemKey::new(TableId(table), name, None));
+    for key in keys.clone() {
+        let mutation = blind_write(&"x".repeat(1_000), 1);
+        execute(store, StoreRequest::Update { partition, key, mutation, hints: vec![] })
+            .expect("writes");
+    }
+    for (table, expected_count) in [(0, 1), (1, 3)] {
+        let table = Some(TableId(table));
+        let request = StoreRequest::ScanLeaves { partition, after: None, table, limit: 9 };
+        let Ok(StoreReply::MerkleLeaves { leaves, done: false }) = execute(store, request) else {
+            panic!("the scan has passed the end of {table:?}");
+        };
+        assert!(leaves.iter().map(|leaf| &leaf.key).eq(keys.iter().rev().take(expected_count)));
+        assert!(leaves.is_sorted_by(|a, b| a.placement.row_id > b.placement.row_id));
+        assert!(leaves.iter().all(|leaf| (1_000..1_200).contains(&leaf.placement.size_bytes)));
+    }
+}
+
 /// Reads all Merkle leaves of a partition in batches of `limit`.
 fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<MerkleLeaf> {
     let mut all_leaves: Vec<MerkleLeaf> = Vec::new();
@@ -203,6 +229,7 @@ fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<
         let request = StoreRequest::ScanLeaves {
             partition: Partition(partition),
             after: all_leaves.last().map(|leaf| leaf.key.clone()),
+            table: None,
             limit,
         };
         let Ok(StoreReply::MerkleLeaves { leaves, done }) = execute(store, request) else {
@@ -210,7 +237,7 @@ fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<
         };
         assert!(leaves.len() <= limit);
         assert!(done || !leaves.is_empty());
-        all_leaves.extend(leaves);
+        all_leaves.extend(leaves.into_iter().map(without_placement));
         if done {
             return all_leaves;
         }
@@ -240,6 +267,7 @@ pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
             let newest_us = row.as_ref().map(|row| row.set.newest_us());
             MerkleLeaf {
                 key: key(&name),
+                placement: Default::default(),
                 hash: row.as_ref().map(|row| row.set.hash()),
                 deleted_at_us: newest_us.filter(|_| number == 1),
                 expiry: kinfold_causality::expiry::ItemExpiry {

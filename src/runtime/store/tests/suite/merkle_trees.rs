@@ -153,6 +153,7 @@ impl<S: TestStore> TestHarness<S> {
         let request = StoreRequest::ScanLeaves {
             partition,
             after: rebuild.cursor.clone(),
+            table: None,
             limit: rebuild.batch_size,
         };
         drop(tracker);

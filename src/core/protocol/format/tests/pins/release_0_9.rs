@@ -11,6 +11,7 @@ use kinfold_causality::past::ItemPast;
 use kinfold_causality::siblings::{SiblingSet, Version};
 
 use super::sample_key;
+use crate::anti_entropy::AntiEntropyRequest;
 use crate::data_loss::DataLoss;
 use crate::data_loss::shared::{LossMessage, LossReport, ReportId};
 use crate::editing::DocumentEdit;
@@ -19,6 +20,7 @@ use crate::message::{
     GrantToken, ItemOperation, ItemRequest, Message, MessageId, TurnMessage, TurnRequest,
 };
 use crate::replica::Row;
+use crate::rpc::PeerRequest;
 
 fn dot(counter: u64) -> Dot {
     Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter }
@@ -71,7 +73,13 @@ pub(super) fn messages(version: u32) -> Vec<Message> {
         ItemRequest { operation: ItemOperation::Edit(edit), ..put_that_keeps_the_expiry.clone() };
     let items = [put_that_keeps_the_expiry, replacement].into_iter().filter(|_| version >= 11);
     let forwards = items.map(|item| Message::Forward { id: MessageId(1), item: Box::new(item) });
-    forwards.chain(cluster_messages().filter(|_| version >= 11)).collect()
+    forwards.chain(cluster_messages().chain([push_message()]).filter(|_| version >= 11)).collect()
+}
+
+fn push_message() -> Message {
+    let rows = [(Partition(2), vec![(sample_key(), samples::sibling_set(b"value"))])].into();
+    let request = PeerRequest::AntiEntropy(AntiEntropyRequest::PushPartitions { rows });
+    Message::PeerRequest { id: MessageId(1), request: request.into() }
 }
 
 fn cluster_messages() -> impl Iterator<Item = Message> {
