@@ -13,7 +13,7 @@
 //! | 8 | 0.6 | requests for a node's config drift and storage report; responses for a missing leaf index or row copy; reads for a group commit; operations without a view; gossip reports a full disk |
 //! | 9 | 0.7 | which write set an item's expiry; replicas truncate long dot clouds |
 //! | 10 | 0.8 | operations that keep an item's expiry; writes to documents with decimal numbers |
-//! | 11 | 0.9 | nodes with a cluster secret accept TLS from their peers; the lineage of a version and the past of an item; counted incarnations; removals with a context |
+//! | 11 | 0.9 | nodes with a cluster secret accept TLS from their peers; the lineage of a version and the past of an item; counted incarnations; removals with a context; pushed rows of several partitions |
 //!
 //! Guarantees:
 //!
