@@ -6,9 +6,12 @@ use super::*;
 
 /// Starts a node whose cursors are its name, and which rejects feed requests while `is_starting`.
 fn node(name: &'static str, is_starting: Arc<AtomicBool>) -> MockServer {
-    MockServer::new(move |_| match is_starting.load(Ordering::SeqCst) {
-        true => mock_response(503, &[], r#"{"code":"not_ready"}"#),
-        false => mock_response(200, &[], &format!(r#"{{"items":[],"cursor":"{name}"}}"#)),
+    MockServer::new(move |_| {
+        if is_starting.load(Ordering::SeqCst) {
+            mock_response(503, &[], r#"{"code":"not_ready"}"#)
+        } else {
+            mock_response(200, &[], &format!(r#"{{"items":[],"cursor":"{name}"}}"#))
+        }
     })
 }
 
