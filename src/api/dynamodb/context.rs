@@ -9,7 +9,6 @@ use std::sync::Arc;
 use kinfold_api::access::rate_limits::RateLimitScope;
 use kinfold_api::limiter::RequestPermit;
 use kinfold_api::{ApiRequest, write_checks};
-use kinfold_attributes::MAX_ITEM_BYTES;
 use kinfold_attributes::schema::{ItemSchema, Schema};
 use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_causality::sha256::hash_parts;
@@ -41,8 +40,7 @@ pub struct RequestContext<'a> {
 impl<'a> RequestContext<'a> {
     /// Waits until the request may read this many items at once. Drop the result when they are rendered.
     pub async fn reserve_reads(&self, item_count: usize) -> Result<SemaphorePermit<'a>> {
-        let mib = (item_count * MAX_ITEM_BYTES).div_ceil(1 << 20);
-        let reservation = self.permit.reserve_reads(mib, &mut { REQUEST_TIMEOUT_MS }).await;
+        let reservation = self.permit.reserve_reads(item_count, &mut { REQUEST_TIMEOUT_MS }).await;
         reservation.map_err(|problem| Error::from(problem).before_execution())
     }
 }

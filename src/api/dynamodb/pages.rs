@@ -9,7 +9,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use kinfold_attributes::MAX_ITEM_BYTES;
+use kinfold_api::limiter::PAGE_READS;
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::schema::Index;
 use kinfold_attributes::{Attributes, json, size_of_item};
@@ -239,12 +239,7 @@ impl Paginator<'_> {
     /// Reads the next page and advances the paginator.
     pub async fn next_page(&mut self, context: &RequestContext<'_>) -> Result<Page> {
         // The rows of an index are small, and its items are reserved when they are fetched.
-        let scanned_bytes = if self.target.index.is_some() {
-            0
-        } else {
-            MAX_PAGE_BYTES + MAX_BYTES_PER_ROUND as usize
-        };
-        let max_items = (scanned_bytes / MAX_ITEM_BYTES).min(self.limit);
+        let max_items = if self.target.index.is_some() { 0 } else { PAGE_READS.min(self.limit) };
         let (node, _reads) = (context.node, context.reserve_reads(max_items).await?);
         let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
         let groups = self.partitions.clone().map(Partition);

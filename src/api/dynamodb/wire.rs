@@ -169,7 +169,7 @@ async fn execute_request(
     identity: &mut Option<SignerIdentity>,
 ) -> Result<JsonObject> {
     let node = &*service.node;
-    let permit = limiter.try_acquire_for(call.parts)?;
+    let permit = limiter.try_acquire()?;
     call.body.accept_content_coding();
     let body = permit.read_body(&mut call.body, MAX_BODY_BYTES).await?;
     let (signer, verification) = match call.parts.uri.path() {

@@ -4,6 +4,9 @@
 //! entire batch before anything runs, and names the offending request. An error from a replica or
 //! module fails only its own request, and is reflected in the batch's status. Requests in the same
 //! chunk share peer messages and commits. Batches are not atomic.
+//!
+//! The first chunk returns at most [`BLIND_READS`] values. Each later chunk returns as many as fill
+//! [`CHUNK_RESPONSE_BYTES`] at the average size in the previous one. Puts and deletes return none.
 
 pub(super) mod request;
 pub(super) mod response;
@@ -36,7 +39,8 @@ use crate::held_bytes::{HeldBytes, Hold, Purpose};
 use crate::items::keep_expiry;
 use crate::items::removal_check::{self, CheckedRemoval};
 use crate::items::removals;
-use crate::limiter::RequestPermit;
+use crate::large_items::LARGE_ITEM_THRESHOLD_BYTES;
+use crate::limiter::{BLIND_READS, RequestPermit};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
 use crate::response_body::ok_response;
@@ -51,11 +55,11 @@ pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// How many requests of one batch run concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
-/// Number of requests executed at once if the response is predicted to be large. It is lower, so that
-/// few unneeded values are read once the response is full.
-const CHUNK_SIZE_FOR_LARGE_VALUES: usize = 16;
-/// Number of batched requests per concurrency permit. This many batched requests cost about as much
-/// as one standalone request.
+/// The expected size of the values that one chunk returns: [`BLIND_READS`] values of the largest size
+/// that a node does not track.
+const CHUNK_RESPONSE_BYTES: usize = BLIND_READS * LARGE_ITEM_THRESHOLD_BYTES as usize;
+/// Number of batched writes per concurrency permit. This many cost about as much as one standalone
+/// request. Gets take read slots instead.
 const REQUESTS_PER_PERMIT: usize = 3;
 
 /// Maximum total size of the large items in one concurrently executed chunk of a batch. An item
@@ -71,7 +75,7 @@ impl Endpoint {
         metric_label: "batch",
         handler: Handler::Function(|api, _, request| {
             buffered(async move {
-                let mut permit = api.limiter.try_acquire_for(request.parts)?;
+                let mut permit = api.limiter.try_acquire()?;
                 handle(&api.node, request, &mut permit, &api.limiter.held_bytes).await
             })
         }),
@@ -266,14 +270,18 @@ async fn handle(
     record_key_accesses(node, &entries);
     let cost = BatchUsage::new(request.caller, &entries);
     cost.admit(node)?;
-    let permit_count = entries.len().min(CHUNK_SIZE).div_ceil(REQUESTS_PER_PERMIT);
-    permit.acquire_more(permit_count as u64 - 1).await?;
+    let write_count = entries.iter().filter(|entry| entry.kind != EntryKind::Get).count();
+    let slots = write_count.min(CHUNK_SIZE).div_ceil(REQUESTS_PER_PERMIT);
+    permit.acquire_more(slots.saturating_sub(1) as u64).await?;
     let mut responses = BatchResponseBuilder::new(held_bytes.hold(Purpose::Other));
-    let mut remaining = &entries[..];
-    let chunk_size =
-        if permit.expects_large_response() { CHUNK_SIZE_FOR_LARGE_VALUES } else { CHUNK_SIZE };
+    let (mut remaining, mut max_values) = (&entries[..], BLIND_READS);
     while !remaining.is_empty() {
-        let (chunk, large_bytes) = next_chunk(node, &mut remaining, chunk_size);
+        // Skip reads once the response has reached its size limit.
+        let allow_reads = !responses.is_full;
+        let returns_value = |entry: &ValidatedEntry| {
+            entry.kind == EntryKind::Operation || entry.kind == EntryKind::Get && allow_reads
+        };
+        let (chunk, large_bytes) = next_chunk(node, &mut remaining, max_values, returns_value);
         let elapsed_ms = || stopwatch.elapsed_ns() / 1_000_000;
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
         if remaining_ms == 0 {
@@ -281,14 +289,8 @@ async fn handle(
             continue;
         }
         let mut remaining_ms = remaining_ms;
-        // Skip reads once the response has reached its size limit.
-        let allow_reads = !responses.is_full;
         let has_large_items =
             permit.reserve_large_item(large_bytes, &mut remaining_ms).await.is_ok();
-        let returns_value = |entry: &ValidatedEntry| {
-            entry.kind == EntryKind::Operation || entry.kind == EntryKind::Get && allow_reads
-        };
-        // An item that is not known to be large has at most 1 MiB.
         let value_count = chunk.iter().filter(|entry| returns_value(entry)).count();
         let reads = permit.reserve_reads(value_count, &mut remaining_ms).await;
         let has_memory = |entry: &ValidatedEntry| {
@@ -311,6 +313,7 @@ async fn handle(
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
         let warnings = check_removals(node, &to_execute, &mut result, remaining_ms).await;
         let mut result = result.iter().zip(warnings);
+        let (mut returned_count, mut returned_bytes) = (0, 0);
         for (entry, has_memory) in chunk.iter().zip(has_memory) {
             match (has_memory, allow_reads || entry.kind != EntryKind::Get) {
                 (false, _) => responses.push(&EntryResponse::overloaded(entry)),
@@ -318,12 +321,20 @@ async fn handle(
                 (true, true) => {
                     let (result, warning) =
                         result.next().expect("each executed request has a result");
-                    match entry.check_still_writable(node) {
-                        Ok(()) => responses.push_result(entry, result, warning, timed_out),
-                        Err(problem) => responses.push(&EntryResponse::problem(entry, problem)),
+                    if let Err(problem) = entry.check_still_writable(node) {
+                        responses.push(&EntryResponse::problem(entry, problem));
+                        continue;
+                    }
+                    let bytes = responses.push_result(entry, result, warning, timed_out);
+                    if returns_value(entry) {
+                        returned_count += 1;
+                        returned_bytes += bytes;
                     }
                 }
             }
+        }
+        if let Some(count) = (CHUNK_RESPONSE_BYTES * returned_count).checked_div(returned_bytes) {
+            max_values = count.max(BLIND_READS);
         }
     }
     Ok(responses.into_response(entries.len()))
@@ -448,15 +459,20 @@ pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
     }
 }
 
-/// Removes from `remaining` the next chunk of requests to execute concurrently. Returns the chunk
-/// and the total size of the large items in the chunk.
+/// Removes from `remaining` the next chunk of requests to execute concurrently, of which at most
+/// `max_values` return a value. Returns the chunk and the total size of its large items.
 fn next_chunk<'c>(
     node: &Node,
     remaining: &mut &'c [ValidatedEntry],
-    chunk_size: usize,
+    max_values: usize,
+    returns_value: impl Fn(&ValidatedEntry) -> bool,
 ) -> (&'c [ValidatedEntry], u64) {
-    let mut total_large_bytes = 0;
+    let (mut value_count, mut total_large_bytes) = (0, 0);
     let fits = |entry: &&ValidatedEntry| {
+        value_count += usize::from(returns_value(entry));
+        if value_count > max_values {
+            return false;
+        }
         let large_bytes = large_item_size(node, entry);
         let fits = total_large_bytes == 0
             || large_bytes == 0
@@ -464,7 +480,7 @@ fn next_chunk<'c>(
         total_large_bytes += if fits { large_bytes } else { 0 };
         fits
     };
-    let count = remaining.iter().take(chunk_size).take_while(fits).count();
+    let count = remaining.iter().take(CHUNK_SIZE).take_while(fits).count();
     let (chunk, tail) = remaining.split_at(count);
     *remaining = tail;
     (chunk, total_large_bytes)
@@ -599,13 +615,14 @@ impl BatchResponseBuilder {
         self.text.extend_from_slice(text);
     }
 
+    /// Adds a result, without its value if that does not fit. Returns its size with the value.
     fn push_result(
         &mut self,
         entry: &ValidatedEntry,
         result: &EntryResult,
         warning: Option<&'static str>,
         timed_out: bool,
-    ) {
+    ) -> usize {
         let response =
             EntryResponse::new(entry, result, timed_out).with_warning(warning.map(Into::into));
         let text = response.to_json();
@@ -617,16 +634,16 @@ impl BatchResponseBuilder {
             self.is_out_of_memory = true;
             EntryResponse::overloaded(entry)
         } else {
-            return self.push_text(&response, &text);
+            self.push_text(&response, &text);
+            return text.len();
         };
-        if entry.kind == EntryKind::Get {
-            return self.push(&omission);
-        }
-        // A write has already been executed, so report its outcome even beyond the size limit.
         match result.without_value() {
+            _ if entry.kind == EntryKind::Get => self.push(&omission),
+            // A write has already been executed, so report its outcome even beyond the size limit.
             Some(result) => self.push(&EntryResponse::new(entry, &result, timed_out)),
             None => self.push_text(&response, &text),
         }
+        text.len()
     }
 
     fn into_response(self, request_count: usize) -> Response<Body> {

@@ -9,7 +9,6 @@
 //! With `every=true`, the feed returns a strict table's history instead: every change, ordered per
 //! item.
 
-use std::mem;
 use std::sync::Arc;
 
 use hyper::Response;
@@ -34,11 +33,11 @@ use crate::cursor::{self, CursorScope};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::held_bytes::Purpose;
 use crate::item_json::ItemJson;
-use crate::limiter::{ConcurrencyLimiter, RequestPermit};
+use crate::limiter::ConcurrencyLimiter;
 use crate::lookup_errors::or_not_ready;
 use crate::pagination::{self, PageStream, StreamPage};
 use crate::problem::{ErrorCode, Problem};
-use crate::query::{DEFAULT_TIMEOUT_MS, Query, parse_u64};
+use crate::query::{Query, parse_u64};
 use crate::response_body::ResponseBody;
 use crate::siblings::views;
 use crate::{items, path};
@@ -188,7 +187,9 @@ async fn handle(
     let reader = ChangeFeedReader::new(node, table, parts, is_streaming, caller);
     let mut reader = reader.map_err(|problem| or_not_ready(node, problem))?;
     reader.rate_limits.admit(node, usage::SINGLE_READ)?;
-    let (page, _permit) = reader.first_page(node, limiter.try_acquire_for(parts)?).await?;
+    // Fail if the node is overloaded, but take no slot: the node bounds its fetches of changes itself.
+    drop(limiter.try_acquire()?);
+    let page = reader.next_page(node).await?;
     let authorization = caller.read_authorization(&reader.table.name, None);
     // Recheck authorization, because the long poll may have taken a minute.
     authorization.check(node)?;
@@ -254,26 +255,6 @@ impl ChangeFeedReader {
             ),
         };
         Ok(reader)
-    }
-
-    /// Fetches the first page. Returns the permit unless it had to wait: a long poll buffers no data.
-    async fn first_page<'p>(
-        &mut self,
-        node: &Node,
-        permit: RequestPermit<'p>,
-    ) -> Result<(ChangePage, Option<RequestPermit<'p>>), Problem> {
-        if permit.expects_large_response() {
-            permit.wait_for_turn(&mut { DEFAULT_TIMEOUT_MS }).await?;
-            let wait_ms = mem::take(&mut self.feed_request.wait_ms);
-            let page = self.next_page(node).await?;
-            if wait_ms == 0 || !page.changes.is_empty() {
-                return Ok((page, Some(permit)));
-            }
-            self.feed_request.start = ChangeFeedStart::After(page.cursor);
-            self.feed_request.wait_ms = wait_ms;
-        }
-        drop(permit);
-        Ok((self.next_page(node).await?, None))
     }
 
     /// Fetches the next page of changes after the reader's position.

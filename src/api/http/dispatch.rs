@@ -118,7 +118,7 @@ impl Api {
         };
         let body = RequestBody::new(header_flags, body).counted_in(&self.limiter.held_bytes);
         let mut api_request = ApiRequest { parts, header_flags, body, caller };
-        let response = match self.limiter.try_acquire_for(parts) {
+        let response = match self.limiter.try_acquire() {
             Ok(mut permit) => {
                 self.handle_admitted_item(table, keys, &mut api_request, &mut permit, kind).await
             }

@@ -17,11 +17,11 @@ pub const SMALL_BYTES: u64 = 4 << 10;
 /// The maximum size of a medium buffer.
 pub(crate) const MEDIUM_BYTES: u64 = 64 << 10;
 /// The limit on medium buffers: four for each concurrent request of a small node.
-const MAX_MEDIUM_BYTES: u64 = 64 << 20;
+pub const MAX_MEDIUM_BYTES: u64 = 64 << 20;
 /// The limit on large buffers, which fits twelve values of the maximum size.
 pub const MAX_LARGE_BYTES: u64 = 192 << 20;
 /// How far the response to a write may exceed a limit, because rejecting it does not undo the write.
-const WRITE_MARGIN_BYTES: u64 = 64 << 20;
+pub const WRITE_MARGIN_BYTES: u64 = 64 << 20;
 /// The most that one buffer counts as. An item of any size thus fits, but only one at a time.
 const MAX_COUNTED_BYTES: u64 = MAX_LARGE_BYTES / 2 + 1;
 /// A body counts this many times, for the copies that are parsed from it and sent to replicas.

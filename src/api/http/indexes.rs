@@ -104,7 +104,7 @@ async fn handle(
     path_params: &[&str],
     request: &ApiRequest<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let mut permit = limiter.try_acquire_for(request.parts)?;
+    let mut permit = limiter.try_acquire()?;
     let table = items::resolve_table(node, path_params[0])?;
     let is_streaming = scans::wants_stream(request.parts)?;
     let parse_request = || {

@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use crate::problem::{ErrorCode, Problem};
 
 /// The size of the budget: four values of the maximum size.
-const BUDGET_BYTES: u64 = 64 << 20;
+pub const BUDGET_BYTES: u64 = 64 << 20;
 /// A response whose sibling values total at least this many bytes needs a memory reservation.
-const LARGE_ITEM_THRESHOLD_BYTES: u64 = 1 << 20;
+pub const LARGE_ITEM_THRESHOLD_BYTES: u64 = 1 << 20;
 /// The number of bytes that one semaphore permit represents.
 const BYTES_PER_PERMIT: u64 = 1 << 10;
 /// The size of the memory budget, in semaphore permits.

@@ -63,8 +63,7 @@ pub mod items;
 mod jobs;
 pub mod json_body;
 pub mod json_fields;
-mod large_items;
-mod large_responses;
+pub mod large_items;
 pub mod limiter;
 mod lookup_errors;
 pub mod openapi;
@@ -435,12 +434,6 @@ impl Api {
                 Box::pin(reply.instrument(span.clone())).await
             }
         };
-        // The size of an error does not predict that of the next response.
-        if let Some(bytes) = response.body().size_hint().exact()
-            && (response.status() == StatusCode::OK || bytes > held_bytes::MEDIUM_BYTES)
-        {
-            self.limiter.large_responses.record(&parts, bytes);
-        }
         // Probes and metrics must work on an overloaded node.
         if response.body().size_hint().lower() > held_bytes::SMALL_BYTES
             && !has_category(EndpointCategory::Health)

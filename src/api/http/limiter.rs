@@ -12,9 +12,9 @@
 //! - A request has no slot while it waits for its client, for a change or for memory. What it keeps
 //!   meanwhile counts in [`HeldBytes`].
 //! - A request is rejected before it has any effect.
-//! - A slot covers the read of one value. Requests that read more [reserve](RequestPermit::reserve_reads)
-//!   their worst case first, and known large items wait for a separate budget.
-//! - A request whose response is likely to be large waits for its turn (see `large_responses`).
+//! - A slot covers the read of one value. Requests that read several at once also need
+//!   [read slots](RequestPermit::reserve_reads), so they never crowd out single requests. Known large
+//!   items wait for a separate budget.
 //! - Backups, restores and background scans have their own limiter
 //!   ([`ConcurrencyLimiter::for_background`]), so they do not compete with clients for permits.
 //!
@@ -28,12 +28,11 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::http::request::Parts;
 use kinfold_base::clock::Stopwatch;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
@@ -42,7 +41,6 @@ use tokio::time::timeout;
 use crate::body::RequestBody;
 use crate::held_bytes::HeldBytes;
 use crate::large_items::{LargeItemBudget, MemoryReservation, max_memory_wait};
-use crate::large_responses::{LargeResponses, weight_kib};
 use crate::problem::{ErrorCode, Problem};
 
 /// Maximum concurrent item requests per CPU core. A core serves a few thousand requests per second,
@@ -56,17 +54,25 @@ pub const MIN_CONCURRENCY_LIMIT: u64 = 256;
 pub const MAX_CONCURRENCY_LIMIT: u64 = 1024;
 /// Maximum concurrent background requests: enough for several backups, at two requests per node
 /// each, plus searches in the console.
-const MAX_BACKGROUND_REQUESTS: u64 = 32;
-/// The memory for the values that batches, transactions and pages are reading, in MiB. It fits two full
-/// chunks of a batch.
-const MAX_READ_MIB: usize = 200;
-/// The most that a page reads, in MiB.
-pub const PAGE_MIB: usize = 4;
+pub const MAX_BACKGROUND_REQUESTS: u64 = 32;
+/// The read slots that batches, transactions and pages share.
+pub const READ_SLOTS: usize = 256;
+/// How many values a request may read at once without knowing their sizes. Each takes a read slot.
+pub const BLIND_READS: usize = 8;
+/// How many values share a read slot if a request reads more than [`BLIND_READS`] at once.
+pub const READS_PER_SLOT: usize = 3;
+/// The read slots of a page, which ends at 4 MiB.
+pub const PAGE_READS: usize = 4;
 
 /// How long a connection defers reading its next request during overload. A rejection costs a
 /// quarter as much as serving a request, so rejecting immediately would consume most of the node's
 /// capacity. Most client timeouts are longer than this.
 pub const MAX_ADMISSION_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns how many item requests a node with this many cores runs at once.
+pub fn request_slots(cores: usize) -> u64 {
+    (ITEM_REQUESTS_PER_CORE * cores as u64).clamp(MIN_CONCURRENCY_LIMIT, MAX_CONCURRENCY_LIMIT)
+}
 
 /// Limits the number of in-flight requests on a node, and the memory for what they read.
 pub struct ConcurrencyLimiter {
@@ -74,8 +80,7 @@ pub struct ConcurrencyLimiter {
     large_item_budget: LargeItemBudget,
     /// The memory that clients keep occupied. All limiters of a node share it.
     pub held_bytes: Arc<HeldBytes>,
-    pub(crate) large_responses: Arc<LargeResponses>,
-    read_budget: Semaphore,
+    read_slots: Semaphore,
     capacity_freed: Arc<Notify>,
     max_requests: u64,
     in_flight_requests: AtomicU64,
@@ -86,10 +91,6 @@ pub struct ConcurrencyLimiter {
 pub struct RequestPermit<'a> {
     limiter: &'a ConcurrencyLimiter,
     request_slots: AtomicU64,
-    /// The predicted size of a large response, or 0.
-    expected_kib: u32,
-    /// The part of the budget for large responses that the request holds, in KiB.
-    turn_kib: AtomicU32,
     /// The memory that the request has reserved for a large item.
     pub reservation: MemoryReservation,
 }
@@ -97,7 +98,6 @@ pub struct RequestPermit<'a> {
 impl Drop for RequestPermit<'_> {
     fn drop(&mut self) {
         self.suspend();
-        self.limiter.large_responses.budget_kib.add_permits(*self.turn_kib.get_mut() as usize);
     }
 }
 
@@ -107,11 +107,9 @@ impl ConcurrencyLimiter {
         ConcurrencyLimiter {
             large_item_budget: LargeItemBudget::default(),
             held_bytes: Arc::default(),
-            large_responses: Arc::default(),
-            read_budget: Semaphore::new(MAX_READ_MIB),
+            read_slots: Semaphore::new(READ_SLOTS),
             capacity_freed: Arc::default(),
-            max_requests: (ITEM_REQUESTS_PER_CORE * cores as u64)
-                .clamp(MIN_CONCURRENCY_LIMIT, MAX_CONCURRENCY_LIMIT),
+            max_requests: request_slots(cores),
             in_flight_requests: AtomicU64::new(0),
         }
     }
@@ -119,13 +117,7 @@ impl ConcurrencyLimiter {
     /// Creates the same node's limiter for backups, restores and background scans.
     pub fn for_background(&self) -> Self {
         let (max_requests, held_bytes) = (MAX_BACKGROUND_REQUESTS, self.held_bytes.clone());
-        let large_responses = self.large_responses.clone();
-        ConcurrencyLimiter {
-            max_requests,
-            held_bytes,
-            large_responses,
-            ..ConcurrencyLimiter::new(1)
-        }
+        ConcurrencyLimiter { max_requests, held_bytes, ..ConcurrencyLimiter::new(1) }
     }
 
     /// Returns true if a new request would probably be rejected.
@@ -151,8 +143,6 @@ impl ConcurrencyLimiter {
         let permit = RequestPermit {
             limiter: self,
             request_slots: AtomicU64::new(1),
-            expected_kib: 0,
-            turn_kib: AtomicU32::new(0),
             reservation: MemoryReservation::default(),
         };
         if in_flight >= self.max_requests {
@@ -162,13 +152,6 @@ impl ConcurrencyLimiter {
                  node",
             ));
         }
-        Ok(permit)
-    }
-
-    /// Like [`Self::try_acquire`], for a request that may read large values.
-    pub fn try_acquire_for(&self, parts: &Parts) -> Result<RequestPermit<'_>, Problem> {
-        let mut permit = self.try_acquire()?;
-        permit.expected_kib = self.large_responses.expected_kib(parts);
         Ok(permit)
     }
 }
@@ -191,56 +174,25 @@ impl<'a> RequestPermit<'a> {
         self.acquire_more(slots).await.map(|()| bytes)
     }
 
-    /// Waits until the request may read values of up to `mib` MiB in total, and deducts the wait from
+    /// Waits until the request may read `count` values at once, and deducts the wait from
     /// `timeout_ms`. Drop the result once they are serialized, and before reserving more.
     pub async fn reserve_reads(
         &self,
-        mib: usize,
+        count: usize,
         timeout_ms: &mut u64,
     ) -> Result<SemaphorePermit<'a>, Problem> {
-        if mib > 0 {
-            self.wait_for_turn(timeout_ms).await?;
-        }
-        self.reserve(&self.limiter.read_budget, mib.min(MAX_READ_MIB) as u32, timeout_ms).await
-    }
-
-    /// Returns whether the response is predicted to be large.
-    pub fn expects_large_response(&self) -> bool {
-        self.expected_kib > 0
-    }
-
-    /// Replaces the predicted size of the response.
-    pub fn expect_response(&mut self, bytes: usize) {
-        self.expected_kib = weight_kib(bytes as u64);
-    }
-
-    /// Waits until the request may produce its response, if that is predicted to be large, and deducts the
-    /// wait from `timeout_ms`. The turn lasts as long as the permit, so no long poll may follow.
-    pub async fn wait_for_turn(&self, timeout_ms: &mut u64) -> Result<(), Problem> {
-        if self.expects_large_response() && self.turn_kib.load(Ordering::Relaxed) == 0 {
-            let budget = &self.limiter.large_responses.budget_kib;
-            // Box this rare path, so that it does not enlarge the future of every request.
-            Box::pin(self.reserve(budget, self.expected_kib, timeout_ms)).await?.forget();
-            self.turn_kib.fetch_add(self.expected_kib, Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
-    async fn reserve(
-        &self,
-        budget: &'a Semaphore,
-        permits: u32,
-        timeout_ms: &mut u64,
-    ) -> Result<SemaphorePermit<'a>, Problem> {
-        if let Ok(reservation) = budget.try_acquire_many(permits) {
+        let slots = count.min(BLIND_READS).max(count.div_ceil(READS_PER_SLOT)) as u32;
+        let read_slots = &self.limiter.read_slots;
+        if let Ok(reservation) = read_slots.try_acquire_many(slots) {
             return Ok(reservation);
         }
         let (stopwatch, max_wait) = (Stopwatch::start(), max_memory_wait(*timeout_ms));
-        let Ok(Ok(reservation)) = self.wait(timeout(max_wait, budget.acquire_many(permits))).await
+        let Ok(Ok(reservation)) =
+            self.wait(timeout(max_wait, read_slots.acquire_many(slots))).await
         else {
             return Err(Problem::new(
                 ErrorCode::Overloaded,
-                "this node is at its limit of concurrent batches, pages and large responses; \
+                "this node is at its limit of concurrent batches, transactions and pages; \
                  nothing was done; retry shortly or on another node",
             ));
         };
@@ -344,8 +296,6 @@ mod tests {
         additional.expect("sub-requests admitted");
         assert!(limiter.is_full());
         let second = RequestPermit {
-            expected_kib: 0,
-            turn_kib: AtomicU32::new(0),
             limiter: &limiter,
             request_slots: AtomicU64::new(0),
             reservation: MemoryReservation::default(),
@@ -372,8 +322,8 @@ mod tests {
     async fn request_waits_for_reads_without_a_slot_and_not_past_its_timeout() {
         let limiter = ConcurrencyLimiter::new(1);
         let [first, second] = [(); 2].map(|()| limiter.try_acquire().expect("admitted"));
-        let reads = first.reserve_reads(usize::MAX, &mut 100).await.expect("any amount fits alone");
-        let rejection = second.reserve_reads(1, &mut 100).await.expect_err("the budget is in use");
+        let reads = first.reserve_reads(READ_SLOTS * READS_PER_SLOT, &mut 100).await.expect("idle");
+        let rejection = second.reserve_reads(1, &mut 100).await.expect_err("all slots are in use");
         assert_eq!(rejection.code(), ErrorCode::Overloaded);
 
         let slots = || limiter.in_flight_requests.load(Ordering::Relaxed);

@@ -109,11 +109,6 @@ impl StreamPage {
     ) -> Result<Self, Problem> {
         Ok(StreamPage { lines: limiter.held_bytes.attach(lines, Purpose::Other)?, item_count })
     }
-
-    /// Returns the size of the page's lines.
-    pub fn byte_count(&self) -> usize {
-        self.lines.len()
-    }
 }
 
 /// The sending side of an NDJSON response, which enforces authorization and limits for each page.

@@ -26,7 +26,7 @@ use crate::access::{Caller, ReadAuthorization, RequiredPermission, StateAccess};
 use crate::cursor::CursorScope;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::item_json::ItemJson;
-use crate::limiter::{ConcurrencyLimiter, PAGE_MIB, RequestPermit};
+use crate::limiter::{ConcurrencyLimiter, PAGE_READS, RequestPermit};
 use crate::lookup_errors::or_not_ready;
 use crate::pagination::{self, NDJSON, PageStream, StreamPage};
 use crate::problem::Problem;
@@ -42,9 +42,6 @@ pub const MAX_LIMIT: u32 = 1_000;
 /// Number of scan pages buffered per client, so that the next page can be fetched while the client
 /// reads the current one.
 const MAX_BUFFERED_PAGES: usize = 1;
-
-/// The predicted size of a stream's first page.
-const EXPECTED_STREAM_PAGE_BYTES: usize = 1 << 20;
 
 /// How long a streaming scan waits to reserve memory for large items, in milliseconds. The memory
 /// is freed as clients consume earlier pages.
@@ -131,7 +128,7 @@ async fn handle_table_scan(
     parts: &Parts,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let mut permit = limiter.try_acquire_for(parts)?;
+    let mut permit = limiter.try_acquire()?;
     let table = items::resolve_table(node, table)?;
     handle_scan(node, (limiter, &mut permit), table, None, parts, caller).await
 }
@@ -343,10 +340,6 @@ impl Scan {
             RateLimitScope::new(caller, &self.table)
         };
         self.rate_limits.admit(node, usage::SINGLE_READ)?;
-        // A stream has no size from which to learn, and its pages are usually full.
-        if is_streaming && self.page_request.limit == MAX_LIMIT {
-            permit.expect_response(EXPECTED_STREAM_PAGE_BYTES);
-        }
         let page = self.fetch_page(node, permit, self.page_request.timeout_ms).await?;
         let body = if is_streaming {
             let page = self.advance(page, limiter, permit)?;
@@ -384,7 +377,7 @@ impl Scan {
         let mut page_request = self.page_request.clone();
         let largest_item_bytes = node.storage.max_large_item_bytes(page_request.table);
         permit.reserve_large_item(largest_item_bytes, &mut timeout_ms).await?;
-        let _reads = permit.reserve_reads(PAGE_MIB, &mut timeout_ms).await?;
+        let _reads = permit.reserve_reads(PAGE_READS, &mut timeout_ms).await?;
         page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
         let page = match &self.index {
             Some(index) => {
@@ -517,13 +510,12 @@ fn parse_limit(query: &Query, is_streaming: bool) -> Result<(u32, Option<u64>), 
 /// The last line contains the cursor at which to resume.
 async fn stream_pages(stream: PageStream, mut scan: Scan, mut page: StreamPage) {
     loop {
-        let (page_bytes, mut failures) = (page.byte_count(), 0);
+        let mut failures = 0;
         if !stream.send(page).await || scan.remaining_items == Some(0) {
             return;
         }
         page = loop {
             let Some(mut permit) = stream.wait_for_admission().await else { return };
-            permit.expect_response(page_bytes);
             let fetched = scan.fetch_page(&stream.node, &mut permit, STREAM_MEMORY_WAIT_MS).await;
             let problem =
                 match fetched.and_then(|it| scan.advance(it, &stream.limiter, &mut permit)) {

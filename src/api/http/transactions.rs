@@ -30,8 +30,8 @@ use crate::{ApiRequest, Body, idempotency, index_warnings, items, json_body};
 const MAX_BODY_BYTES: u64 = 4 << 20;
 /// Maximum size of a transaction's response, the same as for a batch.
 const MAX_RESPONSE_BYTES: usize = batches::MAX_BATCH_BYTES as usize;
-/// Number of requests in a transaction per concurrency permit. This many requests cost about as
-/// much as one standalone request.
+/// Number of writes and checks in a transaction per concurrency permit. This many cost about as
+/// much as one standalone request. Gets take read slots instead.
 const REQUESTS_PER_PERMIT: usize = 2;
 
 impl Endpoint {
@@ -43,7 +43,7 @@ impl Endpoint {
         metric_label: "transaction",
         handler: Handler::Function(|api, _, request| {
             buffered(async move {
-                let mut permit = api.limiter.try_acquire_for(request.parts)?;
+                let mut permit = api.limiter.try_acquire()?;
                 handle(&api.node, request, &mut permit).await
             })
         }),
@@ -138,11 +138,12 @@ async fn handle(
     batches::record_key_accesses(node, &entries);
     let cost = BatchUsage::new(request.caller, &entries);
     cost.admit(node)?;
-    permit.acquire_more(entries.len().div_ceil(REQUESTS_PER_PERMIT) as u64 - 1).await?;
+    let get_count = entries.iter().filter(|entry| entry.kind == EntryKind::Get).count();
+    let slots = (entries.len() - get_count).div_ceil(REQUESTS_PER_PERMIT);
+    permit.acquire_more(slots.saturating_sub(1) as u64).await?;
     let mut remaining_ms = timeout_ms;
     let large_item_sizes = entries.iter().map(|entry| batches::large_item_size(node, entry));
     permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
-    let get_count = entries.iter().filter(|entry| entry.kind == EntryKind::Get).count();
     let _reads = permit.reserve_reads(get_count, &mut remaining_ms).await?;
     let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
     let result =

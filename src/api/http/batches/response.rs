@@ -255,8 +255,8 @@ impl<'a> EntryResponse<'a> {
     pub fn overloaded(entry: &ValidatedEntry) -> Self {
         let problem = Problem::new(
             ErrorCode::Overloaded,
-            "this node is at its memory limit for large values; nothing was done; retry this request \
-             alone, on another node, or with a longer timeout_ms",
+            "this node is at its limit of concurrent reads or of memory for large values; nothing \
+             was done; retry this request alone, on another node, or with a longer timeout_ms",
         );
         Self::problem(entry, problem)
     }

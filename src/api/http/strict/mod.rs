@@ -34,11 +34,12 @@ use tokio::time::timeout;
 
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::held_bytes::MEDIUM_BYTES;
 use crate::index_warnings::Warning;
 use crate::items::edits::REPLACE_PARAM;
 use crate::items::operation_body::OperationBody;
 use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
-use crate::limiter::RequestPermit;
+use crate::limiter::{BLIND_READS, RequestPermit};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, Query, QuorumOptions};
 use crate::siblings::views::ReadForm;
@@ -195,7 +196,6 @@ async fn get(
     if large_bytes > 0 {
         Box::pin(permit.reserve_large_item(large_bytes, &mut timeout_ms)).await?;
     }
-    permit.wait_for_turn(&mut timeout_ms).await?;
     let result = submit(node, target, read_kind, None, timeout_ms).await;
     if is_explain {
         return Ok(explain::explanation_response(node, target, result));
@@ -246,9 +246,8 @@ async fn long_poll(
         let remaining_ms = wait_ms.saturating_sub(stopwatch.elapsed_ms());
         if response.status() != StatusCode::NOT_MODIFIED || remaining_ms == 0 {
             // All watchers wake at once, so let other requests run between their responses.
-            permit.expect_response(response.body().size_hint().lower() as usize);
-            if permit.expects_large_response() {
-                permit.wait_for_turn(&mut { MAX_TIMEOUT_MS }).await?;
+            if response.body().size_hint().lower() > MEDIUM_BYTES {
+                let _turn = permit.reserve_reads(BLIND_READS, &mut { MAX_TIMEOUT_MS }).await?;
                 tokio::task::yield_now().await;
             }
             return Ok(response);

@@ -1,12 +1,16 @@
-//! Tests that clients which hold a node's memory delay only requests of their own size.
+//! Tests that clients which hold a node's memory, or wait for a replica, do not delay small requests.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kinfold_memory_cluster::wait_until;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 
 use super::limits::send_raw;
 use super::*;
 use crate::held_bytes::{Hold, Purpose};
-use crate::large_responses::MAX_IN_PROGRESS_KIB;
+use crate::limiter::{READ_SLOTS, READS_PER_SLOT};
 
 const LARGE_BYTES: usize = 100_000;
 const LARGE_ITEM: &str = "/v1/tables/raw/items/large";
@@ -87,23 +91,78 @@ async fn unfinished_bodies_hold_neither_slots_nor_the_memory_of_their_maximum_si
     drop(other_requests);
 }
 
-#[tokio::test]
-async fn only_requests_that_were_large_wait_for_a_turn() {
-    let server = serve_large_values().await;
-    server.put(LARGE_ITEM, &[], vec![b'x'; LARGE_BYTES]).await.assert_status(204);
-    server.put(SMALL_ITEM, &[], "x").await.assert_status(204);
-    let get = async |path| server.get(&format!("{path}?timeout_ms=1000")).await;
-    let budget = &server.limiter.large_responses.budget_kib;
-    let turns = budget.try_acquire_many(MAX_IN_PROGRESS_KIB).expect("the node is idle");
-    for path in [LARGE_ITEM, "/v1/tables/raw/items"] {
-        get(path).await.assert_status(200);
-        get(path).await.assert_problem(503, "overloaded");
-        get(SMALL_ITEM).await.assert_status(200);
-    }
+/// Returns a request of a batch for the item `k{number}`, with these further fields.
+fn batch_entry(verb: &str, number: usize, mut fields: Value) -> Value {
+    fields["table"] = json!("raw");
+    fields["partition_key"] = json!(format!("k{number}"));
+    json!({ verb: fields })
+}
 
-    drop(turns);
-    server.delete(LARGE_ITEM, &[]).await.assert_status(204);
-    get("/v1/tables/raw/items").await.assert_status(200);
-    let _turns = budget.try_acquire_many(MAX_IN_PROGRESS_KIB).expect("the turn has ended");
-    get("/v1/tables/raw/items").await.assert_status(200);
+async fn send_batch(server: &TestServer, requests: impl Iterator<Item = Value>) -> TestResponse {
+    let body = json!({"requests": Vec::from_iter(requests)}).to_string();
+    server.post("/v1/batch?timeout_ms=20000", body).await
+}
+
+/// Returns the result of `then`, which starts once `count` item requests wait for unreachable replicas.
+async fn while_waiting<T>(
+    server: &TestServer,
+    (clients, count): (impl Future, usize),
+    then: impl Future<Output = T>,
+) -> T {
+    server.cluster.set_partitioned(true);
+    let in_flight = || server.cluster.nodes[0].requests.in_flight_requests();
+    let result = async {
+        let wait = wait_until("the requests are in flight", async || in_flight() >= count);
+        let wait = tokio::time::timeout(Duration::from_secs(60), wait).await;
+        assert!(wait.is_ok(), "{} of {count} requests are in flight", in_flight());
+        then.await
+    };
+    tokio::select! {
+        _ = clients => panic!("the requests have ended without their replicas"),
+        result = result => result,
+    }
+}
+
+#[tokio::test]
+async fn batches_that_wait_for_a_replica_do_not_block_other_requests() {
+    let server = serve_nodes(&["a", "b", "c"]).await;
+    let gets = |count, r| (0..count).map(move |key| batch_entry("get", key, json!({"r": r})));
+    let clients = join_all((0..24).map(|_| send_batch(&server, gets(100, 3))));
+    let others = async {
+        send_batch(&server, gets(100, 1)).await.assert_status(200);
+        server.get("/v1/tables/raw/items").await.assert_status(200);
+        server.get(SMALL_ITEM).await.assert_status(404);
+    };
+    while_waiting(&server, (clients, 24 * 8), others).await;
+}
+
+#[tokio::test]
+async fn small_items_run_in_full_chunks_after_a_large_response() {
+    let put = |key| batch_entry("put", key, json!({"value": 1, "w": 3}));
+    // Only the second chunk waits for the other replicas.
+    let get = |key| batch_entry("get", key, json!({"r": if key < 8 { 1 } else { 3 }}));
+    for (entry, count) in [(put as fn(_) -> _, 100), (get, 92)] {
+        let server = serve_nodes(&["a", "b", "c"]).await;
+        let large =
+            (0..100).map(|key| batch_entry("put", key, json!({"value": "x".repeat(900), "w": 3})));
+        send_batch(&server, large).await.assert_status(200);
+        let gets = (0..100).map(|key| batch_entry("get", key, json!({})));
+        assert!(send_batch(&server, gets).await.body.len() > 64 << 10);
+        while_waiting(&server, (send_batch(&server, (0..100).map(entry)), count), async {}).await;
+    }
+}
+
+#[tokio::test]
+async fn batch_of_large_values_reads_few_at_once() {
+    let server = serve_large_values().await;
+    for key in 0..8 {
+        let path = format!("/v1/tables/raw/items/k{key}");
+        server.put(&path, &[], vec![b'x'; 900_000]).await.assert_status(204);
+    }
+    // Eight read slots are left. They cover 24 gets, but 32 follow the first chunk.
+    let others = server.limiter.try_acquire().expect("the node is idle");
+    let reads = others.reserve_reads((READ_SLOTS - 8) * READS_PER_SLOT, &mut 1).await;
+    let _reads = reads.expect("the node is idle");
+    let gets = (0..40).map(|key| batch_entry("get", key, json!({})));
+    send_batch(&server, gets).await.assert_status(200);
 }
