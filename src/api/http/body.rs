@@ -1,7 +1,8 @@
 //! Reads request bodies with a size limit and a timeout, or discards them.
 //!
-//! Guarantees: a body counts in [`HeldBytes`] as it arrives, until its request ends. One whose `Content-Length` exceeds the limit is rejected before it is read,
-//! without sending `100 Continue`. A body of unknown length is rejected as soon as it exceeds the
+//! Guarantees: a body counts in [`HeldBytes`] as it arrives, until its request ends, and allocates at
+//! most twice what has arrived. One whose `Content-Length` exceeds the limit is rejected before it is
+//! read, without sending `100 Continue`. A body of unknown length is rejected as soon as it exceeds the
 //! limit. Unread bytes are drained for a bounded time while the response is sent, because closing a
 //! socket with unread data resets it and many clients then lose the response.
 
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 
@@ -103,7 +104,7 @@ impl RequestBody {
         self.expects_continue = false;
         let read_all = async {
             let mut first_chunk = Bytes::new();
-            let mut buffer = BytesMut::new();
+            let mut buffer = Vec::new();
             while let Some(frame) = incoming.frame().await {
                 let frame = frame.map_err(|error| {
                     if ProcessPaused::is_cause_of(&error) {
@@ -125,14 +126,12 @@ impl RequestBody {
                     // chunk.
                     first_chunk = data;
                 } else {
-                    if buffer.is_empty() {
-                        buffer.reserve(total_bytes + incoming.size_hint().lower() as usize);
-                        buffer.extend_from_slice(&std::mem::take(&mut first_chunk));
-                    }
+                    grow(&mut buffer, total_bytes, incoming.size_hint().upper());
+                    buffer.extend_from_slice(&std::mem::take(&mut first_chunk));
                     buffer.extend_from_slice(&data);
                 }
             }
-            Ok(if buffer.is_empty() { first_chunk } else { buffer.freeze() })
+            Ok(if buffer.is_empty() { first_chunk } else { buffer.into() })
         };
         let read = {
             let mut read_all = pin!(read_all);
@@ -180,6 +179,14 @@ impl RequestBody {
     }
 }
 
+/// Makes room for the `arrived_bytes` of a body, and for as many again unless fewer are outstanding.
+fn grow(buffer: &mut Vec<u8>, arrived_bytes: usize, outstanding_bytes: Option<u64>) {
+    if arrived_bytes > buffer.capacity() {
+        let spare_bytes = outstanding_bytes.unwrap_or(u64::MAX).min(arrived_bytes as u64) as usize;
+        buffer.reserve_exact(arrived_bytes + spare_bytes - buffer.len());
+    }
+}
+
 /// Discards the body bytes already received. Returns true if that was the entire body, which is the
 /// usual case.
 fn drain_buffered(incoming: &mut Incoming) -> bool {
@@ -190,5 +197,23 @@ fn drain_buffered(incoming: &mut Incoming) -> bool {
             Poll::Ready(Some(Err(_)) | None) => return true,
             Poll::Pending => return incoming.is_end_stream(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffer_follows_the_bytes_that_have_arrived_and_ends_at_the_declared_size() {
+        let (chunk, declared_bytes) = ([0; 10_000], 1_000_000);
+        let mut buffer = Vec::new();
+        while buffer.len() < declared_bytes {
+            let arrived_bytes = buffer.len() + chunk.len();
+            grow(&mut buffer, arrived_bytes, Some((declared_bytes - arrived_bytes) as u64));
+            assert!((arrived_bytes..=2 * arrived_bytes).contains(&buffer.capacity()));
+            buffer.extend_from_slice(&chunk);
+        }
+        assert_eq!(buffer.capacity(), declared_bytes);
     }
 }
