@@ -145,8 +145,9 @@ def websocket_frame(payload: bytes, length: int) -> bytes:
 
 
 def loads() -> dict[str, Load]:
-    def gets(table: str) -> object:
-        keys = ({"table": table, "partition_key": f"k{number}"} for number in range(ITEM_COUNT))
+    def gets(table: str, absent: int = 0) -> object:
+        numbers = range(-absent, ITEM_COUNT)
+        keys = ({"table": table, "partition_key": f"k{number}"} for number in numbers)
         return {"requests": [{"get": key} for key in keys]}
 
     def get(path: str, *headers: str) -> Callable[[int], bytes]:
@@ -166,6 +167,8 @@ def loads() -> dict[str, Load]:
         "scans": (500, get("/v1/tables/large/items")),
         "strict scans": (500, get("/v1/tables/firm/items")),
         "batches": (200, lambda _: post("/v1/batch", gets("large"))),
+        # The first chunk finds nothing, so the second reads all large values at once.
+        "mixed batches": (200, lambda _: post("/v1/batch", gets("large", absent=8))),
         "transactions": (200, lambda _: post("/v1/transaction", gets("firm"))),
         "feeds": (2000, lambda number: request(f"{changes}{1000 - number % 999}")),
         "strict feeds": (2000, get("/v1/tables/firm/changes?cursor=start")),

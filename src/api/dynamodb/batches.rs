@@ -116,7 +116,8 @@ pub async fn batch_get_item(
     let admitted = context
         .admit_each(locations.iter().map(|location| (&*location.table, usage::SINGLE_READ)))?;
     let locations = only_admitted(locations, &admitted);
-    let _reads = context.reserve_reads(locations.len()).await?;
+    let tables = Vec::from_iter(locations.iter().map(|location| location.table.id));
+    let _reads = context.reserve_reads(&tables).await?;
     let results = context.node.requests.execute_strict_batch(
         locations.iter().map(|location| location.request(RequestKind::Get)).collect(),
     );

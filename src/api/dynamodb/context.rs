@@ -7,10 +7,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use kinfold_api::access::rate_limits::RateLimitScope;
-use kinfold_api::limiter::RequestPermit;
+use kinfold_api::limiter::{ReadReservation, RequestPermit};
 use kinfold_api::{ApiRequest, write_checks};
 use kinfold_attributes::schema::{ItemSchema, Schema};
-use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use kinfold_causality::sha256::hash_parts;
 use kinfold_cluster::access::limits::Usage;
 use kinfold_cluster::access::{Action, Scope};
@@ -18,7 +18,6 @@ use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::request::{RequestAttempt, RequestKind, Response, StrictRequestId};
-use tokio::sync::SemaphorePermit;
 
 use crate::error::{self, Error, Result};
 use crate::wire::header;
@@ -38,9 +37,10 @@ pub struct RequestContext<'a> {
 }
 
 impl<'a> RequestContext<'a> {
-    /// Waits until the request may read this many items at once. Drop the result when they are rendered.
-    pub async fn reserve_reads(&self, item_count: usize) -> Result<SemaphorePermit<'a>> {
-        let reservation = self.permit.reserve_reads(item_count, &mut { REQUEST_TIMEOUT_MS }).await;
+    /// Waits until the request may read one item for each element of `tables`. Drop the result when they
+    /// are rendered.
+    pub async fn reserve_reads(&self, tables: &[TableId]) -> Result<ReadReservation<'a>> {
+        let reservation = self.permit.reserve_reads(tables, &mut { REQUEST_TIMEOUT_MS }).await;
         reservation.map_err(|problem| Error::from(problem).before_execution())
     }
 }

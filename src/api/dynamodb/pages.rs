@@ -240,11 +240,13 @@ impl Paginator<'_> {
     pub async fn next_page(&mut self, context: &RequestContext<'_>) -> Result<Page> {
         // The rows of an index are small, and its items are reserved when they are fetched.
         let max_items = if self.target.index.is_some() { 0 } else { PAGE_READS.min(self.limit) };
-        let (node, _reads) = (context.node, context.reserve_reads(max_items).await?);
+        let table = self.target.table.id;
+        let (node, _reads) =
+            (context.node, context.reserve_reads(&[table; PAGE_READS][..max_items]).await?);
         let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
         let groups = self.partitions.clone().map(Partition);
-        let mut pager = Pager::new(self.target.table.id, self.range.clone(), groups)
-            .after(self.start_after.clone());
+        let mut pager =
+            Pager::new(table, self.range.clone(), groups).after(self.start_after.clone());
         while !pager.is_done() {
             let options = PageOptions {
                 groups: parallelism,
@@ -263,8 +265,8 @@ impl Paginator<'_> {
                     let count =
                         rows.len().min(ITEM_FETCH_BATCH_SIZE).min(self.limit - page.items.len());
                     let fetch_count = if self.target.index.is_some() { count } else { 0 };
-                    let _reads = context.reserve_reads(fetch_count).await?;
-                    self.fill_page(node, &rows[..count], &mut page).await?;
+                    let _reads = context.reserve_reads(&vec![table; fetch_count]).await?;
+                    self.fill_page(context, &rows[..count], &mut page).await?;
                     rows = &rows[count..];
                     page.has_more |=
                         page.last_key.is_some() && started_at.elapsed() > MAX_PAGE_DURATION;
@@ -286,14 +288,15 @@ impl Paginator<'_> {
     /// Appends the items of `rows` to `page`, stopping when the page is full.
     async fn fill_page(
         &mut self,
-        node: &Node,
+        context: &RequestContext<'_>,
         rows: &[(ItemKey, Item)],
         page: &mut Page,
     ) -> Result<()> {
-        let target = self.target;
+        let (node, target) = (context.node, self.target);
         for ((row, _), resolved_item) in rows.iter().zip(self.resolve_items(node, rows).await?) {
             self.start_after = Some(row.clone());
             let Some((key, stored_item)) = resolved_item else { continue };
+            context.permit.record_value(target.table.id, stored_item.value.len());
             let mut item = decode_attributes(&stored_item)?;
             // Skip an item that predates the index and has an oversized index key.
             if target.index.is_some() && !target.keys.matches(&item) {

@@ -10,9 +10,9 @@ use kinfold_cluster::access::Action;
 use kinfold_node::KeyAccess;
 use kinfold_strict::request::{Item, RequestKind, Response};
 
-use crate::context::{RequestContext, response_error};
+use crate::context::{REQUEST_TIMEOUT_MS, RequestContext, response_error};
 use crate::cost::ConsumedCapacity;
-use crate::error::{self, Result};
+use crate::error::{self, Error, Result};
 use crate::expression::RequestExpressions;
 use crate::keys::ItemLocation;
 use crate::params::{ParamValidator, Params};
@@ -50,10 +50,9 @@ impl ReadOptions {
         found_item: Option<&Item>,
     ) -> Result<Option<String>> {
         let stored_json = found_item.map(|item| &item.value[..]);
-        context.charge_rate_limits(
-            &location.table,
-            usage::for_page(1, stored_json.map_or(0, <[u8]>::len)),
-        );
+        let bytes = stored_json.map_or(0, <[u8]>::len);
+        context.permit.record_value(location.table.id, bytes);
+        context.charge_rate_limits(&location.table, usage::for_page(1, bytes));
         if self.projection.is_none() && !capacity.is_requested() {
             let json = stored_json.map(str::from_utf8).transpose().map_err(error::internal)?;
             return Ok(json.map(str::to_owned));
@@ -125,6 +124,8 @@ pub async fn get_item(context: &RequestContext<'_>, request: &Params<'_>) -> Res
     let key = request.item("Key")?.unwrap_or_default();
     let read_options = ReadOptions::from_request(request)?;
     let location = context.prepare_read(&table, &key)?;
+    let turn = context.permit.wait_for_turn(location.table.id, &mut { REQUEST_TIMEOUT_MS }).await;
+    let _turn = turn.map_err(|problem| Error::from(problem).before_execution())?;
     let found_item = context.read_item(&location).await?;
     let item_json =
         read_options.render_item(context, &mut capacity, &location, found_item.as_ref())?;

@@ -318,7 +318,8 @@ pub async fn read_snapshot(
         return Err(error::duplicate_transaction_item());
     }
     context.admit_all(locations.iter().map(|location| (&*location.table, usage::SINGLE_READ)))?;
-    let _reads = context.reserve_reads(locations.len()).await?;
+    let tables = Vec::from_iter(locations.iter().map(|location| location.table.id));
+    let _reads = context.reserve_reads(&tables).await?;
     let parts = locations.iter().map(|location| transaction_part(location, RequestKind::Get));
     let TransactionResult { is_committed, responses, .. } =
         transact(context, parts.collect(), locations.len(), (None, false)).await?;

@@ -291,8 +291,9 @@ async fn handle(
         let mut remaining_ms = remaining_ms;
         let has_large_items =
             permit.reserve_large_item(large_bytes, &mut remaining_ms).await.is_ok();
-        let value_count = chunk.iter().filter(|entry| returns_value(entry)).count();
-        let reads = permit.reserve_reads(value_count, &mut remaining_ms).await;
+        let tables = chunk.iter().filter(|entry| returns_value(entry)).map(|entry| entry.table.id);
+        let tables = Vec::from_iter(tables);
+        let reads = permit.reserve_reads(&tables, &mut remaining_ms).await;
         let has_memory = |entry: &ValidatedEntry| {
             let can_return = reads.is_ok() && !responses.is_out_of_memory;
             (has_large_items || large_item_size(node, entry) == 0)
@@ -326,7 +327,8 @@ async fn handle(
                         continue;
                     }
                     let bytes = responses.push_result(entry, result, warning, timed_out);
-                    if returns_value(entry) {
+                    if returns_value(entry) && !result.is_rejected() {
+                        permit.record_value(entry.table.id, bytes);
                         returned_count += 1;
                         returned_bytes += bytes;
                     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use kinfold_node::metrics::EndpointKind;
@@ -158,8 +158,20 @@ impl Api {
         }
         let is_write = !matches!(api_request.parts.method, Method::GET | Method::HEAD);
         let written_table = is_write.then(|| table.clone());
-        let response =
-            items::handle(&self.node, &self.metrics, table, keys, api_request, permit).await?;
+        let table_id = table.id;
+        let result =
+            items::handle(&self.node, &self.metrics, table, keys, api_request, permit).await;
+        match &result {
+            _ if is_write => {}
+            Ok(response) => {
+                permit.record_value(table_id, response.body().size_hint().lower() as usize)
+            }
+            Err(problem) if problem.code() == ErrorCode::NotFound => {
+                permit.record_value(table_id, 0)
+            }
+            Err(_) => {}
+        }
+        let response = result?;
         if let Some(table) = written_table {
             write_checks::ensure_still_writable(&self.node, &table)?;
         }

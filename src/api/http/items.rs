@@ -327,6 +327,7 @@ async fn get(
     reject_preconditions(header_flags, &parts.headers, &[IF_MATCH, IF_UNMODIFIED_SINCE])?;
     let item_op = if is_explain { ItemOperation::Explain } else { ItemOperation::Get { raw } };
     target.reserve_memory(node, permit, &mut quorum).await?;
+    let _turn = permit.wait_for_turn(target.table.id, &mut quorum.timeout_ms).await?;
     let (mut result, warnings) = target.submit(node, quorum, item_op).await.split_warnings();
     if wants_conflicts {
         result =

@@ -15,6 +15,8 @@
 //! - A slot covers the read of one value. Requests that read several at once also need
 //!   [read slots](RequestPermit::reserve_reads), so they never crowd out single requests. Known large
 //!   items wait for a separate budget.
+//! - Reads of tables whose last value was large first wait for a turn, so small reads never queue behind
+//!   them.
 //! - Backups, restores and background scans have their own limiter
 //!   ([`ConcurrencyLimiter::for_background`]), so they do not compete with clients for permits.
 //!
@@ -34,12 +36,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::TableId;
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use crate::body::RequestBody;
-use crate::held_bytes::HeldBytes;
+use crate::held_bytes::{HeldBytes, MEDIUM_BYTES};
 use crate::large_items::{LargeItemBudget, MemoryReservation, max_memory_wait};
 use crate::problem::{ErrorCode, Problem};
 
@@ -63,6 +66,11 @@ pub const BLIND_READS: usize = 8;
 pub const READS_PER_SLOT: usize = 3;
 /// The read slots of a page, which ends at 4 MiB.
 pub const PAGE_READS: usize = 4;
+/// The turns for reading large values. Each value takes milliseconds of a serving thread and of a link to a
+/// peer, so more at once would only delay small requests.
+pub const LARGE_READ_TURNS: usize = 16;
+/// How many tables can be known to have large values. Tables that share an entry evict each other.
+const MAX_LARGE_TABLES: usize = 256;
 
 /// How long a connection defers reading its next request during overload. A rejection costs a
 /// quarter as much as serving a request, so rejecting immediately would consume most of the node's
@@ -81,6 +89,9 @@ pub struct ConcurrencyLimiter {
     /// The memory that clients keep occupied. All limiters of a node share it.
     pub held_bytes: Arc<HeldBytes>,
     read_slots: Semaphore,
+    large_read_turns: Semaphore,
+    /// The ids of the tables whose last value read was larger than [`MEDIUM_BYTES`], and otherwise 0.
+    large_tables: [AtomicU64; MAX_LARGE_TABLES],
     capacity_freed: Arc<Notify>,
     max_requests: u64,
     in_flight_requests: AtomicU64,
@@ -93,6 +104,13 @@ pub struct RequestPermit<'a> {
     request_slots: AtomicU64,
     /// The memory that the request has reserved for a large item.
     pub reservation: MemoryReservation,
+}
+
+/// Allows a request to read several values at once, until it is dropped.
+#[derive(Debug)]
+pub struct ReadReservation<'a> {
+    _turns: SemaphorePermit<'a>,
+    _slots: SemaphorePermit<'a>,
 }
 
 impl Drop for RequestPermit<'_> {
@@ -108,6 +126,8 @@ impl ConcurrencyLimiter {
             large_item_budget: LargeItemBudget::default(),
             held_bytes: Arc::default(),
             read_slots: Semaphore::new(READ_SLOTS),
+            large_read_turns: Semaphore::new(LARGE_READ_TURNS),
+            large_tables: [const { AtomicU64::new(0) }; MAX_LARGE_TABLES],
             capacity_freed: Arc::default(),
             max_requests: request_slots(cores),
             in_flight_requests: AtomicU64::new(0),
@@ -135,6 +155,14 @@ impl ConcurrencyLimiter {
     /// to serve must call this to wake the next waiter.
     pub fn wake_waiter(&self) {
         self.capacity_freed.notify_last();
+    }
+
+    fn has_large_values(&self, table: TableId) -> bool {
+        self.large_table_entry(table).load(Ordering::Relaxed) == table.0
+    }
+
+    fn large_table_entry(&self, table: TableId) -> &AtomicU64 {
+        &self.large_tables[table.0 as usize % MAX_LARGE_TABLES]
     }
 
     /// Acquires a permit for one request. Fails with `overloaded` if a limit is reached.
@@ -174,25 +202,61 @@ impl<'a> RequestPermit<'a> {
         self.acquire_more(slots).await.map(|()| bytes)
     }
 
-    /// Waits until the request may read `count` values at once, and deducts the wait from
+    /// Records the size of a value that the request has read from a table, or 0 for an absent item.
+    pub fn record_value(&self, table: TableId, bytes: usize) {
+        let is_large = bytes as u64 > MEDIUM_BYTES;
+        if is_large != self.limiter.has_large_values(table) {
+            let entry = self.limiter.large_table_entry(table);
+            entry.store(if is_large { table.0 } else { 0 }, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits until the request may read one value for each element of `tables`, and deducts the wait from
     /// `timeout_ms`. Drop the result once they are serialized, and before reserving more.
     pub async fn reserve_reads(
         &self,
-        count: usize,
+        tables: &[TableId],
+        timeout_ms: &mut u64,
+    ) -> Result<ReadReservation<'a>, Problem> {
+        let large_count =
+            tables.iter().filter(|table| self.limiter.has_large_values(**table)).count();
+        let turns = large_count.min(BLIND_READS);
+        let slots = tables.len().min(BLIND_READS).max(tables.len().div_ceil(READS_PER_SLOT));
+        Ok(ReadReservation {
+            _turns: self.reserve(&self.limiter.large_read_turns, turns as u32, timeout_ms).await?,
+            _slots: self.reserve(&self.limiter.read_slots, slots as u32, timeout_ms).await?,
+        })
+    }
+
+    /// Like [`Self::reserve_reads`], for a single get, which needs no read slot. Returns `None` unless
+    /// the table's last value was large.
+    pub async fn wait_for_turn(
+        &self,
+        table: TableId,
+        timeout_ms: &mut u64,
+    ) -> Result<Option<SemaphorePermit<'a>>, Problem> {
+        if !self.limiter.has_large_values(table) {
+            return Ok(None);
+        }
+        // Box this rare path, so that it does not enlarge the future of every request.
+        Box::pin(self.reserve(&self.limiter.large_read_turns, 1, timeout_ms)).await.map(Some)
+    }
+
+    async fn reserve(
+        &self,
+        semaphore: &'a Semaphore,
+        slots: u32,
         timeout_ms: &mut u64,
     ) -> Result<SemaphorePermit<'a>, Problem> {
-        let slots = count.min(BLIND_READS).max(count.div_ceil(READS_PER_SLOT)) as u32;
-        let read_slots = &self.limiter.read_slots;
-        if let Ok(reservation) = read_slots.try_acquire_many(slots) {
+        if let Ok(reservation) = semaphore.try_acquire_many(slots) {
             return Ok(reservation);
         }
         let (stopwatch, max_wait) = (Stopwatch::start(), max_memory_wait(*timeout_ms));
-        let Ok(Ok(reservation)) =
-            self.wait(timeout(max_wait, read_slots.acquire_many(slots))).await
+        let Ok(Ok(reservation)) = self.wait(timeout(max_wait, semaphore.acquire_many(slots))).await
         else {
             return Err(Problem::new(
                 ErrorCode::Overloaded,
-                "this node is at its limit of concurrent batches, transactions and pages; \
+                "this node is at its limit of concurrent batches, pages or large values; \
                  nothing was done; retry shortly or on another node",
             ));
         };
@@ -322,14 +386,18 @@ mod tests {
     async fn request_waits_for_reads_without_a_slot_and_not_past_its_timeout() {
         let limiter = ConcurrencyLimiter::new(1);
         let [first, second] = [(); 2].map(|()| limiter.try_acquire().expect("admitted"));
-        let reads = first.reserve_reads(READ_SLOTS * READS_PER_SLOT, &mut 100).await.expect("idle");
-        let rejection = second.reserve_reads(1, &mut 100).await.expect_err("all slots are in use");
+        let reads = first
+            .reserve_reads(&[TableId(1); READ_SLOTS * READS_PER_SLOT], &mut 100)
+            .await
+            .expect("idle");
+        let rejection =
+            second.reserve_reads(&[TableId(1)], &mut 100).await.expect_err("all slots are in use");
         assert_eq!(rejection.code(), ErrorCode::Overloaded);
 
         let slots = || limiter.in_flight_requests.load(Ordering::Relaxed);
         let (mut timeout_ms, release) = (100, async { (slots(), drop(reads)) });
         let (result, (waiting_slots, ())) =
-            tokio::join!(second.reserve_reads(1, &mut timeout_ms), release);
+            tokio::join!(second.reserve_reads(&[TableId(1)], &mut timeout_ms), release);
         assert!(result.is_ok());
         assert_eq!((waiting_slots, slots()), (1, 2));
     }

@@ -16,6 +16,7 @@ use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::{Table, TableDefinition};
 use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::Response as NodeResponse;
 use kinfold_protocol::scan::{KeyRange, SortKeyBounds};
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::derived::index::SecondaryIndex;
@@ -377,7 +378,7 @@ impl Scan {
         let mut page_request = self.page_request.clone();
         let largest_item_bytes = node.storage.max_large_item_bytes(page_request.table);
         permit.reserve_large_item(largest_item_bytes, &mut timeout_ms).await?;
-        let _reads = permit.reserve_reads(PAGE_READS, &mut timeout_ms).await?;
+        let _reads = permit.reserve_reads(&[self.table.id; PAGE_READS], &mut timeout_ms).await?;
         page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
         let page = match &self.index {
             Some(index) => {
@@ -385,6 +386,9 @@ impl Scan {
             }
             None => node.scans.scan_page(page_request).await,
         }?;
+        if let Some(NodeResponse::Value(value)) = page.items.first().map(|item| &item.response) {
+            permit.record_value(self.table.id, value.value.len());
+        }
         if self.keys_only {
             return Ok(RenderedPage { page, views: Vec::new() });
         }

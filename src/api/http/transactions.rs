@@ -138,16 +138,24 @@ async fn handle(
     batches::record_key_accesses(node, &entries);
     let cost = BatchUsage::new(request.caller, &entries);
     cost.admit(node)?;
-    let get_count = entries.iter().filter(|entry| entry.kind == EntryKind::Get).count();
-    let slots = (entries.len() - get_count).div_ceil(REQUESTS_PER_PERMIT);
+    let gets = entries.iter().filter(|entry| entry.kind == EntryKind::Get);
+    let read_tables = Vec::from_iter(gets.map(|entry| entry.table.id));
+    let slots = (entries.len() - read_tables.len()).div_ceil(REQUESTS_PER_PERMIT);
     permit.acquire_more(slots.saturating_sub(1) as u64).await?;
     let mut remaining_ms = timeout_ms;
     let large_item_sizes = entries.iter().map(|entry| batches::large_item_size(node, entry));
     permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
-    let _reads = permit.reserve_reads(get_count, &mut remaining_ms).await?;
+    let _reads = permit.reserve_reads(&read_tables, &mut remaining_ms).await?;
     let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
     let result =
         node.requests.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;
+    if let NodeResponse::Transaction { responses, .. } = &result {
+        for (table, response) in read_tables.iter().zip(responses) {
+            if let Some(NodeResponse::Item(item)) = response {
+                permit.record_value(*table, item.as_ref().map_or(0, |item| item.value.len()));
+            }
+        }
+    }
     entries.iter().try_for_each(|entry| entry.check_still_writable(node))?;
     to_http_response(node, &entries, &cost, result)
 }

@@ -23,6 +23,15 @@ pub enum EntryResult {
 }
 
 impl EntryResult {
+    /// Returns whether the node has rejected the request, so that the result says nothing about the item.
+    pub fn is_rejected(&self) -> bool {
+        matches!(
+            self,
+            EntryResult::Eventual(Response::Rejected(_))
+                | EntryResult::Strict(StrictResponse::Rejected(_), _)
+        )
+    }
+
     /// Strips the resulting value from the result of a successful write. Returns `None` if the
     /// result has no value to strip.
     pub fn without_value(&self) -> Option<Self> {

@@ -34,12 +34,11 @@ use tokio::time::timeout;
 
 use self::writes::WriteOptions;
 use crate::access::rate_limits::{RateLimitScope, usage};
-use crate::held_bytes::MEDIUM_BYTES;
 use crate::index_warnings::Warning;
 use crate::items::edits::REPLACE_PARAM;
 use crate::items::operation_body::OperationBody;
 use crate::items::{ItemTarget, documents, prefers_representation, reject_partial_content};
-use crate::limiter::{BLIND_READS, RequestPermit};
+use crate::limiter::RequestPermit;
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, Query, QuorumOptions};
 use crate::siblings::views::ReadForm;
@@ -196,6 +195,7 @@ async fn get(
     if large_bytes > 0 {
         Box::pin(permit.reserve_large_item(large_bytes, &mut timeout_ms)).await?;
     }
+    let _turn = permit.wait_for_turn(target.table.id, &mut timeout_ms).await?;
     let result = submit(node, target, read_kind, None, timeout_ms).await;
     if is_explain {
         return Ok(explain::explanation_response(node, target, result));
@@ -246,8 +246,10 @@ async fn long_poll(
         let remaining_ms = wait_ms.saturating_sub(stopwatch.elapsed_ms());
         if response.status() != StatusCode::NOT_MODIFIED || remaining_ms == 0 {
             // All watchers wake at once, so let other requests run between their responses.
-            if response.body().size_hint().lower() > MEDIUM_BYTES {
-                let _turn = permit.reserve_reads(BLIND_READS, &mut { MAX_TIMEOUT_MS }).await?;
+            permit.record_value(target.table.id, response.body().size_hint().lower() as usize);
+            if let Some(_turn) =
+                permit.wait_for_turn(target.table.id, &mut { MAX_TIMEOUT_MS }).await?
+            {
                 tokio::task::yield_now().await;
             }
             return Ok(response);

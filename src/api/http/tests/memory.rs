@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kinfold_causality::id::TableId;
 use kinfold_memory_cluster::wait_until;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -10,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use super::limits::send_raw;
 use super::*;
 use crate::held_bytes::{Hold, Purpose};
-use crate::limiter::{READ_SLOTS, READS_PER_SLOT};
+use crate::limiter::{LARGE_READ_TURNS, READ_SLOTS, READS_PER_SLOT};
 
 const LARGE_BYTES: usize = 100_000;
 const LARGE_ITEM: &str = "/v1/tables/raw/items/large";
@@ -161,8 +162,37 @@ async fn batch_of_large_values_reads_few_at_once() {
     }
     // Eight read slots are left. They cover 24 gets, but 32 follow the first chunk.
     let others = server.limiter.try_acquire().expect("the node is idle");
-    let reads = others.reserve_reads((READ_SLOTS - 8) * READS_PER_SLOT, &mut 1).await;
+    let reads =
+        others.reserve_reads(&[TableId(1); (READ_SLOTS - 8) * READS_PER_SLOT], &mut 1).await;
     let _reads = reads.expect("the node is idle");
     let gets = (0..40).map(|key| batch_entry("get", key, json!({})));
     send_batch(&server, gets).await.assert_status(200);
+}
+
+#[tokio::test]
+async fn only_reads_that_follow_a_large_value_of_their_table_wait_for_a_turn() {
+    let server = serve_large_values().await;
+    server.put(LARGE_ITEM, &[], vec![b'x'; LARGE_BYTES]).await.assert_status(204);
+    server.get(LARGE_ITEM).await.assert_status(200);
+    let table = server.cluster.nodes[0].tables().get("raw").expect("it exists").id;
+    let others = server.limiter.try_acquire().expect("the node is idle");
+    let mut turns = Vec::new();
+    for _ in 0..LARGE_READ_TURNS {
+        turns.push(others.wait_for_turn(table, &mut 1).await.expect("the node is idle"));
+    }
+    server.get(&format!("{LARGE_ITEM}?timeout_ms=100")).await.assert_problem(503, "overloaded");
+    server.get("/v1/tables/raw/items?timeout_ms=100").await.assert_problem(503, "overloaded");
+    let batch = json!({"requests": [batch_entry("get", 0, json!({}))]}).to_string();
+    let response = server.post("/v1/batch?timeout_ms=1000", batch).await;
+    assert_eq!(response.json()["answers"][0]["status"], 503);
+    server.get("/v1/tables/few/items").await.assert_status(200);
+    server.get("/v1/tables/few/items/small").await.assert_status(404);
+    server.put(SMALL_ITEM, &[], "x").await.assert_status(204);
+
+    for (path, status) in [(SMALL_ITEM, 200), ("/v1/tables/raw/items/absent", 404)] {
+        turns.pop();
+        server.get(path).await.assert_status(status);
+        assert!(others.wait_for_turn(table, &mut 1).await.expect("a turn is free").is_none());
+        server.get(LARGE_ITEM).await.assert_status(200);
+    }
 }
