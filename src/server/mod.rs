@@ -12,6 +12,7 @@ mod directory;
 mod file_modes;
 mod health_warnings;
 mod host;
+pub mod memory;
 mod migrate;
 mod module_files;
 mod peer_gate;

@@ -105,11 +105,14 @@ mod item;
 pub mod jobs;
 pub mod strict_tables;
 pub use cluster::ReadinessError;
+pub use item::MAX_IN_FLIGHT_BYTES;
 pub use item::kept_expiry::resolve_kept_expiry;
 pub use item::rendering::{
     ensure_reconciler_known, holds_states, may_hold_states, merged_content_type, read_request,
     render_with_module, trial_clear_request,
 };
+pub use pages::change_feed::fetcher::MAX_IN_FLIGHT_BYTES as MAX_FEED_FETCH_BYTES;
+pub use pages::page::MAX_BUFFERED_BYTES as MAX_BUFFERED_PAGE_BYTES;
 pub mod machine;
 pub mod message;
 pub mod module_logs;

@@ -22,6 +22,7 @@ use kinfold_protocol::effect::ModuleRequest;
 use kinfold_protocol::module_violations::{MAX_VIOLATIONS, ModuleViolation};
 use rustix::time::{ClockId, clock_gettime};
 
+pub use self::sampler::MAX_QUEUED_BYTES;
 use self::sampler::{Sample, Sampler};
 use crate::laws::{self, Counterexample, StoredItem};
 use crate::wasm::{Sandbox, take_debug_output};

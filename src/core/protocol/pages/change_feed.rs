@@ -10,7 +10,7 @@
 //! Guarantees: a cursor covers exactly the changes that were delivered. A consumer receives every
 //! write since it subscribed, or an error if no primary retains them or too few can be reached.
 
-mod fetcher;
+pub(crate) mod fetcher;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

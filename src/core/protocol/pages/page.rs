@@ -34,7 +34,7 @@ use crate::scan::{KeyRange, ScanRequest, ScanResponse};
 pub const MAX_CONCURRENT_PAGES: usize = 512;
 /// Soft limit on the bytes buffered by all unfinished pages. At the limit, pages are returned early
 /// and new requests are rejected.
-const MAX_BUFFERED_BYTES: u64 = 256 << 20;
+pub const MAX_BUFFERED_BYTES: u64 = 256 << 20;
 /// Soft limit on the size of a page. The last item may exceed it.
 const MAX_PAGE_BYTES: u64 = 4 << 20;
 /// Maximum rows scanned per page, including tombstones. Reading them takes tens of milliseconds.

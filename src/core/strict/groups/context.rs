@@ -40,7 +40,7 @@ use crate::validation::WriteRules;
 const MAX_SEEN_RPCS: usize = 65_536;
 /// The size limit of the forwarded requests that are waiting for the store or a leader. Further
 /// requests are rejected immediately, but a single request may have any size.
-const MAX_FORWARDED_BYTES: usize = 256 << 20;
+pub const MAX_FORWARDED_BYTES: usize = 256 << 20;
 /// The size charged per request in addition to its key and value, for buffers and the response.
 /// Limits the pending requests to 8,192, as for eventual tables.
 const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;

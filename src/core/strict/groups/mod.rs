@@ -79,6 +79,7 @@ use crate::request::{Rejection, Request, RequestKind, Response};
 use crate::storage::{StorageResult, StoredNode, StrictStoreRequest};
 use crate::validation::{ValidationResult, ValueChange, WriteRules};
 use clocks::ClusterClock;
+pub use context::MAX_FORWARDED_BYTES;
 use context::{GroupContext, Job, PendingRequest, RequestSender};
 use features::audit::ReplicaAudit;
 use features::coordinators::Coordinators;
@@ -90,6 +91,9 @@ use membership::bootstrap::TargetLayout;
 use membership::bootstrap_driver::BootstrapDriver;
 use membership::layout::{self, PlacementState};
 use membership::recovery::Recovery;
+pub use membership::snapshot::{
+    MAX_BUFFERED_BYTES as MAX_SNAPSHOT_BUFFER_BYTES, MAX_CONCURRENT_SNAPSHOTS,
+};
 pub use membership::status::{Degradation, StoreFault, UnderReplicated};
 use membership::status_check::StatusChecks;
 pub use messages::Message;
@@ -99,7 +103,9 @@ use metrics::LagSampler;
 use requests::dedup::DedupLimiter;
 use requests::operations::PendingValidation;
 pub use requests::operations::{OperationCall, StateUpdate};
+pub use requests::overlay::MAX_OVERLAY_BYTES;
 use requests::read_index;
+pub use requests::router::MAX_PENDING_BYTES;
 use requests::router::{RequestOrigin, RequestRouter, RouterEnv};
 pub use topology::Topology;
 

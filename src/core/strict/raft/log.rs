@@ -13,7 +13,7 @@ use crate::storage::StoredGroup;
 
 /// The size limit of applied entries cached for lagging followers. Small, because a node has
 /// hundreds of groups and the entries are also on disk.
-const MAX_CACHED_BYTES: usize = 256 * 1024;
+pub const MAX_CACHED_BYTES: usize = 256 * 1024;
 
 /// The capacity, in entries, that an empty log keeps allocated.
 const IDLE_CAPACITY: usize = 8;

@@ -48,7 +48,9 @@ use serde::{Deserialize, Serialize};
 use self::follower::FollowerState;
 use self::leader::LeaderState;
 use self::log::RaftLog;
-pub use self::log::{MIN_RETAINED_SEGMENTS, SEGMENT_BYTES, entry_size_bytes as size_bytes};
+pub use self::log::{
+    MAX_CACHED_BYTES, MIN_RETAINED_SEGMENTS, SEGMENT_BYTES, entry_size_bytes as size_bytes,
+};
 pub use self::violation::ProtocolViolation;
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::planted_bugs::{PlantedBug, is_planted};
@@ -60,7 +62,7 @@ pub const MAX_FETCH_BYTES: usize = 512 * 1024;
 
 /// The limit on uncommitted entries, in bytes. Provides backpressure when the leader cannot reach a
 /// majority.
-const MAX_UNCOMMITTED_BYTES: usize = 16 * 1024 * 1024;
+pub const MAX_UNCOMMITTED_BYTES: usize = 16 * 1024 * 1024;
 
 impl Message {
     /// Returns true if all indexes and terms are within bounds, and any entries are consecutive.

@@ -22,7 +22,7 @@ pub(super) const CPU_SHARE_DIVISOR: u32 = 125;
 /// The most CPU time that the audit can save up, which limits its bursts.
 const MAX_CREDIT: Duration = Duration::from_millis(50);
 /// The maximum size of the queued siblings. A larger conflict is never audited.
-pub(super) const MAX_QUEUED_BYTES: usize = 16 << 20;
+pub const MAX_QUEUED_BYTES: usize = 16 << 20;
 /// The size that a queued conflict counts as at least, which bounds their number.
 const MIN_SAMPLE_BYTES: usize = 16 << 10;
 /// The number of audited conflicts that are remembered, so that the reads of one count only once.

@@ -20,7 +20,7 @@ use super::scheduler::JobKey;
 use super::workers::Execution;
 
 /// Approximate limit on the cache's memory, enough for 50,000 counters or 600 documents of 50 kB.
-const MAX_CACHE_BYTES: usize = 32 << 20;
+pub const MAX_CACHE_BYTES: usize = 32 << 20;
 /// Maximum size of a cheap result, so that a few large items cannot evict all others.
 const MAX_CHEAP_BYTES: usize = 2 << 20;
 /// The fuel from which a result is expensive: on the order of 10 ms, a thousand times a typical merge.

@@ -13,7 +13,7 @@ use super::host_memory::host_memory_bytes;
 
 /// The size of the pool, or a sixteenth of the host's memory if that is less. It fits several merges of
 /// items at the default size limit.
-const POOL_BYTES: usize = 256 << 20;
+pub const POOL_BYTES: usize = 256 << 20;
 /// The interval at which a waiting call checks for shutdown or cancellation.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 

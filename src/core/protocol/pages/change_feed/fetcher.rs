@@ -19,7 +19,7 @@ use crate::message::MessageId;
 
 /// Soft limit on the expected size of in-flight responses, which use memory on both nodes. One
 /// fetch is always allowed.
-const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
+pub const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// The number of concurrent fetches from which consumers keep their pages small.
 const BUSY_FETCHES: usize = 16;
 /// Interval at which a primary is probed while its response is outstanding.

@@ -44,14 +44,14 @@ use crate::storage::{
 
 /// How many groups of a node receive snapshots concurrently. Each reads one row at a time from its
 /// source's disk, so it takes many of them to keep the local writer busy.
-const MAX_CONCURRENT_SNAPSHOTS: usize = 16;
+pub const MAX_CONCURRENT_SNAPSHOTS: usize = 16;
 /// The size of a snapshot page: a few milliseconds of disk or network time.
 pub(crate) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
 /// How many items of a discarded replica are deleted per store commit.
 const DELETE_BATCH_SIZE: usize = 500;
 /// The size limit of the committed log entries that are buffered while waiting for a snapshot page.
 /// Above the limit, the entries are applied and a newer page is requested.
-const MAX_BUFFERED_BYTES: usize = 16 << 20;
+pub const MAX_BUFFERED_BYTES: usize = 16 << 20;
 /// How long a member waits for a snapshot page before trying another source, in milliseconds. The
 /// timeout doubles after each miss, and follows the time that the last page took.
 const PAGE_TIMEOUT_MS: u64 = 1_000;

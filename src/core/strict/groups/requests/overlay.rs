@@ -19,7 +19,7 @@ use crate::request::{Item, StrictRequestId, Version};
 /// The size limit for committed log entries that the store has not applied yet. The limit covers a
 /// few seconds of disk writes, yet is small enough that several slow Raft groups cannot exhaust
 /// memory.
-const MAX_OVERLAY_BYTES: usize = 32 << 20;
+pub const MAX_OVERLAY_BYTES: usize = 32 << 20;
 
 /// The log index of a write and the resulting item, which is `None` after a delete.
 pub(crate) type OverlayItem = (Index, Option<Item>);

@@ -37,7 +37,7 @@ const RETRY_DELAY_MS: u64 = 20;
 const MAX_REDIRECTS: u32 = 3;
 /// The limit on the total size of pending client requests. Further requests are rejected
 /// immediately, but an idle node accepts a request of any size.
-const MAX_PENDING_BYTES: usize = 256 << 20;
+pub const MAX_PENDING_BYTES: usize = 256 << 20;
 
 /// The source of a routed request, to which the response is delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

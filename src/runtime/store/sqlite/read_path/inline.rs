@@ -24,11 +24,11 @@ use crate::sqlite::{OpenError, SharedStoreState, file_for_partition};
 
 /// Maximum number of concurrent reads on callers' threads. Each needs its own connection and page
 /// cache per database file. Further reads go to the reader threads.
-const READER_SLOTS: usize = 4;
+pub const READER_SLOTS: usize = 4;
 
 /// Page cache size of each connection used for reads on the caller's thread. Enough for the
 /// interior B-tree pages of a few million rows.
-const CACHE_KIB: i64 = 8 * 1024;
+pub const CACHE_KIB: i64 = 8 * 1024;
 
 /// A read connection to one database file, which may keep its snapshot open between reads.
 struct Reader {
