@@ -9,6 +9,7 @@
 //! With `every=true`, the feed returns a strict table's history instead: every change, ordered per
 //! item.
 
+use std::mem;
 use std::sync::Arc;
 
 use hyper::Response;
@@ -25,7 +26,7 @@ use kinfold_protocol::format;
 use kinfold_protocol::message::{Rejection, Response as NodeResponse};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::history::HistoryDefinition;
-use tokio::sync::mpsc;
+use tokio::sync::{SemaphorePermit, mpsc};
 
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::access::{Caller, RequiredPermission, StateAccess};
@@ -33,11 +34,11 @@ use crate::cursor::{self, CursorScope};
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::held_bytes::Purpose;
 use crate::item_json::ItemJson;
-use crate::limiter::ConcurrencyLimiter;
+use crate::limiter::{ConcurrencyLimiter, RequestPermit};
 use crate::lookup_errors::or_not_ready;
 use crate::pagination::{self, PageStream, StreamPage};
 use crate::problem::{ErrorCode, Problem};
-use crate::query::{Query, parse_u64};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query, parse_u64};
 use crate::response_body::ResponseBody;
 use crate::siblings::views;
 use crate::{items, path};
@@ -187,9 +188,11 @@ async fn handle(
     let reader = ChangeFeedReader::new(node, table, parts, is_streaming, caller);
     let mut reader = reader.map_err(|problem| or_not_ready(node, problem))?;
     reader.rate_limits.admit(node, usage::SINGLE_READ)?;
-    // Fail if the node is overloaded, but take no slot: the node bounds its fetches of changes itself.
-    drop(limiter.try_acquire()?);
-    let page = reader.next_page(node).await?;
+    let permit = limiter.try_acquire()?;
+    let (page, _turn) = reader.first_page(node, &permit).await?;
+    if let Some(NodeResponse::Value(value)) = page.changes.first().map(|it| &it.new_item.response) {
+        permit.record_value(reader.table.id, value.value.len());
+    }
     let authorization = caller.read_authorization(&reader.table.name, None);
     // Recheck authorization, because the long poll may have taken a minute.
     authorization.check(node)?;
@@ -255,6 +258,27 @@ impl ChangeFeedReader {
             ),
         };
         Ok(reader)
+    }
+
+    /// Fetches the first page, and returns its turn if it needed one. A long poll buffers no data, so it
+    /// holds neither a turn nor a slot.
+    async fn first_page<'p>(
+        &mut self,
+        node: &Node,
+        permit: &RequestPermit<'p>,
+    ) -> Result<(ChangePage, Option<SemaphorePermit<'p>>), Problem> {
+        if let Some(turn) = permit.wait_for_turn(self.table.id, &mut { DEFAULT_TIMEOUT_MS }).await?
+        {
+            let wait_ms = mem::take(&mut self.feed_request.wait_ms);
+            let page = self.next_page(node).await?;
+            if wait_ms == 0 || !page.changes.is_empty() {
+                return Ok((page, Some(turn)));
+            }
+            self.feed_request.start = ChangeFeedStart::After(page.cursor);
+            self.feed_request.wait_ms = wait_ms;
+        }
+        permit.suspend();
+        Ok((self.next_page(node).await?, None))
     }
 
     /// Fetches the next page of changes after the reader's position.

@@ -63,7 +63,7 @@ pub const READ_SLOTS: usize = 256;
 /// How many values a request may read at once without knowing their sizes. Each takes a read slot.
 pub const BLIND_READS: usize = 8;
 /// How many values share a read slot if a request reads more than [`BLIND_READS`] at once.
-pub const READS_PER_SLOT: usize = 3;
+pub const READS_PER_SLOT: usize = 2;
 /// The read slots of a page, which ends at 4 MiB.
 pub const PAGE_READS: usize = 4;
 /// The turns for reading large values. Each value takes milliseconds of a serving thread and of a link to a
@@ -228,7 +228,7 @@ impl<'a> RequestPermit<'a> {
         })
     }
 
-    /// Like [`Self::reserve_reads`], for a single get, which needs no read slot. Returns `None` unless
+    /// Like [`Self::reserve_reads`], for a single get or a feed, which need no read slot. Returns `None` unless
     /// the table's last value was large.
     pub async fn wait_for_turn(
         &self,

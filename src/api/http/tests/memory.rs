@@ -160,12 +160,12 @@ async fn batch_of_large_values_reads_few_at_once() {
         let path = format!("/v1/tables/raw/items/k{key}");
         server.put(&path, &[], vec![b'x'; 900_000]).await.assert_status(204);
     }
-    // Eight read slots are left. They cover 24 gets, but 32 follow the first chunk.
+    // Eight read slots are left. They cover 16 gets, but 24 follow the first chunk.
     let others = server.limiter.try_acquire().expect("the node is idle");
     let reads =
         others.reserve_reads(&[TableId(1); (READ_SLOTS - 8) * READS_PER_SLOT], &mut 1).await;
     let _reads = reads.expect("the node is idle");
-    let gets = (0..40).map(|key| batch_entry("get", key, json!({})));
+    let gets = (0..32).map(|key| batch_entry("get", key, json!({})));
     send_batch(&server, gets).await.assert_status(200);
 }
 
