@@ -128,6 +128,10 @@ pub fn budgets(node: NodeShape) -> Vec<Budget> {
             node.local_partitions.min(groups::MAX_CONCURRENT_SNAPSHOTS)
                 * groups::MAX_SNAPSHOT_BUFFER_BYTES,
         ),
+        (
+            "Rows that await removal, one window of dropped and one of expired rows",
+            2 * kinfold_protocol::MAX_REMOVAL_WINDOW_BYTES as usize,
+        ),
         ("Queued writes, for each database file", files * sqlite::MAX_QUEUED_WRITE_BYTES),
         (
             "Unsent messages, for each peer",

@@ -113,6 +113,7 @@ pub use item::rendering::{
 };
 pub use pages::change_feed::fetcher::MAX_IN_FLIGHT_BYTES as MAX_FEED_FETCH_BYTES;
 pub use pages::page::MAX_BUFFERED_BYTES as MAX_BUFFERED_PAGE_BYTES;
+pub use repair::removal_window::MAX_WINDOW_BYTES as MAX_REMOVAL_WINDOW_BYTES;
 pub mod machine;
 pub mod message;
 pub mod module_logs;

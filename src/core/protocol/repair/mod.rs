@@ -38,7 +38,7 @@ pub(super) mod missed_writes;
 pub(super) mod pulls;
 pub(super) mod rebuild;
 pub(super) mod rebuild_meter;
-mod removal_window;
+pub(crate) mod removal_window;
 pub(super) mod saved_cursors;
 pub(super) mod scrub;
 pub(super) mod storage_order;

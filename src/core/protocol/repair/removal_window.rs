@@ -14,7 +14,7 @@ use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Soft limit on the stored size of a window's rows. Their keys are part of it, so it also bounds the
 /// memory of a window with long keys.
-const MAX_WINDOW_BYTES: u64 = 32 << 20;
+pub const MAX_WINDOW_BYTES: u64 = 32 << 20;
 /// Maximum partitions per commit. Each takes a place in the store's write queue, which clients share.
 const MAX_COMMIT_PARTITIONS: usize = 256;
 /// The size of a page in a store file.
