@@ -61,6 +61,11 @@ impl SmallFrames {
 
 impl<R: AsyncRead + Unpin> Splitter<R> {
     async fn next_frame(&mut self) -> io::Result<Bytes> {
+        if self.message_bytes > 0 {
+            // Tokio would allow 128 reads per turn, so thousands of large messages would delay each
+            // step of another request by seconds.
+            tokio::task::yield_now().await;
+        }
         let (mut header, mut length) = match self.remainder.take() {
             Some(remainder) => remainder,
             None => self.read_header().await?,
@@ -155,6 +160,19 @@ mod tests {
         }
         client.send(message(MAX_MESSAGE_BYTES + 1)).await.expect("sent");
         assert!(matches!(server.next().await, Some(Err(Error::Capacity(_)))));
+    }
+
+    #[tokio::test]
+    async fn large_message_lets_other_tasks_run_after_each_frame() {
+        let (mut client, mut server) = connect(&Arc::default()).await;
+        client.send(message(MAX_MESSAGE_BYTES)).await.expect("sent");
+        let mut turns = 0;
+        let received = std::future::poll_fn(|context| {
+            turns += 1;
+            server.poll_next_unpin(context)
+        });
+        assert_eq!(received.await.expect("open").expect("valid"), message(MAX_MESSAGE_BYTES));
+        assert!(turns >= MAX_MESSAGE_BYTES as u64 / MAX_PAYLOAD_BYTES, "{turns}");
     }
 
     #[tokio::test]
