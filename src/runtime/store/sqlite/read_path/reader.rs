@@ -481,6 +481,11 @@ impl SharedStoreState {
         decode: impl Fn(&ItemKey, &[u8]) -> Result<T, row::RowDecodeError>,
     ) -> Result<Option<T>, StoreError> {
         let file = file_for_partition(partition, self.file_count as usize);
+        if unindexed_row_id.is_none()
+            && self.unindexed_rows[file as usize].is_absent_from_index(partition, key)
+        {
+            return Ok(None);
+        }
         let read = || -> rusqlite::Result<Option<Result<T, row::RowDecodeError>>> {
             if let Some(id) = unindexed_row_id {
                 let mut statement =

@@ -295,3 +295,18 @@ fn row_still_needs_repair_after_its_repair_was_rolled_back() {
     repair().expect("repair row");
     assert_eq!(store.shared.unreadable_keys(Partition(0)), []);
 }
+
+#[test]
+fn read_of_a_missing_item_needs_no_query() {
+    let dir = new_temp_dir();
+    let store = populated_store(&dir);
+    // Any query fails on a database without tables.
+    let empty = rusqlite::Connection::open_in_memory().expect("opens");
+    let read = |name: &str| {
+        let key = key(name);
+        let row_id = store.shared.unindexed_rows[0].row_id(Partition(0), &key);
+        store.shared.read_row(&empty, (Partition(0), &key, row_id), crate::row::state_hash)
+    };
+    assert_eq!(read("missing"), Ok(None));
+    assert!((0..ITEM_COUNT).all(|number| read(&item_name(number)).is_err()));
+}

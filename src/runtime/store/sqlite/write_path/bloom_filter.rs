@@ -1,8 +1,7 @@
-//! Bloom filter (Bloom, 1970) over the on-disk key index, which lets inserts skip the index lookup.
+//! Bloom filter (Bloom, 1970) over the on-disk key index, which saves the lookups of missing keys.
 //!
 //! Looking up a missing key costs as much as writing a row, because in a large store the index's
-//! leaf page is rarely in SQLite's cache. LSM stores use such filters for reads (Bigtable, 2006);
-//! here they speed up the read that precedes each write.
+//! leaf page is rarely in SQLite's cache. LSM stores use such filters too (Bigtable, 2006).
 //!
 //! Guarantees: there are no false negatives. The filter excludes no key until it has loaded the
 //! entire index, one batch after each transaction with an index miss. Newly indexed keys are added
@@ -14,8 +13,7 @@
 //! The filter is blocked: all bits of a key are in one CPU cache line, so a lookup costs one memory
 //! access (Putze, Sanders and Singler, *Cache-, Hash- and Space-Efficient Bloom Filters*, 2007).
 //!
-//! Only the writer thread modifies the filter. Raft leaders also query it when they read an item
-//! before writing it.
+//! Only the writer thread modifies the filter. Point reads also query it.
 
 use kinfold_causality::id::Partition;
 use rusqlite::{Connection, ffi};
