@@ -3,8 +3,12 @@
 //! Guarantees: a value replaces its item, whatever that had before, so it can be written again. An
 //! operation has the same idempotency key in every run, until the table rejects it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use hyper::StatusCode;
 use kinfold_base::clock::SeededRng;
+use kinfold_causality::id::RingPosition;
 use kinfold_client::{BatchRequest, BatchResult, Client, ClientError, Item, Key, Request};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -119,6 +123,8 @@ pub struct Writer {
     max_value_bytes: u64,
     /// The prefix of the idempotency keys of operations.
     run: u64,
+    /// The next idempotency key of a value. It starts at random.
+    next_key: Arc<AtomicU64>,
     has_validator: bool,
     allows_loss: bool,
 }
@@ -136,6 +142,7 @@ impl Writer {
             records: native_target.map(|target| target.records),
             max_value_bytes: native_target.map_or(u64::MAX, |target| target.max_value_bytes),
             run,
+            next_key: Arc::new(SeededRng::from_system().next_u64().into()),
             has_validator: source.rules.validator.is_some(),
             allows_loss: source.allows_loss,
         }
@@ -144,9 +151,15 @@ impl Writer {
     /// Writes a round's batches concurrently. Adds their warnings to `warnings`, even if one fails.
     pub async fn write_round(
         &self,
-        round: Vec<NumberedItem>,
+        mut round: Vec<NumberedItem>,
         warnings: &mut WriteWarnings,
     ) -> Result<Outcome, CliError> {
+        if self.records.is_some() {
+            // The items of one partition share its Raft messages if they are in the same batch.
+            round.sort_by_cached_key(|numbered| {
+                RingPosition::from_key(&self.table, &numbered.item.key[0])
+            });
+        }
         let (mut tasks, mut round) = (JoinSet::new(), round.into_iter().peekable());
         let batch_size =
             if self.records.is_some() { NATIVE_BATCH_SIZE } else { DYNAMODB_BATCH_SIZE };
@@ -258,12 +271,18 @@ impl Writer {
                 let keys =
                     keys.map(|(name, key)| format!(r#""{name}_base64":"{}""#, encode_base64(key)));
                 let mut plan = self.plan_replacement(ItemType::Yjs, item, None)?;
-                let delete = self.request("delete", &Vec::from_iter(keys).join(","), &new_key());
+                let delete =
+                    self.request("delete", &Vec::from_iter(keys).join(","), &self.new_key());
                 plan.requests.insert(0, delete);
                 plans.push(plan);
             }
         }
         self.execute(&plans, outcome).await
+    }
+
+    /// Returns a new idempotency key.
+    fn new_key(&self) -> String {
+        format!("{:x}", self.next_key.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Returns the JSON of a batch request with these members.
@@ -309,7 +328,7 @@ impl Writer {
         if let Some(context) = current.map(Item::context).filter(|context| !context.is_empty()) {
             writes[0] += &format!(r#","context":{}"#, json!(context.as_str()));
         }
-        let requests = writes.iter().map(|members| self.request(verb, members, &new_key()));
+        let requests = writes.iter().map(|members| self.request(verb, members, &self.new_key()));
         Ok(Plan { item, requests: requests.collect() })
     }
 
@@ -430,11 +449,6 @@ impl Writer {
             && self.records != Some(RecordKind::Operations)
             && !self.allows_loss
     }
-}
-
-/// Returns a new idempotency key.
-fn new_key() -> String {
-    format!("{:x}", SeededRng::from_system().next_u64())
 }
 
 fn problem_error(problem: &kinfold_client::Problem) -> CliError {

@@ -57,6 +57,7 @@ mod validation;
 pub mod verify;
 mod versions;
 mod windows;
+mod write_window;
 
 /// An error from a backup, restore or table copy.
 #[derive(Debug, thiserror::Error)]

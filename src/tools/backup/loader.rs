@@ -1,7 +1,6 @@
 //! Loads a table during a restore: sends its items in batches, then verifies the item count.
 //!
 //! Guarantees:
-//! - A batch is flushed before it exceeds its size limit. An oversized item is sent alone.
 //! - Queued and in-flight batches hold at most [`MAX_BATCH_BYTES`] per sender, or one oversized
 //!   item.
 //! - An item that the cluster rejects is skipped and reported, and the other items are still sent.
@@ -23,11 +22,9 @@ use crate::file::BackupFile;
 use crate::item::item_name;
 use crate::restore::{RestorePlan, RestoreTarget, TableRestoreReport};
 use crate::table_setup::{key_scan_request, majority_quorum};
+use crate::write_window::{ItemBatch, MAX_BATCH_BYTES, WriteWindow};
 use crate::{BackupError, Progress, ProgressCallback, history, host};
 
-/// Maximum number of items in a write batch.
-const MAX_BATCH_ITEMS: usize = 500;
-const MAX_BATCH_BYTES: usize = 4 << 20;
 /// Number of rejected items after which the restore of a table fails, since the cause is probably
 /// the table itself.
 const MAX_REJECTED_ITEMS: usize = 100;
@@ -58,27 +55,6 @@ impl ByteSemaphore {
 
     fn release(&self, bytes: usize) {
         self.free_bytes.add_permits(bytes.min(self.max_bytes));
-    }
-}
-
-/// A batch of items in wire format.
-#[derive(Default)]
-struct ItemBatch {
-    body: Vec<u8>,
-    /// End offset of each item in `body`.
-    end_offsets: Vec<usize>,
-}
-
-impl ItemBatch {
-    fn add(&mut self, item: &[u8]) {
-        self.body.extend_from_slice(item);
-        self.end_offsets.push(self.body.len());
-    }
-
-    /// Returns true if the batch must be flushed before an item of `next_item_bytes` is added.
-    fn is_full(&self, next_item_bytes: usize) -> bool {
-        self.end_offsets.len() >= MAX_BATCH_ITEMS
-            || !self.end_offsets.is_empty() && self.body.len() + next_item_bytes > MAX_BATCH_BYTES
     }
 }
 
@@ -277,51 +253,42 @@ impl TableLoader<'_> {
         let mut report = target.empty_report(self.cluster)?;
         let mut expiry_times = BTreeSet::new();
         let mut progress = Progress { stage: target.target_name.clone(), ..Progress::default() };
-        let (mut batch, mut encoded_item) = (ItemBatch::default(), Vec::new());
-        let flush_batch = |batch: &mut ItemBatch| {
-            let batch = std::mem::take(batch);
-            self.cluster_clients[0].block_on(batch_sender.semaphore.acquire(batch.body.len()));
-            let result = queue.send(batch);
-            if result.is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
-                Err(BackupError::Unsupported("the restore was aborted".to_owned()))
-            } else {
-                Ok(())
+        let mut window = WriteWindow::new(&target.target_name, self.cluster.partitions);
+        let mut flush = |window: &mut WriteWindow<'_>, skipped_count: u64| {
+            progress.items += skipped_count;
+            for batch in window.take_batches() {
+                self.cluster_clients[0].block_on(batch_sender.semaphore.acquire(batch.body.len()));
+                progress.items += batch.end_offsets.len() as u64;
+                progress.bytes += batch.body.len() as u64;
+                if queue.send(batch).is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
+                    return Err(BackupError::Unsupported("the restore was aborted".to_owned()));
+                }
+                on_progress(&progress);
             }
+            Ok(())
         };
+        let mut skipped_count = 0;
         history::for_each_item(
             self.file,
             &target.source_name,
             &target.table_backup,
-            &mut |key, sibling_set| {
-                let is_already_restored = existing_keys.contains(&key_hash(&key));
-                let Some(record) =
-                    report.prepare_item(self.plan, (key, sibling_set), self.clock.now_us())
-                else {
+            &mut |key, set| {
+                let Some(set) = report.prepare_item(self.plan, set, self.clock.now_us()) else {
                     return Ok(());
                 };
-                if let BackupRecord::Item(_, _, sibling_set) = &record
-                    && let Some(expires_at_us) = sibling_set.expires_at_us()
-                {
-                    expiry_times.insert((expires_at_us, report.items));
+                expiry_times.extend(set.expires_at_us().map(|at_us| (at_us, report.items)));
+                if existing_keys.contains(&key_hash(&key)) {
+                    skipped_count += 1;
+                } else {
+                    window.add(key, set);
                 }
-                progress.items += 1;
-                if is_already_restored {
-                    return Ok(());
+                if window.is_full() {
+                    flush(&mut window, std::mem::take(&mut skipped_count))?;
                 }
-                encoded_item.clear();
-                backup_stream::write(record, &mut encoded_item);
-                if batch.is_full(encoded_item.len()) {
-                    progress.bytes += batch.body.len() as u64;
-                    on_progress(&progress);
-                    flush_batch(&mut batch)?;
-                }
-                batch.add(&encoded_item);
                 Ok(())
             },
         )?;
-        if !batch.end_offsets.is_empty() {
-            flush_batch(&mut batch)?;
-        }
+        flush(&mut window, skipped_count)?;
         Ok(LoadSummary { report, expiry_times })
     }
 }
@@ -340,17 +307,6 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
-
-    #[test]
-    fn batch_is_full_at_item_or_byte_limit() {
-        let mut batch = ItemBatch::default();
-        assert!(!batch.is_full(10 * MAX_BATCH_BYTES), "an empty batch accepts any item");
-        batch.add(&[0; 100]);
-        assert!(!batch.is_full(MAX_BATCH_BYTES - 100));
-        assert!(batch.is_full(MAX_BATCH_BYTES - 99));
-        (1..MAX_BATCH_ITEMS).for_each(|_| batch.add(b"x"));
-        assert!(batch.is_full(0));
-    }
 
     #[test]
     fn oversized_acquire_waits_until_semaphore_is_idle() {

@@ -14,9 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kinfold_attributes::schema::Schema;
-use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::SiblingSet;
-use kinfold_protocol::format::backup_stream::BackupRecord;
+
 use serde_json::json;
 
 use crate::cluster_client::{
@@ -265,8 +264,8 @@ fn dry_run_table(
         loader.file,
         &target.source_name,
         &target.table_backup,
-        &mut |key, set| {
-            table_report.prepare_item(loader.plan, (key, set), loader.clock.now_us());
+        &mut |_, set| {
+            table_report.prepare_item(loader.plan, set, loader.clock.now_us());
             Ok(())
         },
     )?;
@@ -406,14 +405,14 @@ impl RestoreTarget {
 }
 
 impl TableRestoreReport {
-    /// Counts a backed-up item in this report and returns the record to send to the cluster, or
+    /// Counts a backed-up item in this report and returns the state to send to the cluster, or
     /// `None` if the item has expired.
     pub fn prepare_item(
         &mut self,
         plan: &RestorePlan,
-        (key, set): (ItemKey, SiblingSet),
+        set: SiblingSet,
         now_us: u64,
-    ) -> Option<BackupRecord> {
+    ) -> Option<SiblingSet> {
         let (set, expires_at_us) = if plan.never_expires {
             (set.without_expiry(), None)
         } else {
@@ -426,7 +425,7 @@ impl TableRestoreReport {
         self.expiring_items +=
             u64::from(expires_at_us.is_some_and(|at_us| expiry::is_imminent(at_us, now_us)));
         self.items += 1;
-        Some(BackupRecord::Item(key, set.hash(), set))
+        Some(set)
     }
 }
 

@@ -5,7 +5,7 @@
 //! - Only one thread at a time reads and sends a given item, so the target receives its newest
 //!   state last.
 //! - An item that cannot be converted is reported and does not stop the others.
-//! - Apart from the pages in flight, a comparison uses about 16 bytes of memory per item.
+//! - Apart from the pages and write windows in flight, a comparison uses about 16 bytes of memory per item.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -29,14 +29,13 @@ use crate::clocks::ClusterClock;
 use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest, TableInfo};
 use crate::item::item_name;
 use crate::loader::key_hash;
+use crate::write_window::{ItemBatch, WriteWindow};
 use crate::{BackupError, Progress, ProgressCallback};
 
 /// Number of segments that a table scan is split into. Worker threads take one segment at a time.
 const SCAN_SEGMENTS: u32 = 64;
 /// Maximum number of keys per batch read.
 const READ_BATCH_SIZE: usize = 250;
-/// A write batch is sent once it reaches this size.
-const WRITE_BATCH_BYTES: usize = 4 << 20;
 /// Maximum number of unconvertible items that the error lists by name.
 const MAX_LISTED_CONFLICTS: usize = 1_000;
 /// Interval between calls to the progress callback.
@@ -172,6 +171,7 @@ impl<'a> ItemCopier<'a> {
 
     /// Copies every item into the empty target table.
     pub fn copy_all(&self, on_progress: ProgressCallback<'_>) -> Result<(), BackupError> {
+        let window = Mutex::new(self.write_window());
         self.for_each_page(
             &self.source_table.name,
             self.read_quorum,
@@ -180,9 +180,20 @@ impl<'a> ItemCopier<'a> {
             &|cluster_client, records| {
                 let target_items = self.target_items(records);
                 self.add_item_count(target_items.len());
-                self.write_to_target(cluster_client, target_items)
+                let mut window = lock(&window);
+                target_items.into_iter().for_each(|(key, set)| window.add(key, set));
+                let batches = window.is_full().then(|| window.take_batches());
+                drop(window);
+                batches
+                    .into_iter()
+                    .flatten()
+                    .try_for_each(|batch| self.send(cluster_client, &batch))
             },
-        )
+        )?;
+        let batches = Vec::from_iter(lock(&window).take_batches());
+        self.run_parallel(&batches, on_progress, &|cluster_client, batch| {
+            self.send(cluster_client, batch)
+        })
     }
 
     /// Compares the two tables, copies the items that differ and returns their number.
@@ -360,20 +371,19 @@ impl<'a> ItemCopier<'a> {
         cluster_client: &ClusterClient,
         items: Vec<TargetItem>,
     ) -> Result<(), BackupError> {
+        let mut window = self.write_window();
+        items.into_iter().for_each(|(key, set)| window.add(key, set));
+        window.take_batches().try_for_each(|batch| self.send(cluster_client, &batch))
+    }
+
+    fn write_window(&self) -> WriteWindow<'a> {
+        WriteWindow::new(&self.target.name, self.partition_count)
+    }
+
+    fn send(&self, cluster_client: &ClusterClient, batch: &ItemBatch) -> Result<(), BackupError> {
         let CopyTarget { name, run_id, .. } = self.target;
-        let item_count = items.len() as u64;
-        let mut batch = Vec::new();
-        let mut items = items.into_iter().peekable();
-        while let Some((key, sibling_set)) = items.next() {
-            backup_stream::write(
-                BackupRecord::Item(key, sibling_set.hash(), sibling_set),
-                &mut batch,
-            );
-            if batch.len() >= WRITE_BATCH_BYTES || items.peek().is_none() {
-                cluster_client.copy_items(name, run_id, Bytes::from(std::mem::take(&mut batch)))?;
-            }
-        }
-        self.stats.sent_count.fetch_add(item_count, Ordering::Relaxed);
+        cluster_client.copy_items(name, run_id, Bytes::copy_from_slice(&batch.body))?;
+        self.stats.sent_count.fetch_add(batch.end_offsets.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 
