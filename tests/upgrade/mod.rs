@@ -5,6 +5,7 @@
 
 mod catalog;
 mod clients;
+mod expiry;
 mod history;
 mod linked_sites;
 mod older_members;
