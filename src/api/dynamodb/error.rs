@@ -1,4 +1,5 @@
-//! DynamoDB error types and messages. Each message is defined once, in the `errors!` table.
+//! DynamoDB error types and messages. Each message is defined once, in the `errors!` table here or
+//! in that of the expression parser.
 //!
 //! Applications and their tests match on AWS's messages, so these are reproduced exactly, including
 //! double spaces. Messages that are specific to kinfold suggest a remedy.
@@ -8,6 +9,7 @@ use std::fmt::Display;
 use hyper::StatusCode;
 use kinfold_api::problem::{Problem, bounded_message};
 use kinfold_attributes::AttributeError;
+use kinfold_attributes::expression::ExpressionError;
 use kinfold_strict::request::Rejection;
 
 use crate::reply::JsonObject;
@@ -243,28 +245,10 @@ errors! {
     bad_value(why, key) Validation "ExpressionAttributeValues contains invalid value: {why} for key {key}";
     unused_placeholders(member, keys) Validation "Value provided in {member} unused in expressions: keys: {{{keys}}}";
     invalid_expression(member, why) Validation "Invalid {member}: {why}";
+    unparsable(why) Validation "{why}";
     empty_expression() Validation "The expression can not be empty;";
     expression_too_long(bytes) Validation "Expression size has exceeded the maximum allowed size; expression size: {bytes}";
     substitutions_too_long() Validation "The combined length of all substitution variables has exceeded 2 MB";
-    too_many_operators() Validation "The expression contains too many operators; operator count: more than 300";
-    syntax(token, near) Validation "Syntax error; token: \"{token}\", near: \"{near}\"";
-    reserved(word) Validation "Attribute name is a reserved keyword; reserved keyword: {word}";
-    undefined_name(name) Validation "An expression attribute name used in the document path is not defined; attribute name: {name}";
-    undefined_value(name) Validation "An expression attribute value used in expression is not defined; attribute value: {name}";
-    redundant_parentheses() Validation "The expression has redundant parentheses;";
-    unknown_function(name) Validation "Invalid function name; function: {name}";
-    misplaced_function(name) Validation "The function is not allowed to be used this way in an expression; function: {name}";
-    operand_count(name, count) Validation "Incorrect number of operands for operator or function; operator or function: {name}, number of operands: {count}";
-    operand_type(name, actual) Validation "Incorrect operand type for operator or function; operator or function: {name}, operand type: {actual}";
-    needs_path(name) Validation "Operator or function requires a document path; operator or function: {name}";
-    same_operands(name, path) Validation "The first operand must be distinct from the remaining operands for this operator or function; operator: {name}, first operand: {path}";
-    unknown_type(name) Validation "Invalid attribute type name found; type: {name}, valid types: {{B,NULL,SS,BOOL,L,BS,N,NS,S,M}}";
-    bounds_reversed() Validation "The BETWEEN operator requires upper bound to be greater than or equal to lower bound;";
-    bounds_differ() Validation "The BETWEEN operator requires same data type for lower and upper bounds;";
-    too_many_in_operands(count) Validation "The IN operator is provided with too many operands; number of operands: {count}";
-    duplicate_clause(name) Validation "The \"{name}\" section can only be used once in an update expression;";
-    paths_overlap(how, one, other) Validation "Two document paths {how} with each other; must remove or rewrite one of these paths; path one: {one}, path two: {other}";
-    path_too_deep(levels) Validation "The document path has too many nesting levels; nesting levels: {levels}";
     argument_count(operator) Validation "One or more parameter values were invalid: Invalid number of argument(s) for the {operator} ComparisonOperator";
     argument_type(operator, actual) Validation "One or more parameter values were invalid: ComparisonOperator {operator} is not valid for {actual} AttributeValue type";
     argument_types_differ() Validation "One or more parameter values were invalid: AttributeValues inside AttributeValueList must be of same type";
@@ -410,8 +394,6 @@ errors! {
 
     // PartiQL errors.
     bad_statement(why) Validation "Statement wasn't well formed, can't be processed: {why}";
-    parameter_count() Validation "Number of parameters in request and statement don't match.";
-    bad_set() Validation "A set has one member at least, and all are strings, or numbers, or binaries, each of them once";
     where_missing_key() Validation "Where clause does not contain a mandatory equality on all key attributes";
     bad_order() Validation "ORDER BY takes the sort key, in a statement whose WHERE clause names the partition key";
     too_many_partition_keys(limit) Validation "The WHERE clause has more than {limit} partition key values; split it into several statements";
@@ -455,6 +437,15 @@ impl From<AttributeError> for Error {
             AttributeError::IndexKeyTooLong { index, attribute, bytes, most } => {
                 index_key_too_long(attribute, bytes, most, index)
             }
+        }
+    }
+}
+
+impl From<ExpressionError> for Error {
+    fn from(error: ExpressionError) -> Self {
+        match error {
+            ExpressionError::Invalid(message) => unparsable(message),
+            ExpressionError::Value(error) => error.into(),
         }
     }
 }

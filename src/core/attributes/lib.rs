@@ -2,7 +2,8 @@
 //!
 //! This crate is the part of the DynamoDB API that runs on a Raft leader. The leader evaluates the
 //! condition and applies the update to the latest item state, in the same step in which it appends
-//! the result to the log. Request handling and expression parsing are in the `dynamodb` crate.
+//! the result to the log. Request handling is in the `dynamodb` crate. The filters of the HTTP API
+//! use the same conditions.
 //!
 //! | item | contents |
 //! | --- | --- |
@@ -13,6 +14,8 @@
 //! | [`path`] | document paths and projections |
 //! | [`condition`] | condition and filter expressions |
 //! | [`update`] | update expressions |
+//! | [`expression`] | the parser of both |
+//! | [`filter`] | conditions on the keys and the JSON value of any item |
 //! | [`schema`] | a table's key schema, indexes and other settings |
 //! | [`index_keys`] | the key schema of a secondary index |
 //! | [`nesting`] | the recursion limit for deserialization |
@@ -20,6 +23,8 @@
 
 pub mod condition;
 mod error;
+pub mod expression;
+pub mod filter;
 pub mod index_keys;
 pub mod item_write;
 pub mod json;

@@ -52,18 +52,25 @@ impl Number {
     /// Normalizes `0.digits × 10^exponent` and checks its range. `digits` may have leading and
     /// trailing zeros.
     fn new(is_negative: bool, digits: &str, exponent: i64) -> Result<Self, AttributeError> {
+        Number::unlimited(is_negative, digits, exponent).within_limits()
+    }
+
+    /// Like [`Number::new`], but accepts any number. Its exponent saturates.
+    fn unlimited(is_negative: bool, digits: &str, exponent: i64) -> Self {
         let significant_digits = digits.trim_start_matches('0');
         let exponent = exponent - (digits.len() - significant_digits.len()) as i64;
-        let significant_digits = significant_digits.trim_end_matches('0');
-        match exponent {
-            _ if significant_digits.is_empty() => Ok(Number::default()),
-            _ if significant_digits.len() > MAX_DIGITS => Err(AttributeError::TooManyDigits),
+        let exponent = exponent.clamp(i16::MIN.into(), i16::MAX.into()) as i16;
+        match significant_digits.trim_end_matches('0') {
+            "" => Number::default(),
+            digits => Number { is_negative, digits: digits.to_owned(), exponent },
+        }
+    }
+
+    fn within_limits(self) -> Result<Self, AttributeError> {
+        match i64::from(self.exponent) {
+            _ if self.digits.len() > MAX_DIGITS => Err(AttributeError::TooManyDigits),
             ..MIN_EXPONENT => Err(AttributeError::Underflow),
-            MIN_EXPONENT..=MAX_EXPONENT => Ok(Number {
-                is_negative,
-                digits: significant_digits.to_owned(),
-                exponent: exponent as i16,
-            }),
+            MIN_EXPONENT..=MAX_EXPONENT => Ok(self),
             _ => Err(AttributeError::Overflow),
         }
     }
@@ -156,6 +163,13 @@ impl FromStr for Number {
     type Err = AttributeError;
 
     fn from_str(text: &str) -> Result<Self, AttributeError> {
+        Number::parse_unlimited(text)?.within_limits()
+    }
+}
+
+impl Number {
+    /// Parses a number of any precision and magnitude. It can be compared, but must not be stored.
+    pub(crate) fn parse_unlimited(text: &str) -> Result<Self, AttributeError> {
         let strip_sign = |text| str::strip_prefix(text, ['+', '-']).unwrap_or(text);
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let (digits, power) = (strip_sign(mantissa), strip_sign(exponent));
@@ -169,7 +183,7 @@ impl FromStr for Number {
         // Saturate: an exponent that overflows `u32` is out of range for any nonzero mantissa.
         let power = i64::from(power.parse::<u32>().unwrap_or(u32::MAX));
         let power = if exponent.starts_with('-') { -power } else { power };
-        Number::new(text.starts_with('-'), &digits, integer_part.len() as i64 + power)
+        Ok(Number::unlimited(text.starts_with('-'), &digits, integer_part.len() as i64 + power))
     }
 }
 

@@ -5,13 +5,14 @@
 //! reserved words.
 
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
+use kinfold_attributes::expression::{
+    ADD_OPERAND_TYPES, ORDERED_TYPES, SET_TYPES, check_between_bounds, join_conditions,
+};
 use kinfold_attributes::path::Path;
 use kinfold_attributes::update::{SetOperand, Update, UpdateAction};
 use kinfold_attributes::{Value, json};
 
-use super::conditions::{ORDERED_TYPES, check_between_bounds, join_conditions};
-use super::updates::{ADD_OPERAND_TYPES, SET_TYPES};
-use crate::error::{self, Result};
+use crate::error::{self, Error, Result};
 use crate::params::{ParamValidator, Params};
 
 const COMPARISON_OPERATORS: [&str; 13] = [
@@ -116,7 +117,8 @@ fn build_comparison(path: Path, operator: &str, values: Vec<Value>) -> Result<Co
             return Ok(Condition::In(attribute, values.into_iter().map(Operand::Value).collect()));
         }
         ("BETWEEN", [low, high]) => {
-            check_between_bounds(low, high).map_err(|error| error::invalid(error.message))?;
+            check_between_bounds(low, high)
+                .map_err(|error| error::invalid(Error::from(error).message))?;
             return Ok(Condition::Between(attribute, operand(low), operand(high)));
         }
         ("NOT_CONTAINS", [value]) => {

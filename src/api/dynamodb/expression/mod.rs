@@ -1,34 +1,29 @@
 //! Parses DynamoDB expressions into `kinfold_attributes` syntax trees.
 //!
-//! `tokens` is the lexer, and `parser` handles document paths and placeholders. `conditions` and
-//! `updates` are the two grammars, which PartiQL shares. `legacy` converts the older non-expression
-//! parameters into the same trees, so that one evaluator serves both.
+//! This module supplies the parser with a request's placeholders. `legacy` converts the older
+//! non-expression parameters into the same trees, so that one evaluator serves both.
 
-mod conditions;
 mod legacy;
-pub mod parser;
-mod reserved;
-pub mod tokens;
-pub mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_attributes::condition::Condition;
+use kinfold_attributes::expression::{
+    self, ExpressionError, MAX_EXPRESSION_BYTES, Parser, ValueSource, is_identifier_char,
+};
 use kinfold_attributes::path::Path;
 use kinfold_attributes::update::Update;
-use kinfold_attributes::{Attributes, json};
+use kinfold_attributes::{Attributes, Value, json};
 
-use self::parser::{Parser, ValueSource};
-use crate::error::{self, ErrorKind, Result};
+use crate::error::{self, Error, ErrorKind, Result};
 use crate::params::Params;
 use crate::parse_budget::ParseBudget;
 
 const ATTRIBUTE_NAMES_PARAM: &str = "ExpressionAttributeNames";
 const ATTRIBUTE_VALUES_PARAM: &str = "ExpressionAttributeValues";
-/// Maximum length of an expression, in bytes.
-const MAX_EXPRESSION_BYTES: usize = 4 << 10;
-/// Maximum number of operators and function calls in an expression.
-const MAX_OPERATORS: usize = 300;
+/// Maximum total size of the placeholder substitutions in a request, in bytes. Matches the AWS
+/// limit.
+const MAX_SUBSTITUTED_BYTES: usize = 2 << 20;
 const MAX_PLACEHOLDER_BYTES: usize = 255;
 
 /// The `#name` and `:value` substitutions that a request defines.
@@ -58,7 +53,7 @@ fn placeholder_definitions<'j>(
     let Some(definitions) = request.object(param)? else {
         return Ok(Params::default());
     };
-    let is_word = |word: &str| !word.is_empty() && word.chars().all(tokens::is_identifier_char);
+    let is_word = |word: &str| !word.is_empty() && word.chars().all(is_identifier_char);
     let is_valid = |key: &&str| {
         key.len() <= MAX_PLACEHOLDER_BYTES && key.strip_prefix(sigil).is_some_and(is_word)
     };
@@ -92,6 +87,38 @@ impl Placeholders {
             placeholders.values.insert(key.to_owned(), value);
         }
         Ok(placeholders)
+    }
+
+    /// Marks a defined placeholder as used. Fails if the substitutions exceed
+    /// [`MAX_SUBSTITUTED_BYTES`], or if a repeated use exceeds the request's parse budget.
+    fn record_use(&mut self, placeholder: &str) -> expression::Result<()> {
+        let is_first_use = self.used_placeholders.insert(placeholder.to_owned());
+        let name_bytes = self.names.get(placeholder).map_or(0, String::len);
+        let value = self.values.get(placeholder);
+        // Stop measuring once the limit is exceeded, because it traverses the value.
+        if self.substituted_bytes <= MAX_SUBSTITUTED_BYTES {
+            self.substituted_bytes += value.map_or(name_bytes, Value::size);
+        }
+        let result = if self.substituted_bytes > MAX_SUBSTITUTED_BYTES {
+            Err(error::substitutions_too_long())
+        } else if is_first_use {
+            Ok(())
+        } else {
+            self.budget.charge(value.map_or(name_bytes, Value::memory_bytes))
+        };
+        result.map_err(|error| ExpressionError::Invalid(error.message))
+    }
+}
+
+impl expression::Placeholders for Placeholders {
+    fn name(&mut self, placeholder: &str) -> Option<expression::Result<String>> {
+        self.names.get(placeholder)?;
+        Some(self.record_use(placeholder).map(|()| self.names[placeholder].clone()))
+    }
+
+    fn value(&mut self, placeholder: &str) -> Option<expression::Result<Value>> {
+        self.values.get(placeholder)?;
+        Some(self.record_use(placeholder).map(|()| self.values[placeholder].clone()))
     }
 }
 
@@ -133,7 +160,7 @@ impl<'r, 'j> RequestExpressions<'r, 'j> {
     fn parse<T>(
         &mut self,
         param: &str,
-        grammar: impl FnOnce(&mut Parser<'_>) -> Result<T>,
+        grammar: impl FnOnce(&mut Parser<'_>) -> expression::Result<T>,
     ) -> Result<Option<T>> {
         let Some(text) = self.request.string(param)? else {
             return Ok(None);
@@ -143,6 +170,7 @@ impl<'r, 'j> RequestExpressions<'r, 'j> {
             1..=MAX_EXPRESSION_BYTES => {
                 Parser::new(&text, ValueSource::Placeholders(&mut self.placeholders))
                     .parse_all(grammar)
+                    .map_err(Error::from)
             }
             bytes => Err(error::expression_too_long(bytes)),
         };

@@ -26,6 +26,7 @@ pub struct Token<'t> {
     pub offset: usize,
 }
 
+/// Returns whether a name or a placeholder may contain `ch`.
 pub fn is_identifier_char(ch: char) -> bool {
     ch.is_ascii_alphanumeric() || ch == '_'
 }

@@ -3,32 +3,36 @@
 //!
 //! Guarantees: regardless of their position, errors are reported in this order: syntax error,
 //! reserved word, undefined placeholder, all others. No input makes the parser recurse deeper than
-//! [`MAX_DEPTH`] or substitute more than [`MAX_SUBSTITUTED_BYTES`].
+//! [`MAX_DEPTH`].
 
-use kinfold_attributes::Value;
-use kinfold_attributes::path::{Path, PathSegment};
-
-use super::Placeholders;
+use super::error::{self, ExpressionError, Result};
 use super::reserved::is_reserved;
 use super::tokens::{Token, TokenKind, tokenize};
-use crate::error::{self, Error, Result};
+use crate::Value;
+use crate::path::{Path, PathSegment};
 
 /// Maximum nesting depth of parentheses and function calls. Client libraries parenthesize each of
 /// up to 300 operators.
 const MAX_DEPTH: usize = 300;
-/// Maximum total size of the placeholder substitutions in a request, in bytes. Matches the AWS
-/// limit.
-const MAX_SUBSTITUTED_BYTES: usize = 2 << 20;
 /// Maximum nesting depth of a document path.
 const MAX_PATH_DEPTH: usize = 32;
 /// Grammar keywords. Using one as an attribute name is a syntax error.
 const KEYWORDS: [&str; 8] = ["AND", "OR", "NOT", "BETWEEN", "IN", "SET", "ADD", "DELETE"];
 
+/// The `#name` and `:value` substitutions of a request. Each method returns `None` for an undefined
+/// placeholder, and an error if another copy would exceed a limit.
+pub trait Placeholders {
+    /// Returns a copy of the name for `#name`.
+    fn name(&mut self, placeholder: &str) -> Option<Result<String>>;
+    /// Returns a copy of the value for `:value`.
+    fn value(&mut self, placeholder: &str) -> Option<Result<Value>>;
+}
+
 /// Supplies the attribute values that an expression or PartiQL statement refers to through
 /// placeholders or `?` parameters.
 pub enum ValueSource<'s> {
     /// The `#name` and `:value` placeholders of an expression.
-    Placeholders(&'s mut Placeholders),
+    Placeholders(&'s mut dyn Placeholders),
     /// The positional parameters of a PartiQL statement, one for each `?`.
     Parameters(std::vec::IntoIter<Value>),
 }
@@ -42,17 +46,18 @@ enum ErrorPriority {
     Other,
 }
 
+/// A cursor over the tokens of one expression or statement.
 pub struct Parser<'t> {
     text: &'t str,
     tokens: Vec<Token<'t>>,
     /// Index of the next token.
     position: usize,
-    pub source: ValueSource<'t>,
+    pub(super) source: ValueSource<'t>,
     depth: usize,
     /// Token indexes of the most recently closed pair of parentheses. Used to detect redundant
     /// parentheses.
     last_parentheses: Option<(usize, usize)>,
-    deferred_error: Option<(ErrorPriority, Error)>,
+    deferred_error: Option<(ErrorPriority, ExpressionError)>,
 }
 
 /// Formats a document path for an error message, for example `[a, b, [0]]`.
@@ -64,28 +69,8 @@ pub fn format_path(path: &Path) -> String {
     format!("[{}{}]", path.attribute, segments.collect::<String>())
 }
 
-impl Placeholders {
-    /// Marks a defined placeholder as used. Fails if the substitutions exceed
-    /// [`MAX_SUBSTITUTED_BYTES`], or if a repeated use exceeds the request's parse budget.
-    fn record_use(&mut self, placeholder: &str) -> Result<()> {
-        let is_first_use = self.used_placeholders.insert(placeholder.to_owned());
-        let name_bytes = self.names.get(placeholder).map_or(0, String::len);
-        let value = self.values.get(placeholder);
-        // Stop measuring once the limit is exceeded, because it traverses the value.
-        if self.substituted_bytes <= MAX_SUBSTITUTED_BYTES {
-            self.substituted_bytes += value.map_or(name_bytes, Value::size);
-        }
-        if self.substituted_bytes > MAX_SUBSTITUTED_BYTES {
-            Err(error::substitutions_too_long())
-        } else if is_first_use {
-            Ok(())
-        } else {
-            self.budget.charge(value.map_or(name_bytes, Value::memory_bytes))
-        }
-    }
-}
-
 impl<'t> Parser<'t> {
+    /// Creates a parser for PartiQL if `source` has parameters, and otherwise for an expression.
     pub fn new(text: &'t str, source: ValueSource<'t>) -> Self {
         Parser {
             tokens: tokenize(text, matches!(source, ValueSource::Parameters(_))),
@@ -98,10 +83,13 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// Parses the whole input with `grammar`. Fails on trailing tokens or if a semantic error was
-    /// deferred.
+    /// Parses the whole input with `grammar`. Fails on trailing tokens or parameters, or if a semantic
+    /// error was deferred.
     pub fn parse_all<T>(mut self, grammar: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let parsed = grammar(&mut self)?;
+        if matches!(&self.source, ValueSource::Parameters(remaining) if remaining.len() > 0) {
+            self.defer_error(error::parameter_count());
+        }
         match (self.peek().kind, &self.deferred_error) {
             (TokenKind::EndOfInput, None) => Ok(parsed),
             (TokenKind::EndOfInput, Some(_)) => {
@@ -111,11 +99,11 @@ impl<'t> Parser<'t> {
         }
     }
 
-    pub fn is_partiql(&self) -> bool {
+    pub(super) fn is_partiql(&self) -> bool {
         matches!(self.source, ValueSource::Parameters(_))
     }
 
-    fn defer_error_with_priority(&mut self, priority: ErrorPriority, error: Error) {
+    fn defer_error_with_priority(&mut self, priority: ErrorPriority, error: ExpressionError) {
         if self.deferred_error.as_ref().is_none_or(|(current, _)| priority < *current) {
             self.deferred_error = Some((priority, error));
         }
@@ -123,7 +111,7 @@ impl<'t> Parser<'t> {
 
     /// Records a semantic error to report after parsing, so that a later syntax error takes
     /// precedence.
-    pub fn defer_error(&mut self, error: Error) {
+    pub(super) fn defer_error(&mut self, error: ExpressionError) {
         self.defer_error_with_priority(ErrorPriority::Other, error);
     }
 
@@ -131,17 +119,17 @@ impl<'t> Parser<'t> {
         self.tokens[index.min(self.tokens.len() - 1)]
     }
 
-    pub fn peek(&self) -> Token<'t> {
+    pub(super) fn peek(&self) -> Token<'t> {
         self.token_at(self.position)
     }
 
-    pub fn next_token(&mut self) -> Token<'t> {
+    pub(super) fn next_token(&mut self) -> Token<'t> {
         self.position += 1;
         self.token_at(self.position - 1)
     }
 
     /// Returns a syntax error for the next token, quoting the adjacent tokens.
-    pub fn syntax_error(&self) -> Error {
+    pub fn syntax_error(&self) -> ExpressionError {
         let [before, token, after] =
             [self.position.saturating_sub(1), self.position, self.position + 1]
                 .map(|index| self.token_at(index));
@@ -160,6 +148,7 @@ impl<'t> Parser<'t> {
         is_next
     }
 
+    /// Like [`Parser::eat`], but fails with a syntax error at another token.
     pub fn expect(&mut self, expected: &str) -> Result<()> {
         if self.eat(expected) { Ok(()) } else { Err(self.syntax_error()) }
     }
@@ -230,7 +219,10 @@ impl<'t> Parser<'t> {
     }
 
     /// Runs `inner` one nesting level deeper. Fails at [`MAX_DEPTH`].
-    pub fn parse_nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    pub(super) fn parse_nested<T>(
+        &mut self,
+        inner: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
         if self.depth >= MAX_DEPTH {
             return Err(error::too_many_operators());
         }
@@ -240,26 +232,24 @@ impl<'t> Parser<'t> {
         parsed
     }
 
-    /// Accounts for one use of a defined placeholder, and returns the definitions to copy it from.
-    /// Defers an error and returns `None` if the copy would exceed a limit.
-    fn record_substitution(&mut self, placeholder: &str) -> Option<&Placeholders> {
-        if let ValueSource::Placeholders(placeholders) = &mut self.source
-            && let Err(error) = placeholders.record_use(placeholder)
-        {
-            self.defer_error(error);
+    /// Returns a placeholder's substitution. Defers an error and returns `None` if there is none.
+    fn substituted<T>(
+        &mut self,
+        substitution: Option<Result<T>>,
+        undefined_error: impl FnOnce() -> ExpressionError,
+    ) -> Option<T> {
+        let Some(result) = substitution else {
+            self.defer_error_with_priority(ErrorPriority::UndefinedPlaceholder, undefined_error());
             return None;
-        }
-        match &self.source {
-            ValueSource::Placeholders(placeholders) => Some(&**placeholders),
-            ValueSource::Parameters(_) => None,
-        }
+        };
+        result.map_err(|error| self.defer_error(error)).ok()
     }
 
     /// Parses an attribute name, map key or table name, resolving `#name` placeholders.
     pub fn parse_name(&mut self) -> Result<String> {
         let token = self.peek();
         let is_keyword = KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(token.text));
-        let name = match (token.kind, &self.source) {
+        let name = match (token.kind, &mut self.source) {
             (TokenKind::QuotedIdentifier, _) if token.text.len() > 2 => token.unquoted(),
             (TokenKind::Identifier, _) if !is_keyword => {
                 if !self.is_partiql() && is_reserved(token.text) {
@@ -271,17 +261,8 @@ impl<'t> Parser<'t> {
                 token.text.to_owned()
             }
             (TokenKind::NamePlaceholder, ValueSource::Placeholders(placeholders)) => {
-                if placeholders.names.contains_key(token.text) {
-                    let placeholders = self.record_substitution(token.text);
-                    placeholders
-                        .map_or_else(String::new, |defined| defined.names[token.text].clone())
-                } else {
-                    self.defer_error_with_priority(
-                        ErrorPriority::UndefinedPlaceholder,
-                        error::undefined_name(token.text),
-                    );
-                    String::new()
-                }
+                let name = placeholders.name(token.text);
+                self.substituted(name, || error::undefined_name(token.text)).unwrap_or_default()
             }
             _ => return Err(self.syntax_error()),
         };
@@ -289,6 +270,7 @@ impl<'t> Parser<'t> {
         Ok(name)
     }
 
+    /// Parses a document path, such as `a.b[0]`.
     pub fn parse_path(&mut self) -> Result<Path> {
         let mut path = Path::top_level(&self.parse_name()?);
         loop {
@@ -322,7 +304,7 @@ impl<'t> Parser<'t> {
 
     /// Records an error, reported after parsing, if one document path is a prefix of another, or if
     /// two paths treat the same value as both a map and a list.
-    pub fn check_paths_disjoint<'p>(&mut self, paths: impl Iterator<Item = &'p Path>) {
+    pub(super) fn check_paths_disjoint<'p>(&mut self, paths: impl Iterator<Item = &'p Path>) {
         let mut paths: Vec<(&Path, usize)> = paths.zip(0..).collect();
         paths.sort_unstable();
         for pair in paths.windows(2).filter(|pair| pair[0].0.attribute == pair[1].0.attribute) {
@@ -345,23 +327,16 @@ impl<'t> Parser<'t> {
     /// neither.
     pub fn parse_value(&mut self) -> Result<Option<Value>> {
         let token = self.peek();
-        let placeholders = match &self.source {
+        let value = match &mut self.source {
             ValueSource::Parameters(_) => return self.parse_literal(),
             ValueSource::Placeholders(_) if token.kind != TokenKind::ValuePlaceholder => {
                 return Ok(None);
             }
-            ValueSource::Placeholders(placeholders) => placeholders,
+            ValueSource::Placeholders(placeholders) => placeholders.value(token.text),
         };
         self.position += 1;
-        if !placeholders.values.contains_key(token.text) {
-            self.defer_error_with_priority(
-                ErrorPriority::UndefinedPlaceholder,
-                error::undefined_value(token.text),
-            );
-            return Ok(Some(Value::Null));
-        }
-        let placeholders = self.record_substitution(token.text);
-        Ok(Some(placeholders.map_or(Value::Null, |defined| defined.values[token.text].clone())))
+        let value = self.substituted(value, || error::undefined_value(token.text));
+        Ok(Some(value.unwrap_or(Value::Null)))
     }
 
     /// Records an error, reported after parsing, if the operator or function `name` does not accept

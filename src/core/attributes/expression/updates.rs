@@ -1,14 +1,13 @@
 //! The grammar of update expressions: `SET`, `REMOVE`, `ADD` and `DELETE` clauses in any order,
 //! each at most once.
 
-use kinfold_attributes::Value;
-use kinfold_attributes::path::Path;
-use kinfold_attributes::update::{SetOperand, Update, UpdateAction};
-
 use super::MAX_OPERATORS;
 use super::conditions::invalid_function_error;
+use super::error::{self, Result};
 use super::parser::Parser;
-use crate::error::{self, Result};
+use crate::Value;
+use crate::path::Path;
+use crate::update::{SetOperand, Update, UpdateAction};
 
 /// The string, number and binary set types.
 pub const SET_TYPES: [&str; 3] = ["SS", "NS", "BS"];

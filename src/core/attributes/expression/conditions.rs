@@ -2,12 +2,11 @@
 //!
 //! Operator precedence, from highest to lowest: `NOT`, `AND`, `OR`.
 
-use kinfold_attributes::Value;
-use kinfold_attributes::condition::{Comparison, Condition, Operand};
-
 use super::MAX_OPERATORS;
+use super::error::{self, Result};
 use super::parser::{Parser, format_path};
-use crate::error::{self, Result};
+use crate::Value;
+use crate::condition::{Comparison, Condition, Operand};
 
 const COMPARISON_OPERATORS: [(&str, Comparison); 7] = [
     ("=", Comparison::Equal),
@@ -22,12 +21,12 @@ const COMPARISON_OPERATORS: [(&str, Comparison); 7] = [
 pub(super) const CONDITION_FUNCTIONS: [&str; 5] =
     ["attribute_exists", "attribute_not_exists", "attribute_type", "begins_with", "contains"];
 /// The attribute types that support `<`, `>` and `BETWEEN`.
-pub(super) const ORDERED_TYPES: [&str; 3] = ["S", "N", "B"];
+pub const ORDERED_TYPES: [&str; 3] = ["S", "N", "B"];
 /// Maximum number of operands in an `IN` list.
 const MAX_IN_OPERANDS: usize = 100;
 
 /// Combines `conditions` with `join` (AND or OR). A single condition is returned as is.
-pub(super) fn join_conditions(
+pub fn join_conditions(
     mut conditions: Vec<Condition>,
     join: fn(Vec<Condition>) -> Condition,
 ) -> Condition {
@@ -38,7 +37,7 @@ pub(super) fn join_conditions(
 }
 
 /// Fails if the bounds of a `BETWEEN` have different types or are reversed.
-pub(super) fn check_between_bounds(low: &Value, high: &Value) -> Result<()> {
+pub fn check_between_bounds(low: &Value, high: &Value) -> Result<()> {
     match low.compare(high) {
         None => Err(error::bounds_differ()),
         Some(order) if order.is_gt() => Err(error::bounds_reversed()),
@@ -80,7 +79,7 @@ fn count_operators(condition: &Condition) -> usize {
 
 impl Parser<'_> {
     /// Parses a whole condition, filter or key condition expression, and checks its operator count.
-    pub(super) fn parse_condition_expression(&mut self) -> Result<Condition> {
+    pub fn parse_condition_expression(&mut self) -> Result<Condition> {
         let condition = self.parse_condition()?;
         if count_operators(&condition) > MAX_OPERATORS {
             self.defer_error(error::too_many_operators());
@@ -88,6 +87,7 @@ impl Parser<'_> {
         Ok(condition)
     }
 
+    /// Parses a condition, without a limit on its operators.
     pub fn parse_condition(&mut self) -> Result<Condition> {
         let conjunction = |parser: &mut Self| {
             Ok(join_conditions(
@@ -314,7 +314,7 @@ impl Parser<'_> {
 }
 
 /// Returns the error for a function that is unknown or not allowed in this position.
-pub(super) fn invalid_function_error(name: &str) -> error::Error {
+pub(super) fn invalid_function_error(name: &str) -> error::ExpressionError {
     if CONDITION_FUNCTIONS.contains(&name)
         || ["size", "if_not_exists", "list_append"].contains(&name)
     {
