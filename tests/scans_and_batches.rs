@@ -103,6 +103,13 @@ fn assert_scan_complete(client: &Client) {
         assert_eq!(count, Some(1), "item {number}");
     }
     assert!(occurrences.values().all(|count| *count == 1), "{occurrences:?}");
+    let stable_keys = ["00000".to_owned(), format!("{:05}", STABLE_ITEM_COUNT - 1)];
+    let stable_items =
+        events.list_all().filter("size(sort_key) = 5 AND sort_key BETWEEN ? AND ?", stable_keys);
+    assert_eq!(
+        runtime().block_on(stable_items.count()).expect("a count"),
+        STABLE_ITEM_COUNT as u64
+    );
 }
 
 #[test]

@@ -20,6 +20,8 @@ secondary index, use `kinfold query`.
 Examples:
   kinfold list orders alice
   kinfold list orders alice --prefix 2026-12 --reverse --limit 10
+  kinfold list orders --filter \"value.status = 'open' AND value.total > 100\"
+  kinfold list carts --filter 'value.apple >= ?' --params '[2]' --count
   kinfold list profiles --all --json > profiles.ndjson";
 
 /// List the items of a table or partition key
@@ -47,10 +49,10 @@ pub struct ListArgs {
     #[command(flatten)]
     pages: PageArgs,
     /// Show what each sibling reads as, without merging them
-    #[arg(long, conflicts_with = "keys_only")]
+    #[arg(long, conflicts_with_all = ["keys_only", "filter", "count"])]
     siblings: bool,
     /// Show the siblings as they are stored. Needs the permission define
-    #[arg(long, conflicts_with_all = ["keys_only", "siblings"])]
+    #[arg(long, conflicts_with_all = ["keys_only", "siblings", "filter", "count"])]
     states: bool,
     #[command(flatten)]
     quorum: ReadQuorumArgs,

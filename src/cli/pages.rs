@@ -7,8 +7,8 @@ use hyper::header::ACCEPT;
 use kinfold_base::logging;
 use kinfold_client::{Client, MAX_TRIES, Request};
 use serde::Deserialize;
-use serde_json::Value;
 use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use super::error::{CliError, EXIT_UNAVAILABLE, expect_success};
 use super::item_cells::{field_preview, parse_item, value_preview};
@@ -27,6 +27,13 @@ struct ListPage {
     cursor: Option<String>,
 }
 
+/// One page of a count.
+#[derive(Deserialize)]
+struct CountPage {
+    count: u64,
+    cursor: Option<String>,
+}
+
 /// Options of every command that lists items.
 #[derive(Args, Debug)]
 pub struct PageArgs {
@@ -42,6 +49,15 @@ pub struct PageArgs {
     /// Omit values
     #[arg(long)]
     keys_only: bool,
+    /// Only items that satisfy this condition, such as "value.status = 'open' AND value.total > ?"
+    #[arg(long, value_name = "CONDITION")]
+    filter: Option<String>,
+    /// JSON array with a value for each ? in the filter
+    #[arg(long, value_name = "JSON", requires = "filter")]
+    params: Option<String>,
+    /// Print the number of items, instead of the items
+    #[arg(long, conflicts_with_all = ["limit", "keys_only"])]
+    count: bool,
     /// Run at background priority, for exports
     #[arg(long)]
     background: bool,
@@ -54,6 +70,9 @@ impl PageArgs {
         let params = [
             ("keys_only", self.keys_only.then_some("true")),
             ("background", self.background.then_some("true")),
+            ("filter", self.filter.as_deref()),
+            ("params", self.params.as_deref()),
+            ("count", self.count.then_some("true")),
             ("limit", limit.as_deref()),
             ("cursor", cursor),
         ];
@@ -69,17 +88,28 @@ pub async fn print(
     query: &Request,
     args: &PageArgs,
 ) -> Result<(), CliError> {
+    if args.count {
+        return print_count(output, client, query, args).await;
+    }
     if args.all {
         return stream_all(output, client, query, args).await;
     }
-    let request = args.request(query, args.cursor.as_deref(), args.limit);
-    let reply = expect_success(client.send(request).await?)
-        .map_err(|error| error.reworded(&[("Accept: application/x-ndjson", "--all")]))?;
+    let mut cursor = args.cursor.clone();
+    // An empty page does not mean that nothing follows.
+    let (reply, page) = loop {
+        let request = args.request(query, cursor.as_deref(), args.limit);
+        let reply = expect_success(client.send(request).await?)
+            .map_err(|error| error.reworded(&[("Accept: application/x-ndjson", "--all")]))?;
+        let page: ListPage = reply.json()?;
+        if !page.items.is_empty() || page.cursor.is_none() {
+            break (reply, page);
+        }
+        cursor = page.cursor;
+    };
     if output.json {
         // Print the raw JSON, because parsing would lose the precision of large numbers.
         return output.bytes(&reply.body);
     }
-    let page: ListPage = reply.json()?;
     match &page.items[..] {
         [] => output.info("no items found")?,
         items => {
@@ -99,6 +129,26 @@ pub async fn print(
             }
         }
         None => Ok(()),
+    }
+}
+
+/// Prints the sum of the counts of all pages.
+async fn print_count(
+    output: &Output,
+    client: &Client,
+    query: &Request,
+    args: &PageArgs,
+) -> Result<(), CliError> {
+    let (mut total, mut cursor) = (0, args.cursor.clone());
+    loop {
+        let request = args.request(query, cursor.as_deref(), None);
+        let page: CountPage = expect_success(client.send(request).await?)?.json()?;
+        (total, cursor) = (total + page.count, page.cursor);
+        match (&cursor, output.json) {
+            (Some(_), _) => {}
+            (None, true) => return output.json(&json!({"count": total})),
+            (None, false) => return output.line(&total.to_string()),
+        }
     }
 }
 

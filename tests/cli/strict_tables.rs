@@ -31,7 +31,8 @@ fn table_set_reports_added_and_dropped_indexes() {
 #[test]
 fn indexes_and_history_can_be_read() {
     let cluster = shared_cluster();
-    run(&cluster, "put sales 1 draft --timeout-ms 60000", 0).assert_stderr_contains("not_indexed");
+    run(&cluster, "put sales 1 draft --timeout-ms 60000", 1).assert_stderr_contains("only JSON");
+    run(&cluster, "put sales 1 [0] --timeout-ms 60000", 0);
     for (key, day) in [(1, "2026-03"), (2, "2027-01")] {
         let put = format!(r#"put sales {key} {{"email":"a/b","day":"{day}"}} --timeout-ms 60000"#);
         assert_eq!(run(&cluster, &put, 0).stderr, "");
@@ -44,12 +45,18 @@ fn indexes_and_history_can_be_read() {
         let page = run(&cluster, &format!("query sales by_day a/b --json {flags}"), 0).json();
         assert_eq!(page["items"][0]["partition_key"], "2", "{flags}");
     }
+    assert_eq!(run(&cluster, "query sales by_day a/b --count", 0).text(), "2\n");
+    let filter = r#"--filter value.day>? --params ["2026-12"] --json"#;
+    for command in ["list sales", "query sales by_day a/b"] {
+        let page = run(&cluster, &format!("{command} {filter}"), 0).json();
+        assert_eq!(page["items"][0]["partition_key"], "2");
+        assert_eq!(run(&cluster, &format!("{command} {filter} --count"), 0).json()["count"], 1);
+    }
+    run(&cluster, "list sales --filter day=1", 1).assert_stderr_contains("like value.status");
     run(&cluster, "query sales by_day a --partition-key 1", 1)
         .assert_stderr_contains("omit --partition-key");
     wait_until("the history has the old value", || {
-        run_cli(&cluster, 0, &["changes", "sales", "--every", "--start"])
-            .text()
-            .contains("draft → {")
+        run_cli(&cluster, 0, &["changes", "sales", "--every", "--start"]).text().contains("[0] → {")
     });
     assert_eq!(
         run(&cluster, "changes sales --every --start --limit 1", 0).text().lines().count(),

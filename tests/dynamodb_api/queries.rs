@@ -130,3 +130,38 @@ fn a_global_index_is_backfilled_follows_writes_and_can_be_deleted() {
     table.call("UpdateTable", delete);
     table.assert_rejected("Query", red_query, "ValidationException");
 }
+
+#[test]
+fn item_whose_index_sort_key_keeps_changing_is_in_every_query() {
+    let mut attributes = attribute_definitions();
+    attributes
+        .as_array_mut()
+        .expect("a list")
+        .push(json!({"AttributeName": "score", "AttributeType": "N"}));
+    let indexes = [index_definition("top", "colour", "score")];
+    let table = TestTable::create(
+        "scores",
+        json!({"AttributeDefinitions": attributes, "GlobalSecondaryIndexes": indexes}),
+    );
+    let save = |sk, score: i64| {
+        table.put(merge_objects(
+            item_with_colour(sk, "red"),
+            json!({"score": {"N": score.to_string()}}),
+        ));
+    };
+    (1..=3).for_each(|sk| save(sk, sk));
+    let query = json!({
+        "IndexName": "top",
+        "KeyConditionExpression": "colour = :red",
+        "ExpressionAttributeValues": {":red": {"S": "red"}},
+        "ScanIndexForward": false,
+    });
+    wait_until("the index has all items", || {
+        table.collect_pages("Query", query.clone()).len() == 3
+    });
+    for score in (100..200).rev() {
+        save(3, score);
+        let page = table.call("Query", merge_objects(query.clone(), json!({"Limit": 2})));
+        assert_eq!(sort_keys(page["Items"].as_array().expect("items"))[0], 3, "{page}");
+    }
+}

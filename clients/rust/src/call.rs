@@ -5,11 +5,12 @@ use std::pin::Pin;
 
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
+use serde::Serialize;
 
 use crate::headers::{IDEMPOTENCY_KEY, PREFER};
 use crate::request::IdempotencyKeySource;
 use crate::table::parse_write_reply;
-use crate::{Client, ClientError, Context, Item, Reply, Request, simulated};
+use crate::{Client, ClientError, Context, Item, Reply, Request, json, simulated};
 
 /// Largest value size for which a conditional write asks the node to return the item, which saves a
 /// read if the precondition fails. Larger writes do not ask, because a successful response would
@@ -66,6 +67,13 @@ impl<T> Call<T> {
     pub fn parameter(mut self, name: &str, value: impl Display) -> Self {
         let value = value.to_string();
         self.request = self.request.map(|request| request.query(name, &value));
+        self
+    }
+
+    /// Adds a query parameter whose value is JSON. The call fails if `value` has no JSON form.
+    pub(crate) fn json_parameter(mut self, name: &str, value: &impl Serialize) -> Self {
+        self.request =
+            self.request.and_then(|request| Ok(request.query(name, &json::to_text(value)?)));
         self
     }
 

@@ -1,5 +1,7 @@
 //! Paginated range queries and table scans.
 
+use serde::{Deserialize, Serialize};
+
 use crate::item_json;
 use crate::path::segment;
 use crate::{Call, Client, ClientError, Item, Key, Reply, Request, Table};
@@ -9,7 +11,7 @@ use crate::{Call, Client, ClientError, Item, Key, Reply, Request, Table};
 pub struct Page {
     pub items: Vec<Entry>,
     /// Cursor of the next page, for [`Call::after`], or `None` after the last page. A page can be
-    /// empty and still have a cursor if the scan passed many deleted items.
+    /// empty and still have a cursor if the scan passed many items that are deleted or do not match.
     pub cursor: Option<String>,
 }
 
@@ -61,6 +63,30 @@ impl Call<Page> {
     pub fn entries(self) -> Entries {
         let (client, request) = self.into_parts();
         Entries { client, request: Some(request), page: Vec::new().into_iter(), cursor: None }
+    }
+
+    /// Returns only the items that satisfy a condition, such as `value.total > ?`. `params` is a tuple,
+    /// array or slice with a value for each `?`, or `()` if there is none.
+    pub fn filter(self, condition: &str, params: impl Serialize) -> Self {
+        self.parameter("filter", condition).json_parameter("params", &params)
+    }
+
+    /// Counts the results on the nodes, without fetching them.
+    pub async fn count(self) -> Result<u64, ClientError> {
+        #[derive(Deserialize)]
+        struct CountPage {
+            count: u64,
+            cursor: Option<String>,
+        }
+        let (client, request) = self.parameter("count", true).into_parts();
+        let request = request?;
+        let (mut total, mut page_request) = (0, request.clone());
+        loop {
+            let page: CountPage = client.send_with_retries(&page_request).await?.success_json()?;
+            total += page.count;
+            let Some(cursor) = page.cursor else { return Ok(total) };
+            page_request = request.clone().query("cursor", &cursor);
+        }
     }
 
     /// Returns items in descending order of their sort keys.

@@ -1,11 +1,13 @@
 //! Paginated reads of a table or secondary index, for `Query`, `Scan` and PartiQL `SELECT`.
 //!
 //! Index entries hold primary keys, and the items are then fetched from the table. Results
-//! therefore show the current item, and stale index entries are skipped.
+//! therefore show the current item, if it still matches. One whose sort key has just changed is
+//! found at its old entry, and sorted within its page.
 //!
 //! Guarantees: the order of items depends only on their key attributes, so pagination can resume
 //! after any key. A page ends at its item limit, at 1 MB, or after [`MAX_PAGE_DURATION`].
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -81,6 +83,34 @@ pub struct Page {
     pub last_key: Option<Attributes>,
     /// Whether the page stopped at a limit, so that more items may follow.
     pub has_more: bool,
+    /// The current index entry of each item, by primary key, with the item's place in `items`.
+    entry_keys: BTreeMap<ItemKey, (ItemKey, usize)>,
+    /// Whether an item was found at an outdated entry.
+    has_moved_item: bool,
+}
+
+impl Page {
+    /// Orders the items of an index by their current entries, if one of them has moved.
+    fn sorted(mut self, reverse: bool) -> Self {
+        if self.has_moved_item {
+            let mut order = Vec::from_iter(std::mem::take(&mut self.entry_keys).into_values());
+            order.sort_unstable();
+            if reverse {
+                order.reverse();
+            }
+            let items = order.into_iter().map(|(_, place)| std::mem::take(&mut self.items[place]));
+            self.items = items.collect();
+        }
+        self
+    }
+}
+
+/// The item that a row of a table or an index stands for.
+struct ResolvedRow {
+    key: ItemKey,
+    item: Item,
+    /// The key that the row has for this value of the item.
+    current_row: ItemKey,
 }
 
 impl ScanTarget {
@@ -271,7 +301,7 @@ impl Paginator<'_> {
                     page.has_more |=
                         page.last_key.is_some() && started_at.elapsed() > MAX_PAGE_DURATION;
                     if page.has_more {
-                        return Ok(page);
+                        return Ok(page.sorted(self.reverse));
                     }
                 }
                 self.start_after = resume_after;
@@ -282,7 +312,7 @@ impl Paginator<'_> {
                 }
             }
         }
-        Ok(page)
+        Ok(page.sorted(self.reverse))
     }
 
     /// Appends the items of `rows` to `page`, stopping when the page is full.
@@ -295,7 +325,9 @@ impl Paginator<'_> {
         let (node, target) = (context.node, self.target);
         for ((row, _), resolved_item) in rows.iter().zip(self.resolve_items(node, rows).await?) {
             self.start_after = Some(row.clone());
-            let Some((key, stored_item)) = resolved_item else { continue };
+            let Some(ResolvedRow { key, item: stored_item, current_row }) = resolved_item else {
+                continue;
+            };
             context.permit.record_value(target.table.id, stored_item.value.len());
             let mut item = decode_attributes(&stored_item)?;
             // Skip an item that predates the index and has an oversized index key.
@@ -306,10 +338,22 @@ impl Paginator<'_> {
             // another segment's key to meet its time limit.
             let is_in_segment = self.is_in_segment(row, &key);
             if is_in_segment || !node.indexes.is_emulator() {
-                page.last_key = Some(target.pagination_key(&item));
+                let mut last_key = target.pagination_key(&item);
+                if current_row != *row {
+                    // Resume after the entry. The item's new place can be anywhere.
+                    last_key.extend(
+                        stored_index::sort_attributes(row, &target.keys.sort).unwrap_or_default(),
+                    );
+                    page.has_moved_item = true;
+                }
+                page.last_key = Some(last_key);
             }
-            if !is_in_segment {
+            // An item that is moving has two entries.
+            if !is_in_segment || page.entry_keys.contains_key(&key) {
                 continue;
+            }
+            if target.index.is_some() {
+                page.entry_keys.insert(key, (current_row, page.items.len()));
             }
             if let (Some(index), false) = (target.index(), self.fetch_all_attributes) {
                 item.retain(|name, _| target.table.shape().is_projected(index, name));
@@ -324,14 +368,17 @@ impl Paginator<'_> {
         Ok(())
     }
 
-    /// Resolves each row to its primary key and item. A stale index entry yields `None`.
+    /// Resolves each row to its item, or to `None` if that no longer matches.
     async fn resolve_items(
         &self,
         node: &Node,
         rows: &[(ItemKey, Item)],
-    ) -> Result<Vec<Option<(ItemKey, Item)>>> {
+    ) -> Result<Vec<Option<ResolvedRow>>> {
         let Some((_, stored_index)) = &self.target.index else {
-            return Ok(rows.iter().cloned().map(Some).collect());
+            let resolve = |(key, item): (ItemKey, Item)| {
+                Some(ResolvedRow { current_row: key.clone(), key, item })
+            };
+            return Ok(rows.iter().cloned().map(resolve).collect());
         };
         let entries: Vec<Option<IndexEntry>> =
             rows.iter().map(|(_, row)| IndexEntry::decode(&row.value)).collect();
@@ -349,16 +396,14 @@ impl Paginator<'_> {
             let Some(IndexEntry { key, item }) = entry else {
                 return Ok(None);
             };
-            let matches_entry = |item: &Item| {
-                stored_index
-                    .entry_key(&key, item)
-                    .is_ok_and(|index_key| index_key.as_ref() == Some(row))
-            };
-            let item = match item {
-                None => fetched_items.next().transpose()?.flatten().filter(matches_entry),
-                embedded_item => embedded_item,
-            };
-            Ok(item.map(|item| (key, item)))
+            if let Some(item) = item {
+                return Ok(Some(ResolvedRow { key, item, current_row: row.clone() }));
+            }
+            Ok(fetched_items.next().transpose()?.flatten().and_then(|item| {
+                let current_row =
+                    stored_index.current_entry_key((row, &self.range), &key, &item)?;
+                Some(ResolvedRow { key, item, current_row })
+            }))
         };
         rows.iter().zip(entries).map(resolve).collect()
     }

@@ -8,10 +8,12 @@ use hyper::Response;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::Table;
+use kinfold_net::headers::is_json;
 use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::strict_tables::derivations;
 use kinfold_strict::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
 use kinfold_strict::derived::index::{IndexLookup, SecondaryIndex};
+use serde::de::IgnoredAny;
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -52,7 +54,7 @@ impl Endpoint {
       "and prefix, start and end are arrays of leading sort key values."
     ],
     "parameters": [
-      "limit", "cursor", "keys_only", "timeout_ms", "background",
+      "limit", "cursor", "keys_only", "timeout_ms", "background", "filter", "params", "count",
       {
         "name": "partition_key", "in": "query", "schema": {"type": "string"},
         "description": "Required for a local index."
@@ -94,6 +96,31 @@ impl Endpoint {
             ),
         ],
     };
+}
+
+/// Fails with 415 unless a value is JSON and labelled as such, which a table with an index requires.
+pub fn check_value(value: &[u8], content_type: &str) -> Result<(), Problem> {
+    let reject = |detail| Err(Problem::new(ErrorCode::UnsupportedMediaType, detail));
+    if !is_json(content_type) {
+        return reject(format!(
+            "a table with an index takes only JSON, and the content type is {:?}; send application/json",
+            path::truncate(content_type)
+        ));
+    }
+    let parsed = str::from_utf8(value).map_err(|error| error.to_string()).and_then(|text| {
+        let json = text.trim_start_matches('\u{feff}');
+        serde_json::from_str::<IgnoredAny>(json).map_err(|error| error.to_string())
+    });
+    parsed.map(drop).or_else(|reason| {
+        reject(format!(
+            "a table with an index takes only JSON in UTF-8; correct the value: {reason}"
+        ))
+    })
+}
+
+/// Applies [`check_value`] if the table has an index.
+pub(crate) fn check_put(table: &Table, value: &[u8], content_type: &str) -> Result<(), Problem> {
+    if table.definition.indexes.is_empty() { Ok(()) } else { check_value(value, content_type) }
 }
 
 /// Handles an index query. `path_params` are the table, the literal `indexes`, the index name and

@@ -44,6 +44,15 @@ pub struct JsonPage<'a, C> {
     cursor: C,
 }
 
+/// One page of a count.
+#[derive(Serialize, JsonSchema)]
+pub struct CountPage {
+    /// The number of matching items in this page. The total is the sum over all pages.
+    count: u64,
+    /// The next page's cursor; null when nothing follows.
+    cursor: Option<String>,
+}
+
 /// The line that ends each page of an NDJSON stream.
 #[derive(Serialize)]
 struct CursorLine<C> {
@@ -65,6 +74,13 @@ pub fn to_json_page<'a>(
     let items: Vec<ItemJson<'a>> = items.collect();
     let count = items.len();
     let mut text = item_json::to_json_line(&JsonPage { items, cursor }, count);
+    text.push(b'\n');
+    text.into()
+}
+
+/// Serializes one page of a count.
+pub fn to_count_page(count: u64, cursor: Option<String>) -> Bytes {
+    let mut text = item_json::to_json_line(&CountPage { count, cursor }, 1);
     text.push(b'\n');
     text.into()
 }

@@ -24,13 +24,22 @@ pub struct Query(Vec<(String, Vec<u8>)>);
 /// Query parameters that hold raw key bytes. All other parameters must be UTF-8.
 const BINARY_PARAMS: [&str; 4] = ["partition_key", "prefix", "start", "end"];
 
+/// Query parameters in which `+` is a space, as HTML forms and URL libraries encode it. In a key, it
+/// is a plus sign.
+const FORM_ENCODED_PARAMS: [&str; 2] = ["filter", "params"];
+
 impl Query {
     /// Parses a query string, rejecting parameters that are not in `allowed`.
     pub fn parse(query: Option<&str>, allowed: &[&str]) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            let (name, value) = (decode_text(name)?, path::decode(value)?.into_owned());
+            let name = decode_text(name)?;
+            let value = if FORM_ENCODED_PARAMS.contains(&name.as_str()) {
+                path::decode(&value.replace('+', "%20"))?.into_owned()
+            } else {
+                path::decode(value)?.into_owned()
+            };
             if !allowed.contains(&name.as_str()) {
                 let allowed = match allowed {
                     [] => "this endpoint has no parameters".to_owned(),

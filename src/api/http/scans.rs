@@ -5,6 +5,8 @@
 //! already sent. A failed read is an error, never a truncated page. A JSON response is one page. An
 //! NDJSON response streams all pages, and its last line is always the cursor at which to resume.
 
+mod selection;
+
 use std::borrow::Cow;
 use std::mem;
 use std::sync::Arc;
@@ -15,22 +17,22 @@ use kinfold_causality::id::Partition;
 use kinfold_cluster::access::Action;
 use kinfold_cluster::catalog::{Table, TableDefinition};
 use kinfold_node::{KeyAccess, Node};
-use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
-use kinfold_protocol::message::Response as NodeResponse;
+use kinfold_protocol::effect::{ScanPageRequest, ScanPosition};
 use kinfold_protocol::scan::{KeyRange, SortKeyBounds};
 use kinfold_strict::derived::hidden_table_id;
 use kinfold_strict::derived::index::SecondaryIndex;
 use tokio::sync::mpsc;
 
+use self::selection::{SelectedPage, Selection};
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::access::{Caller, ReadAuthorization, RequiredPermission, StateAccess};
 use crate::cursor::CursorScope;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
 use crate::item_json::ItemJson;
-use crate::limiter::{ConcurrencyLimiter, PAGE_READS, RequestPermit};
+use crate::limiter::{ConcurrencyLimiter, RequestPermit};
 use crate::lookup_errors::or_not_ready;
 use crate::pagination::{self, NDJSON, PageStream, StreamPage};
-use crate::problem::Problem;
+use crate::problem::{ErrorCode, Problem};
 use crate::query::{Query, QuorumOptions, parse_u64};
 use crate::response_body::ResponseBody;
 use crate::siblings::views::{self, ReadForm, SiblingViews};
@@ -57,6 +59,7 @@ pub struct Scan {
     page_request: ScanPageRequest,
     /// The query parameters to which this scan's cursors are bound. See [`CursorScope`].
     cursor_scope: Vec<Vec<u8>>,
+    selection: Selection,
     keys_only: bool,
     form: ReadForm,
     state_access: StateAccess,
@@ -67,7 +70,7 @@ pub struct Scan {
 
 /// A page whose items are ready to be shown to the client.
 struct RenderedPage {
-    page: ScanPage,
+    page: SelectedPage,
     /// The views of each item's siblings, by position. Empty for a keys-only scan.
     views: Vec<Option<SiblingViews>>,
 }
@@ -101,7 +104,7 @@ impl Endpoint {
     ],
     "parameters": [
       "limit", "cursor", "keys_only", "siblings", "states", "segment", "r", "quorum",
-      "timeout_ms", "background"
+      "timeout_ms", "background", "filter", "params", "count"
     ],
     "responses": {
       "200": {
@@ -136,7 +139,7 @@ async fn handle_table_scan(
 
 /// Returns true if a query string has parameters that only scans accept.
 pub fn has_scan_params(query: &str) -> bool {
-    let scan_params = ["limit", "cursor", "prefix", "start", "end", "reverse"];
+    let scan_params = ["limit", "cursor", "prefix", "start", "end", "reverse", "filter", "count"];
     let mut param_names = query.split('&').filter_map(|part| part.split('=').next());
     param_names.any(|name| scan_params.contains(&name))
 }
@@ -175,7 +178,7 @@ pub fn wants_stream(parts: &Parts) -> Result<bool, Problem> {
 
 /// Parses the query string, allowing the common scan parameters and `extra_params`.
 pub fn parse_query(parts: &Parts, extra_params: &[&str]) -> Result<Query, Problem> {
-    const COMMON_PARAMS: [&str; 9] = [
+    const COMMON_PARAMS: [&str; 12] = [
         "limit",
         "cursor",
         "keys_only",
@@ -185,6 +188,9 @@ pub fn parse_query(parts: &Parts, extra_params: &[&str]) -> Result<Query, Proble
         "quorum",
         "timeout_ms",
         "background",
+        "filter",
+        "params",
+        "count",
     ];
     Query::parse(parts.uri.query(), &[&COMMON_PARAMS, extra_params].concat())
 }
@@ -287,6 +293,17 @@ impl Scan {
                  other gives all of them"
             )));
         }
+        let selection = Selection::from_query(query, form)?;
+        if selection.is_count && is_streaming {
+            let advice = "a count is sent as application/json, page by page; accept that";
+            return Err(Problem::new(ErrorCode::NotAcceptable, advice));
+        }
+        // Only a module can merge siblings into a deletion, and only an item says whether its index
+        // entry is current.
+        let counts_rows = selection.is_count
+            && scan_range.index.is_none()
+            && (is_strict || table.definition.reconciler.is_none());
+        let hash_only = selection.filter.is_none() && (counts_rows || keys_only && is_strict);
         let first_partition = scan_range.first_partition;
         let (limit, remaining_items) = parse_limit(query, is_streaming)?;
         let mut scan = Scan {
@@ -298,9 +315,8 @@ impl Scan {
                 buckets: None,
                 reverse: query.flag("reverse")?,
                 limit,
-                raw: form != ReadForm::Value,
-                // For a keys-only scan of a strict table, leaders need not send the values.
-                hash_only: keys_only && is_strict,
+                raw: form != ReadForm::Value || hash_only && !is_strict,
+                hash_only,
                 include_deleted: false,
                 r: quorum.r,
                 strict_quorum: quorum.strict,
@@ -310,6 +326,7 @@ impl Scan {
             table,
             index: scan_range.index,
             cursor_scope: scan_range.cursor_scope,
+            selection,
             keys_only,
             form,
             state_access: StateAccess::Denied,
@@ -355,6 +372,9 @@ impl Scan {
             };
             tokio::spawn(stream_pages(page_stream, self, page));
             ResponseBody::Streaming(rx)
+        } else if self.selection.is_count {
+            let cursor = self.encode_cursor(page.page.next_position.as_ref());
+            ResponseBody::Buffered(pagination::to_count_page(page.page.count, cursor).into())
         } else {
             let text = pagination::to_json_page(
                 self.items(&page),
@@ -375,20 +395,9 @@ impl Scan {
         permit: &mut RequestPermit<'_>,
         mut timeout_ms: u64,
     ) -> Result<RenderedPage, Problem> {
-        let mut page_request = self.page_request.clone();
-        let largest_item_bytes = node.storage.max_large_item_bytes(page_request.table);
+        let largest_item_bytes = node.storage.max_large_item_bytes(self.table.id);
         permit.reserve_large_item(largest_item_bytes, &mut timeout_ms).await?;
-        let _reads = permit.reserve_reads(&[self.table.id; PAGE_READS], &mut timeout_ms).await?;
-        page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
-        let page = match &self.index {
-            Some(index) => {
-                Box::pin(node.indexes.query_index(&self.table, index, page_request)).await
-            }
-            None => node.scans.scan_page(page_request).await,
-        }?;
-        if let Some(NodeResponse::Value(value)) = page.items.first().map(|item| &item.response) {
-            permit.record_value(self.table.id, value.value.len());
-        }
+        let page = self.select_page(node, permit, timeout_ms).await?;
         if self.keys_only {
             return Ok(RenderedPage { page, views: Vec::new() });
         }

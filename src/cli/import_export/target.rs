@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kinfold_api::{expires, index_warnings, item_json};
+use kinfold_api::{expires, indexes, item_json};
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, MAX_KEY_BYTES};
 use kinfold_attributes::{Attributes, MAX_ITEM_BYTES, Value, json};
 use kinfold_base::clock::{Clock, SystemClock};
@@ -391,10 +391,9 @@ impl NativeTarget {
             text("content_type")?.as_deref(),
         )
         .map_err(|error| error.to_string())?;
-        if self.has_indexes
-            && let Some(warning) = index_warnings::for_value(&value, &content_type)
-        {
-            diagnostics.warn(warning, "");
+        if self.has_indexes && self.records == RecordKind::Values(ItemType::StrictValue) {
+            indexes::check_value(&value, &content_type)
+                .map_err(|problem| problem.detail().to_owned())?;
         }
         if value.len() as u64 > self.max_value_bytes {
             return Err(format!(

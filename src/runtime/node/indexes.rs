@@ -1,7 +1,7 @@
 //! Secondary index queries on strict tables.
 //!
-//! Guarantees: an item returned with its value matches the queried fields. An index can be queried
-//! only once its backfill is complete.
+//! Guarantees: an item returned with its value matches the query, and is not omitted because its sort
+//! field has changed. An index can be queried only once its backfill is complete.
 
 mod read_barrier;
 
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use kinfold_causality::id::ItemKey;
 use kinfold_causality::siblings::StateHash;
 use kinfold_cluster::catalog::{MAX_INDEXES, MAX_TABLES, Table};
-use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::effect::{PageItem, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::{Rejection, Response};
 use kinfold_protocol::strict_tables::StrictItemRequest;
 use kinfold_strict::derived::KeyPrefix;
@@ -26,6 +26,24 @@ use crate::{ClusterState, Requests, lock};
 /// Cache of the secondary indexes whose backfill is known to be complete.
 #[derive(Default)]
 pub(crate) struct CompleteIndexes(Mutex<BTreeSet<KeyPrefix>>);
+
+/// An item's place in an index.
+#[derive(Clone, Debug)]
+pub struct EntryKeys {
+    /// The entry at which a query has found the item, and after which it resumes.
+    pub found: ItemKey,
+    /// The entry for the value that was read, which determines the item's order.
+    pub current: ItemKey,
+}
+
+/// One page of an index query.
+#[derive(Debug)]
+pub struct IndexPage {
+    /// The items, in the order in which they were found. One can be found twice.
+    pub items: Vec<(PageItem, EntryKeys)>,
+    /// The start of the next page, or `None` after the last one.
+    pub next_position: Option<ScanPosition>,
+}
 
 /// Queries secondary indexes.
 pub struct Indexes {
@@ -80,7 +98,7 @@ impl Indexes {
         table: &Table,
         index: &SecondaryIndex,
         request: ScanPageRequest,
-    ) -> Result<ScanPage, Rejection> {
+    ) -> Result<IndexPage, Rejection> {
         self.read_barrier(table.id, index).await?;
         let strict = self.requests.strict();
         let (partition, timeout_ms) = (request.position.partition, request.timeout_ms);
@@ -115,20 +133,24 @@ impl Indexes {
                 } else {
                     entry.item.clone()
                 };
-                // Recheck the index key: the item may have changed since the entry was read, or the
-                // entry's deletion may be in flight.
-                let matches_entry = |item: &Item| {
-                    index
-                        .entry_key(&entry.key, item)
-                        .is_ok_and(|index_key| index_key.as_ref() == Some(entry_key))
-                };
+                let keys = |current| EntryKeys { found: entry_key.clone(), current };
                 match item {
-                    Some(item) if !needs_fetch(entry) || matches_entry(&item) => {
+                    Some(item) => {
+                        // The item may have changed since the entry was written.
+                        let current = if needs_fetch(entry) {
+                            index.current_entry_key((entry_key, &request.range), &entry.key, &item)
+                        } else {
+                            Some(entry_key.clone())
+                        };
+                        let Some(current) = current else { continue };
                         page_bytes += size_bytes(entry_key, &item);
-                        items.push(to_page_item(&request, entry.key.clone(), item));
+                        items
+                            .push((to_page_item(&request, entry.key.clone(), item), keys(current)));
                     }
-                    None if request.hash_only => items.push(key_only_item(entry.key.clone())),
-                    _ => {}
+                    None if request.hash_only => {
+                        items.push((key_only_item(entry.key.clone()), keys(entry_key.clone())));
+                    }
+                    None => {}
                 }
                 if page_bytes >= MAX_PAGE_BYTES as usize {
                     resume_after = Some(entry_key.clone());
@@ -136,12 +158,8 @@ impl Indexes {
                 }
             }
         }
-        Ok(ScanPage {
-            items,
-            next_position: resume_after.map(|key| ScanPosition { partition, after: Some(key) }),
-            rows_scanned: entries.len() as u64,
-            source_node: None,
-        })
+        let next_position = resume_after.map(|key| ScanPosition { partition, after: Some(key) });
+        Ok(IndexPage { items, next_position })
     }
 }
 

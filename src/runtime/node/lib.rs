@@ -61,7 +61,7 @@ pub use feeds::Feeds;
 pub use feeds::history::HistoryEvent;
 pub use feeds::history::tail::HistoryTail;
 pub use hot_keys::{ClusterHotKeys, HotKey, HotKeyCounter, KeyAccess};
-pub use indexes::Indexes;
+pub use indexes::{EntryKeys, IndexPage, Indexes};
 pub use kinfold_protocol::machine::Tables;
 pub use kinfold_reconcile::ModuleStats;
 pub use kinfold_reconcile::quarantine::{LastFailure, ModuleHealth};

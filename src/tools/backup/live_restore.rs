@@ -11,7 +11,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use kinfold_api::index_warnings;
+use kinfold_api::indexes;
 use kinfold_base::logging;
 use kinfold_client::{Found as ItemContent, Item as LiveItem, Key};
 use serde_json::Value;
@@ -123,14 +123,21 @@ pub fn restore_items(
     };
     let data_type_resolver =
         module.map(resolver).transpose()?.filter(|resolver| !resolver.has_documents());
-    let index_warning = |item: &BackupItem| {
-        index_warnings::for_value(item.value.as_ref()?.as_bytes(), item.content_type.as_deref()?)
-            .map(|warning| format!("{}: {warning}", item.name()))
-    };
-    if !target_table.definition.indexes.is_empty()
-        && let Some(warning) = items.iter().find_map(index_warning)
-    {
-        logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
+    if !target_table.definition.indexes.is_empty() && target_table.definition.reconciler.is_none() {
+        for item in &items {
+            let Some(value) = &item.value else { continue };
+            indexes::check_value(
+                value.as_bytes(),
+                item.content_type.as_deref().unwrap_or_default(),
+            )
+            .map_err(|problem| {
+                BackupError::Unsupported(format!(
+                    "nothing was restored: {}: {}",
+                    item.name(),
+                    problem.detail()
+                ))
+            })?;
+        }
     }
     let is_original = plan.table == plan.target_table && versions::is_backup_of(&file, &cluster)?;
     if target_table.definition.is_strict() && !is_original && !plan.dry_run {

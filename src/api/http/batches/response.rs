@@ -14,7 +14,7 @@ use crate::item_json::{self, ItemJson};
 use crate::problem::{ErrorCode, Problem};
 use crate::siblings::views;
 use crate::strict::condition::Precondition;
-use crate::{context_token, document_warnings, index_warnings, items, strict};
+use crate::{context_token, document_warnings, items, strict};
 
 /// The node's result for one request in a batch.
 pub enum EntryResult {
@@ -60,9 +60,6 @@ fn strict_warning(entry: &ValidatedEntry, result: &StrictResponse) -> Option<War
         return None;
     };
     match &request.kind {
-        RequestKind::Put { value, content_type, .. } => {
-            index_warnings::for_put(&entry.table, value, content_type).map(Warning::from)
-        }
         RequestKind::ApplyOperation { .. } => {
             strict::operation_warning(&entry.table, &request.kind, result)
         }

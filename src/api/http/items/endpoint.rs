@@ -23,7 +23,7 @@ impl Endpoint {
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "siblings", "states", "explain", "limit", "cursor",
       "keys_only", "prefix", "start", "end", "reverse", "background", "stale", "wait_for_item",
-      "item_view", "If-None-Match", "If-Match"
+      "item_view", "filter", "params", "count", "If-None-Match", "If-Match"
     ],
     "responses": {
       "200": {

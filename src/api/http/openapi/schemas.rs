@@ -43,6 +43,7 @@ pub static DERIVED_SCHEMAS: LazyLock<DerivedSchemas> = LazyLock::new(|| {
     schemas.add::<keys::KeyList>(responses);
     schemas.add::<keys::RevokedKeys>(responses);
     schemas.add::<pagination::JsonPage<Option<String>>>(responses);
+    schemas.add::<pagination::CountPage>(responses);
     schemas.add::<reconcilers::ModuleLogs>(responses);
     schemas.add::<reconcilers::Reconcilers>(responses);
     schemas.add::<reconcilers::Rollback>(responses);

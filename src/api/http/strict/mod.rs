@@ -301,8 +301,7 @@ async fn put(
         (should_return_item(target, request), target.table.has_documents());
     let echoed_value =
         (returns_item && !is_document).then(|| (value.clone(), content_type.clone()));
-    let mut warning =
-        index_warnings::for_put(&target.table, &value, &content_type).map(Warning::from);
+    let mut warning = None;
     let write = options.put(&target.table, &target.key, value, content_type)?;
     let mut result = submit(node, target, write.kind.clone(), write.attempt, timeout_ms).await;
     if is_document {

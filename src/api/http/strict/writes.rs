@@ -74,6 +74,7 @@ impl<'a> WriteOptions<'a> {
                 OperationBody::new(table, (value, &content_type), Some(BodyFormat::Whole))?;
             RequestKind::ApplyOperation { operation, expiry, condition }
         } else {
+            crate::indexes::check_put(table, &value, &content_type)?;
             RequestKind::Put { value, content_type, expiry, condition }
         };
         Ok(self.into_write(kind, attempt))

@@ -325,6 +325,9 @@ async fn prefix_permission_allows_matching_items_but_not_table_scan() {
     let list = get("/v1/tables/sorted/items/t1").await;
     assert_eq!(list.json()["items"].as_array().map(Vec::len), Some(1));
     get("/v1/tables/sorted/items").await.assert_problem(403, "forbidden");
+    assert_eq!(get("/v1/tables/sorted/items/t1?count=true").await.json()["count"], 1);
+    get("/v1/tables/sorted/items?count=true").await.assert_problem(403, "forbidden");
+    get("/v1/tables/sorted/items/t2?count=true").await.assert_problem(403, "forbidden");
     // The whole batch is rejected if any of its requests lacks a permission.
     let batch = |keys: [&str; 2]| {
         let put = |key: &str| json!({"put": {"table": "sorted", "partition_key": key, "sort_key": "b", "value": 1}});

@@ -6,6 +6,7 @@ mod batches;
 mod config_files;
 mod copies;
 mod explain;
+mod filters;
 mod items;
 mod limits;
 mod lists;

@@ -370,7 +370,7 @@ fn etag_of(reply: &TestResponse) -> &str {
 }
 
 /// Advances the test clock by `ms` milliseconds while ticking the nodes.
-async fn advance_time(server: &TestServer, ms: u64) {
+pub(super) async fn advance_time(server: &TestServer, ms: u64) {
     let until_ms = server.cluster.clock.now().monotonic_ms + ms;
     let clock = server.cluster.clock.clone();
     let has_elapsed = |_: &Node| clock.now().monotonic_ms >= until_ms;

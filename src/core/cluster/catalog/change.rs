@@ -258,6 +258,14 @@ impl Catalog {
                         "there are {MAX_TABLES} tables already; delete one first"
                     )));
                 }
+                // A restore or a standby recreates a table as it was.
+                if definition.restoring.is_none() && definition.standby.is_none() {
+                    let current = self.table(name);
+                    let result = definition
+                        .indexes
+                        .check_new_pointers(current.as_ref().map(|it| &it.indexes));
+                    result.map_err(CatalogChangeError::InvalidTable)?;
+                }
                 self.check_json_schema_capacity(name, definition)?;
                 let validator = self.validator_of(definition)?.map(|module| module.digest);
                 let reconciler = self.check_table_reconciler(definition)?;

@@ -52,6 +52,26 @@ impl Indexes {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    /// Rejects an index that `current` lacks if one of its pointers has the segment `*`. That looks
+    /// like a wildcard, but would select only a member of that name.
+    pub(super) fn check_new_pointers(&self, current: Option<&Indexes>) -> Result<(), String> {
+        let is_new = |name, index| current.is_none_or(|current| current.0.get(name) != Some(index));
+        for (name, index) in self.0.iter().filter(|(name, index)| is_new(*name, *index)) {
+            let has_wildcard = |field: &&Arc<str>| {
+                field.starts_with('/') && field.split('/').any(|segment| segment == "*")
+            };
+            if let Some(field) =
+                [&index.lookup_field].into_iter().chain(&index.sort_field).find(has_wildcard)
+            {
+                return Err(format!(
+                    "indexes: {name}: {field} has a wildcard, but an index of a strict table has one entry \
+                     per item; index a single field, or scan with a filter"
+                ));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns whether `field` is a typed DynamoDB attribute, such as `N:price`, or a tuple of them.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use kinfold_attributes::schema::KeyAttribute;
-use kinfold_attributes::{Value, index_keys, json};
+use kinfold_attributes::{Attributes, Value, index_keys, json};
 use serde_json::value::RawValue;
 
 /// The maximum length of an indexed value, in bytes for a string and in digits for a number. The
@@ -168,6 +168,46 @@ impl IndexedValue {
     }
 }
 
+/// Decodes an index key of these DynamoDB attributes. Returns `None` if it has other types.
+pub(super) fn decode_attributes(bytes: &[u8], keys: &[KeyAttribute]) -> Option<Attributes> {
+    let mut components = vec![Vec::new()];
+    match bytes.split_first()? {
+        (&TAG_TUPLE, blocks) => {
+            for block in blocks.chunks(BLOCK_BYTES + 1) {
+                let length = usize::from(*block.get(BLOCK_BYTES)?);
+                components.last_mut()?.extend(&block[..length.min(BLOCK_BYTES)]);
+                components.extend((length <= BLOCK_BYTES).then(Vec::new));
+            }
+            components.pop();
+        }
+        _ => components[0].extend(bytes),
+    }
+    let decode = |(key, component): (&KeyAttribute, &Vec<u8>)| {
+        let value = match (&*key.type_name, component.split_first()?) {
+            ("S", (&TAG_STRING, text)) => Value::String(String::from_utf8(text.to_vec()).ok()?),
+            ("B", (&TAG_STRING, bytes)) => Value::Binary(bytes.to_vec()),
+            ("N", _) => Value::Number(decode_number(component)?.parse().ok()?),
+            _ => return None,
+        };
+        Some((key.name.clone(), value))
+    };
+    (keys.len() == components.len()).then(|| keys.iter().zip(&components).map(decode).collect())?
+}
+
+/// Inverts [`encode_number`].
+fn decode_number(encoded: &[u8]) -> Option<String> {
+    let (sign, bytes) = match encoded.split_first()? {
+        (&TAG_ZERO, _) => return Some("0".to_owned()),
+        (&TAG_POSITIVE, bytes) => ("", bytes.to_vec()),
+        (&TAG_NEGATIVE, bytes) => ("-", bytes.iter().map(|byte| !byte).collect()),
+        _ => return None,
+    };
+    let (scale, digits) = bytes.split_first_chunk()?;
+    let scale = (u64::from_be_bytes(*scale) ^ (1 << 63)).cast_signed();
+    let digits = str::from_utf8(digits.strip_suffix(&[1])?).ok()?;
+    Some(format!("{sign}0.{digits}e{scale}"))
+}
+
 /// Returns the object member or array element that one JSON pointer segment selects, or `None` if
 /// there is none.
 fn select_json_child<'j>(json: &'j str, segment: &str) -> Option<&'j str> {
@@ -207,4 +247,31 @@ fn encode_number(text: &str) -> Option<(Vec<u8>, usize)> {
         bytes[0] = TAG_NEGATIVE;
     }
     Some((bytes, digits.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_keys_decode_to_their_attributes() {
+        let numbers = ["0", "-12.5", "1e-130", "9e125", "12345678901234567890123456789012345678"];
+        let mut values = numbers.map(|text| Value::Number(text.parse().expect(text))).to_vec();
+        values.extend(
+            ["a", "8 bytes!", "seven b", "é\0 and more"].map(|text| Value::String(text.into())),
+        );
+        values.push(Value::Binary(vec![0, 255, 0]));
+        for tuple in (1..=4).flat_map(|length| values.windows(length)) {
+            let keys = Vec::from_iter(tuple.iter().zip(0..).map(|(value, number)| KeyAttribute {
+                name: format!("k{number}"),
+                type_name: value.type_name().to_owned(),
+            }));
+            let components =
+                tuple.iter().map(|value| IndexedValue::from_attribute(value).expect("a key"));
+            let encoded = IndexedValue::from_components(components.collect());
+            let decoded = decode_attributes(encoded.bytes(), &keys).expect("the types match");
+            assert_eq!(Vec::from_iter(decoded.into_values()), tuple);
+            assert_eq!(decode_attributes(encoded.bytes(), &keys[1..]), None);
+        }
+    }
 }

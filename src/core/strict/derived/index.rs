@@ -11,19 +11,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_attributes::Attributes;
+use kinfold_attributes::schema::KeyAttribute;
 use kinfold_causality::id::{ItemKey, MAX_SORT_KEY_BYTES, Partition, RingPosition, TableId};
 use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::field::{FieldError, IndexedValue};
+use super::field::{self, FieldError, IndexedValue};
 use super::{KeyPrefix, hidden_table_id};
 use crate::request::Item;
 
 /// Length of the truncated SHA-256 hashes in index entry keys. Such a hash stands for the looked-up
 /// field value, or for the end of an overlong item key.
 const HASH_BYTES: usize = 16;
+/// Length of the part of an entry's partition key that precedes the sort field.
+const LOOKUP_PREFIX_BYTES: usize = size_of::<KeyPrefix>() + HASH_BYTES;
 /// The largest item value that is copied into a local index entry, so that a page of results takes
 /// one read. Larger items are fetched separately, to avoid storing one copy per index.
 const MAX_INLINE_ITEM_BYTES: usize = 4 << 10;
@@ -110,8 +114,15 @@ fn partition_of_prefix(lookup_prefix: &[u8], partition_count: u32) -> Partition 
 /// Returns the partition that holds a global index entry.
 pub fn entry_partition(entry_key: &ItemKey, partition_count: u32) -> Partition {
     let (_, partition_key, _) = entry_key.parts();
-    let prefix_len = size_of::<KeyPrefix>() + HASH_BYTES;
-    partition_of_prefix(&partition_key[..prefix_len.min(partition_key.len())], partition_count)
+    partition_of_prefix(
+        &partition_key[..LOOKUP_PREFIX_BYTES.min(partition_key.len())],
+        partition_count,
+    )
+}
+
+/// Returns the sort field in an entry's key as these DynamoDB attributes, or `None` if it has others.
+pub fn sort_attributes(entry_key: &ItemKey, keys: &[KeyAttribute]) -> Option<Attributes> {
+    field::decode_attributes(entry_key.partition_key().get(LOOKUP_PREFIX_BYTES..)?, keys)
 }
 
 impl SecondaryIndex {
@@ -161,6 +172,23 @@ impl SecondaryIndex {
             entry_sort_key.extend(tail_hash);
         }
         Ok(Some(ItemKey::new(hidden_table_id(table), &entry_partition_key, Some(&entry_sort_key))))
+    }
+
+    /// Returns the key that an item's entry has now, if the item still matches a query of `range` that
+    /// has found it at `found`. The keys differ until a change of the sort field has reached the index.
+    pub fn current_entry_key(
+        &self,
+        (found, range): (&ItemKey, &KeyRange),
+        key: &ItemKey,
+        item: &Item,
+    ) -> Option<ItemKey> {
+        let current = self.entry_key(key, item).ok()??;
+        let has_same_lookup_value = || {
+            found.partition_key().get(..LOOKUP_PREFIX_BYTES)
+                == current.partition_key().get(..LOOKUP_PREFIX_BYTES)
+        };
+        (current == *found || range.contains(&current) && has_same_lookup_value())
+            .then_some(current)
     }
 
     /// Returns the JSON pointer of a field that is too long for this index. Ignores a field that is

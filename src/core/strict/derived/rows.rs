@@ -263,8 +263,10 @@ impl DerivedRows {
         stale_keys.dedup();
         stale_keys.retain(|key| new_entry.as_ref().is_none_or(|(new_entry, _)| new_entry != key));
         let deletions = stale_keys.into_iter().map(|key| (key, None));
-        for (entry_key, value) in deletions.chain(new_entry.map(|(key, value)| (key, Some(value))))
-        {
+        // Write the new entry first. Two outbox records can be delivered apart, and the item must have
+        // an entry in between.
+        let insertion = new_entry.map(|(key, value)| (key, Some(value)));
+        for (entry_key, value) in insertion.into_iter().chain(deletions) {
             if index.is_local {
                 self.add_row(entry_key, put_or_delete(value));
                 continue;

@@ -102,8 +102,6 @@ async fn global_index_matches_first_field_and_sorts_by_second() {
     ] {
         put(&server, key, json!({"customer": customer, "day": day})).await;
     }
-    let text = r#"{"customer":"42","day":1}"#;
-    server.put(&format!("{ORDERS_PATH}/items/g/7"), &[], text).await;
     for (query, keys) in [
         (r#"by_day/"42""#, &["3", "2", "4", "1"][..]),
         (r#"by_day/"42"?reverse=true&limit=1"#, &["1", "4", "2", "3"]),
@@ -319,18 +317,15 @@ async fn history_cursor_expires_only_if_it_has_lost_records() {
 }
 
 #[tokio::test]
-async fn writes_that_indexes_skip_return_a_warning() {
+async fn table_with_an_index_takes_only_json() {
     let server = serve_orders_table(json!({"indexes": {"by_day": "/day"}})).await;
     let path = format!("{ORDERS_PATH}/items/ada/1");
-    for (content_type, value, is_skipped) in [
-        ("application/x-www-form-urlencoded", r#"{"day":1}"#, true),
-        ("application/json", "{day:1}", true),
-        ("Application/LD+JSON; charset=utf-8", "\u{feff}{\"day\":1}", false),
-        ("application/json", "{}", false),
+    for (content_type, value, cause) in [
+        ("application/x-www-form-urlencoded", r#"{"day":1}"#, "send application/json"),
+        ("application/json", "{day:1}", "correct the value"),
     ] {
         let response = server.put(&path, &[("content-type", content_type)], value).await;
-        assert_eq!(response.status, 204);
-        assert_eq!(response.has_header("kinfold-warning"), is_skipped, "{content_type}: {value}");
+        assert!(response.assert_problem(415, "unsupported_media_type").contains(cause));
     }
     let requests = ["application/json", "text/plain"].map(|content_type| {
         json!({"put": {"table": "orders", "partition_key": "ada", "sort_key": content_type,
@@ -338,13 +333,50 @@ async fn writes_that_indexes_skip_return_a_warning() {
     });
     for route in ["/v1/batch", "/v1/transaction"] {
         let response = server.post(route, json!({"requests": requests}).to_string()).await;
-        let warning = response.header("kinfold-warning");
-        assert!(warning.starts_with("not_indexed: "), "{warning}");
-        assert_eq!(response.json()["answers"][0].get("warning"), None);
-        assert_eq!(response.json()["answers"][1]["warning"], warning);
+        response.assert_problem(415, "unsupported_media_type");
     }
-    let failing_condition = [("if-none-match", "*"), ("prefer", "return=representation")];
-    assert!(!server.put(&path, &failing_condition, "text").await.has_header("kinfold-warning"));
+    assert_eq!(server.get(&format!("{ORDERS_PATH}/items/ada")).await.json()["items"], json!([]));
+    let headers = [("content-type", "Application/LD+JSON; charset=utf-8")];
+    server.put(&path, &headers, "\u{feff}{\"day\":1}").await.assert_status(204);
     patch_table(&server, json!({"indexes": null})).await;
-    assert!(!server.put(&path, &[], "text").await.has_header("kinfold-warning"));
+    server.put(&path, &[], "text").await.assert_status(204);
+}
+
+#[tokio::test]
+async fn new_index_with_a_wildcard_is_rejected() {
+    let server = serve_orders_table(json!({})).await;
+    for keys in [json!("/lines/*/sku"), json!(["/a", "/*"])] {
+        let settings = json!({"consistency": "strict", "indexes": {"a": keys}}).to_string();
+        for (method, path) in [(Method::PATCH, ORDERS_PATH), (Method::PUT, "/v1/tables/other")] {
+            let response = server.send(method, path, &[], settings.clone()).await;
+            assert!(response.assert_problem(422, "invalid_table").contains("wildcard"));
+        }
+    }
+    patch_table(&server, json!({"indexes": {"a": "/a*b"}})).await;
+}
+
+#[tokio::test]
+async fn item_is_found_in_order_before_its_index_entry_has_moved() {
+    let server = serve_orders_table(json!({"indexes": {"top": ["/board", "/score"]}})).await;
+    let save = async |name: &str, score: u32| {
+        put(&server, &format!("{name}/{name}"), json!({"board": 1, "score": score})).await
+    };
+    for (name, score) in [("a", 30), ("b", 20), ("c", 10)] {
+        save(name, score).await;
+    }
+    wait_for_index_results(&server, "top/1?keys_only=true", &["c", "b", "a"]).await;
+    // So many updates make the node delay their delivery, and the clock stands still.
+    for score in 100..400 {
+        save("b", score).await;
+    }
+    save("b", 40).await;
+    let stale_order = query_index(&server, "top/1?keys_only=true").await;
+    save("b", 5).await;
+    assert_eq!(query_index(&server, "top/1?keys_only=true").await, stale_order);
+    assert_eq!(query_index(&server, "top/1").await.expect("built"), ["b", "c", "a"]);
+    assert_eq!(query_index(&server, "top/1?reverse=true").await.expect("built"), ["a", "c", "b"]);
+    assert_eq!(query_index(&server, "top/1?start=8").await.expect("built"), ["c", "a"]);
+    let mut paged = query_index(&server, "top/1?limit=1").await.expect("built");
+    paged.sort();
+    assert_eq!(paged, ["a", "b", "c"]);
 }
