@@ -22,8 +22,11 @@ fn expired_items_are_removed_while_nodes_of_0_8_remain() {
     wait_until("every item is removed", || removed_counts().sum::<f64>() >= ITEM_COUNT as f64);
     assert!(removed_counts().next() > Some(0.0), "the upgraded node removes its share");
     for node in 0..3 {
-        let page =
-            cluster.client(node).get("/v1/tables/sessions/items?r=all").assert_status(200).json();
+        let page = cluster
+            .client(node)
+            .get("/v1/tables/sessions/items?r=all")
+            .assert_status(200)
+            .json_body();
         assert_eq!(page["items"], json!([]));
     }
 }

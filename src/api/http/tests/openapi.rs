@@ -217,7 +217,7 @@ fn schema_names_are_stable() {
     let expected = "\
         Batch BatchAnswer BatchAnswers BatchDelete BatchEntry BatchGet BatchIfMatch \
         BatchIfNoneMatch BatchOperation BatchPut Capabilities ChangedItem ChangedKey Changes \
-        Cluster Coverage \
+        Cluster CountPage Coverage \
         DataLoss Digest DryRun DryRunExample Explanation Health HotKey HotKeys ItemPage Job Jobs \
         JsonValue KeptKey Key KeyChange Lacking Laws Limits ListedItem MadeKey Module \
         ModuleLogEntry ModuleLogs NewKey NewReplication Problem QuorumSize Reconciler \

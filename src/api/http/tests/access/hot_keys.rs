@@ -51,7 +51,10 @@ async fn every_kind_of_request_counts_once() {
     for _ in 0..REPEATS {
         for table in ["sorted", "orders"] {
             let items = format!("/v1/tables/{table}/items");
-            server.put_text(&format!("{items}/a/1"), "x").await;
+            server
+                .put(&format!("{items}/a/1"), &[("content-type", "application/json")], "1")
+                .await
+                .assert_status(204);
             server.delete(&format!("{items}/a/2"), &[]).await;
             for path in ["/a/1", "/a?limit=5", "/%FF/1", "?limit=1"] {
                 server.get(&format!("{items}{path}")).await;

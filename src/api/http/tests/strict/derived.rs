@@ -333,7 +333,11 @@ async fn table_with_an_index_takes_only_json() {
     });
     for route in ["/v1/batch", "/v1/transaction"] {
         let response = server.post(route, json!({"requests": requests}).to_string()).await;
-        response.assert_problem(415, "unsupported_media_type");
+        assert!(
+            response
+                .assert_problem(400, "bad_request")
+                .starts_with("request 1: a table with an index")
+        );
     }
     assert_eq!(server.get(&format!("{ORDERS_PATH}/items/ada")).await.json()["items"], json!([]));
     let headers = [("content-type", "Application/LD+JSON; charset=utf-8")];
