@@ -103,9 +103,10 @@ pub fn budgets(node: NodeShape) -> Vec<Budget> {
             limiter::request_slots(node.cores) as usize * value_bytes,
         ),
         (
-            "Values that batches, transactions and pages are reading",
-            limiter::READ_SLOTS * limiter::READS_PER_SLOT * value_bytes,
+            "Values that batches and transactions are reading",
+            (limiter::READ_SLOTS * limiter::READS_PER_SLOT + limiter::SPARE_READS) * value_bytes,
         ),
+        ("Pages of scans and queries", limiter::PAGE_SLOTS * value_bytes),
         (
             "Pages of backups and background scans",
             limiter::MAX_BACKGROUND_REQUESTS as usize * limiter::PAGE_READS * value_bytes,

@@ -43,6 +43,12 @@ impl<'a> RequestContext<'a> {
         let reservation = self.permit.reserve_reads(tables, &mut { REQUEST_TIMEOUT_MS }).await;
         reservation.map_err(|problem| Error::from(problem).before_execution())
     }
+
+    /// Waits until the request may read a page of `table`, which ends at 1 MB.
+    pub async fn reserve_page(&self, table: TableId) -> Result<ReadReservation<'a>> {
+        let reservation = self.permit.reserve_page(table, 1, &mut { REQUEST_TIMEOUT_MS }).await;
+        reservation.map_err(|problem| Error::from(problem).before_execution())
+    }
 }
 
 /// A table that has a DynamoDB schema.

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use kinfold_api::limiter::PAGE_READS;
 use kinfold_attributes::index_keys::IndexKeySchema;
 use kinfold_attributes::schema::Index;
 use kinfold_attributes::{Attributes, json, size_of_item};
@@ -269,10 +268,11 @@ impl Paginator<'_> {
     /// Reads the next page and advances the paginator.
     pub async fn next_page(&mut self, context: &RequestContext<'_>) -> Result<Page> {
         // The rows of an index are small, and its items are reserved when they are fetched.
-        let max_items = if self.target.index.is_some() { 0 } else { PAGE_READS.min(self.limit) };
-        let table = self.target.table.id;
-        let (node, _reads) =
-            (context.node, context.reserve_reads(&[table; PAGE_READS][..max_items]).await?);
+        let (node, table) = (context.node, self.target.table.id);
+        let _reads = match self.target.index {
+            Some(_) => None,
+            None => Some(context.reserve_page(table).await?),
+        };
         let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
         let groups = self.partitions.clone().map(Partition);
         let mut pager =

@@ -5,8 +5,8 @@
 //! module fails only its own request, and is reflected in the batch's status. Requests in the same
 //! chunk share peer messages and commits. Batches are not atomic.
 //!
-//! The first chunk returns at most [`BLIND_READS`] values. Each later chunk returns as many as fill
-//! [`CHUNK_RESPONSE_BYTES`] at the average size in the previous one. Puts and deletes return none.
+//! A chunk has up to [`CHUNK_SIZE`] requests. It returns at most [`FEW_READS`] values, unless the node has
+//! room for more at that moment. Puts and deletes return none.
 
 pub(super) mod request;
 pub(super) mod response;
@@ -39,8 +39,7 @@ use crate::held_bytes::{HeldBytes, Hold, Purpose};
 use crate::items::keep_expiry;
 use crate::items::removal_check::{self, CheckedRemoval};
 use crate::items::removals;
-use crate::large_items::LARGE_ITEM_THRESHOLD_BYTES;
-use crate::limiter::{BLIND_READS, RequestPermit};
+use crate::limiter::{FEW_READS, RequestPermit};
 use crate::problem::{ErrorCode, Problem};
 use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
 use crate::response_body::ok_response;
@@ -55,9 +54,6 @@ pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// How many requests of one batch run concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const CHUNK_SIZE: usize = 100;
-/// The expected size of the values that one chunk returns: [`BLIND_READS`] values of the largest size
-/// that a node does not track.
-const CHUNK_RESPONSE_BYTES: usize = BLIND_READS * LARGE_ITEM_THRESHOLD_BYTES as usize;
 /// Number of batched writes per concurrency permit. This many cost about as much as one standalone
 /// request. Gets take read slots instead.
 const REQUESTS_PER_PERMIT: usize = 3;
@@ -274,13 +270,19 @@ async fn handle(
     let slots = write_count.min(CHUNK_SIZE).div_ceil(REQUESTS_PER_PERMIT);
     permit.acquire_more(slots.saturating_sub(1) as u64).await?;
     let mut responses = BatchResponseBuilder::new(held_bytes.hold(Purpose::Other));
-    let (mut remaining, mut max_values) = (&entries[..], BLIND_READS);
+    let mut remaining = &entries[..];
     while !remaining.is_empty() {
         // Skip reads once the response has reached its size limit.
         let allow_reads = !responses.is_full;
         let returns_value = |entry: &ValidatedEntry| {
             entry.kind == EntryKind::Operation || entry.kind == EntryKind::Get && allow_reads
         };
+        let read_tables = |entries: &[ValidatedEntry]| {
+            let entries = entries.iter().take(CHUNK_SIZE).filter(|entry| returns_value(entry));
+            Vec::from_iter(entries.map(|entry| entry.table.id))
+        };
+        let spare_reads = permit.try_reserve_spare_reads(&read_tables(remaining));
+        let max_values = if spare_reads.is_some() { CHUNK_SIZE } else { FEW_READS };
         let (chunk, large_bytes) = next_chunk(node, &mut remaining, max_values, returns_value);
         let elapsed_ms = || stopwatch.elapsed_ns() / 1_000_000;
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
@@ -291,9 +293,10 @@ async fn handle(
         let mut remaining_ms = remaining_ms;
         let has_large_items =
             permit.reserve_large_item(large_bytes, &mut remaining_ms).await.is_ok();
-        let tables = chunk.iter().filter(|entry| returns_value(entry)).map(|entry| entry.table.id);
-        let tables = Vec::from_iter(tables);
-        let reads = permit.reserve_reads(&tables, &mut remaining_ms).await;
+        let reads = match spare_reads {
+            Some(reads) => Ok(reads),
+            None => permit.reserve_reads(&read_tables(chunk), &mut remaining_ms).await,
+        };
         let has_memory = |entry: &ValidatedEntry| {
             let can_return = reads.is_ok() && !responses.is_out_of_memory;
             (has_large_items || large_item_size(node, entry) == 0)
@@ -314,7 +317,7 @@ async fn handle(
         let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
         let warnings = check_removals(node, &to_execute, &mut result, remaining_ms).await;
         let mut result = result.iter().zip(warnings);
-        let (mut returned_count, mut returned_bytes) = (0, 0);
+
         for (entry, has_memory) in chunk.iter().zip(has_memory) {
             match (has_memory, allow_reads || entry.kind != EntryKind::Get) {
                 (false, _) => responses.push(&EntryResponse::overloaded(entry)),
@@ -329,14 +332,9 @@ async fn handle(
                     let bytes = responses.push_result(entry, result, warning, timed_out);
                     if returns_value(entry) && !result.is_rejected() {
                         permit.record_value(entry.table.id, bytes);
-                        returned_count += 1;
-                        returned_bytes += bytes;
                     }
                 }
             }
-        }
-        if let Some(count) = (CHUNK_RESPONSE_BYTES * returned_count).checked_div(returned_bytes) {
-            max_values = count.max(BLIND_READS);
         }
     }
     Ok(responses.into_response(entries.len()))

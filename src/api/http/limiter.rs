@@ -13,8 +13,8 @@
 //!   meanwhile counts in [`HeldBytes`].
 //! - A request is rejected before it has any effect.
 //! - A slot covers the read of one value. Requests that read several at once also need
-//!   [read slots](RequestPermit::reserve_reads), so they never crowd out single requests. Known large
-//!   items wait for a separate budget.
+//!   [read slots](RequestPermit::reserve_reads), so they never crowd out single requests. Pages have
+//!   [slots of their own](RequestPermit::reserve_page). Known large items wait for a separate budget.
 //! - Reads of tables whose last value was large first wait for a turn, so small reads never queue behind
 //!   them.
 //! - Backups, restores and background scans have their own limiter
@@ -45,6 +45,7 @@ use crate::body::RequestBody;
 use crate::held_bytes::{HeldBytes, MEDIUM_BYTES};
 use crate::large_items::{LargeItemBudget, MemoryReservation, max_memory_wait};
 use crate::problem::{ErrorCode, Problem};
+use crate::scans::MAX_LIMIT;
 
 /// Maximum concurrent item requests per CPU core. A core serves a few thousand requests per second,
 /// so this is under 100 ms of work, yet enough to fill a group commit during the previous fsync.
@@ -58,14 +59,20 @@ pub const MAX_CONCURRENCY_LIMIT: u64 = 1024;
 /// Maximum concurrent background requests: enough for several backups, at two requests per node
 /// each, plus searches in the console.
 pub const MAX_BACKGROUND_REQUESTS: u64 = 32;
-/// The read slots that batches, transactions and pages share.
+/// The read slots that batches and transactions share.
 pub const READ_SLOTS: usize = 256;
-/// How many values a request may read at once without knowing their sizes. Each takes a read slot.
-pub const BLIND_READS: usize = 8;
-/// How many values share a read slot if a request reads more than [`BLIND_READS`] at once.
+/// How many values a request may read at once with a read slot each.
+pub const FEW_READS: usize = 8;
+/// How many values share a read slot if a request reads more than [`FEW_READS`] at once.
 pub const READS_PER_SLOT: usize = 2;
-/// The read slots of a page, which ends at 4 MiB.
+/// How many values batches may read at once without read slots: four full chunks. Nothing waits for them.
+pub const SPARE_READS: usize = 400;
+/// The slots that pages share.
+pub const PAGE_SLOTS: usize = 256;
+/// The least number of slots that a page takes. It ends at 4 MiB.
 pub const PAGE_READS: usize = 4;
+/// How many items of a page's limit share a slot. Long pages take more CPU time, so fewer run at once.
+const ITEMS_PER_PAGE_SLOT: usize = 64;
 /// The turns for reading large values. Each value takes milliseconds of a serving thread and of a link to a
 /// peer, so more at once would only delay small requests.
 pub const LARGE_READ_TURNS: usize = 16;
@@ -89,6 +96,8 @@ pub struct ConcurrencyLimiter {
     /// The memory that clients keep occupied. All limiters of a node share it.
     pub held_bytes: Arc<HeldBytes>,
     read_slots: Semaphore,
+    spare_reads: Semaphore,
+    page_slots: Semaphore,
     large_read_turns: Semaphore,
     /// The ids of the tables whose last value read was larger than [`MEDIUM_BYTES`], and otherwise 0.
     large_tables: [AtomicU64; MAX_LARGE_TABLES],
@@ -109,7 +118,7 @@ pub struct RequestPermit<'a> {
 /// Allows a request to read several values at once, until it is dropped.
 #[derive(Debug)]
 pub struct ReadReservation<'a> {
-    _turns: SemaphorePermit<'a>,
+    _turns: Option<SemaphorePermit<'a>>,
     _slots: SemaphorePermit<'a>,
 }
 
@@ -126,6 +135,8 @@ impl ConcurrencyLimiter {
             large_item_budget: LargeItemBudget::default(),
             held_bytes: Arc::default(),
             read_slots: Semaphore::new(READ_SLOTS),
+            spare_reads: Semaphore::new(SPARE_READS),
+            page_slots: Semaphore::new(PAGE_SLOTS),
             large_read_turns: Semaphore::new(LARGE_READ_TURNS),
             large_tables: [const { AtomicU64::new(0) }; MAX_LARGE_TABLES],
             capacity_freed: Arc::default(),
@@ -220,12 +231,42 @@ impl<'a> RequestPermit<'a> {
     ) -> Result<ReadReservation<'a>, Problem> {
         let large_count =
             tables.iter().filter(|table| self.limiter.has_large_values(**table)).count();
-        let turns = large_count.min(BLIND_READS);
-        let slots = tables.len().min(BLIND_READS).max(tables.len().div_ceil(READS_PER_SLOT));
-        Ok(ReadReservation {
-            _turns: self.reserve(&self.limiter.large_read_turns, turns as u32, timeout_ms).await?,
-            _slots: self.reserve(&self.limiter.read_slots, slots as u32, timeout_ms).await?,
-        })
+        let turns = large_count.min(FEW_READS);
+        let slots = tables.len().min(FEW_READS).max(tables.len().div_ceil(READS_PER_SLOT));
+        self.reserve_after_turns(turns, (&self.limiter.read_slots, slots), timeout_ms).await
+    }
+
+    /// Like [`Self::reserve_reads`], but never waits or makes others wait. Returns `None` if the node has no
+    /// room for these values now, or if a table's last value was large.
+    pub fn try_reserve_spare_reads(&self, tables: &[TableId]) -> Option<ReadReservation<'a>> {
+        if tables.iter().any(|table| self.limiter.has_large_values(*table)) {
+            return None;
+        }
+        let reads = self.limiter.spare_reads.try_acquire_many(tables.len() as u32).ok()?;
+        Some(ReadReservation { _turns: None, _slots: reads })
+    }
+
+    /// Like [`Self::reserve_reads`], for a page of up to `limit` items.
+    pub async fn reserve_page(
+        &self,
+        table: TableId,
+        limit: usize,
+        timeout_ms: &mut u64,
+    ) -> Result<ReadReservation<'a>, Problem> {
+        let turns = if self.limiter.has_large_values(table) { PAGE_READS } else { 0 };
+        let slots = limit.min(MAX_LIMIT as usize).div_ceil(ITEMS_PER_PAGE_SLOT).max(PAGE_READS);
+        self.reserve_after_turns(turns, (&self.limiter.page_slots, slots), timeout_ms).await
+    }
+
+    async fn reserve_after_turns(
+        &self,
+        turns: usize,
+        (pool, slots): (&'a Semaphore, usize),
+        timeout_ms: &mut u64,
+    ) -> Result<ReadReservation<'a>, Problem> {
+        let turns = self.reserve(&self.limiter.large_read_turns, turns as u32, timeout_ms).await?;
+        let slots = self.reserve(pool, slots as u32, timeout_ms).await?;
+        Ok(ReadReservation { _turns: Some(turns), _slots: slots })
     }
 
     /// Like [`Self::reserve_reads`], for a single get or a feed, which need no read slot. Returns `None` unless

@@ -18,7 +18,7 @@ use kinfold_protocol::message::Response;
 
 use super::{MAX_LIMIT, Scan};
 use crate::access::rate_limits::usage;
-use crate::limiter::{PAGE_READS, RequestPermit};
+use crate::limiter::RequestPermit;
 use crate::problem::Problem;
 use crate::query::Query;
 use crate::siblings::views::{self, ReadForm};
@@ -183,7 +183,8 @@ impl Scan {
         request: &ScanPageRequest,
         mut timeout_ms: u64,
     ) -> Result<Option<ScanPosition>, Problem> {
-        let _reads = permit.reserve_reads(&[self.table.id; PAGE_READS], &mut timeout_ms).await?;
+        let _reads =
+            permit.reserve_page(self.table.id, request.limit as usize, &mut timeout_ms).await?;
         let timeout_ms = request.timeout_ms.min(timeout_ms);
         let (candidates, mut next_position) =
             self.read(node, ScanPageRequest { timeout_ms, ..request.clone() }).await?;

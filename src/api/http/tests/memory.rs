@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use super::limits::send_raw;
 use super::*;
 use crate::held_bytes::{Hold, Purpose};
-use crate::limiter::{LARGE_READ_TURNS, READ_SLOTS, READS_PER_SLOT};
+use crate::limiter::{LARGE_READ_TURNS, READ_SLOTS, READS_PER_SLOT, SPARE_READS};
 
 const LARGE_BYTES: usize = 100_000;
 const LARGE_ITEM: &str = "/v1/tables/raw/items/large";
@@ -134,22 +134,21 @@ async fn batches_that_wait_for_a_replica_do_not_block_other_requests() {
         server.get("/v1/tables/raw/items").await.assert_status(200);
         server.get(SMALL_ITEM).await.assert_status(404);
     };
-    while_waiting(&server, (clients, 24 * 8), others).await;
+    while_waiting(&server, (clients, SPARE_READS + 20 * 8), others).await;
 }
 
 #[tokio::test]
 async fn small_items_run_in_full_chunks_after_a_large_response() {
     let put = |key| batch_entry("put", key, json!({"value": 1, "w": 3}));
-    // Only the second chunk waits for the other replicas.
-    let get = |key| batch_entry("get", key, json!({"r": if key < 8 { 1 } else { 3 }}));
-    for (entry, count) in [(put as fn(_) -> _, 100), (get, 92)] {
+    let get = |key| batch_entry("get", key, json!({"r": 3}));
+    for entry in [put as fn(_) -> _, get] {
         let server = serve_nodes(&["a", "b", "c"]).await;
         let large =
             (0..100).map(|key| batch_entry("put", key, json!({"value": "x".repeat(900), "w": 3})));
         send_batch(&server, large).await.assert_status(200);
         let gets = (0..100).map(|key| batch_entry("get", key, json!({})));
         assert!(send_batch(&server, gets).await.body.len() > 64 << 10);
-        while_waiting(&server, (send_batch(&server, (0..100).map(entry)), count), async {}).await;
+        while_waiting(&server, (send_batch(&server, (0..100).map(entry)), 100), async {}).await;
     }
 }
 
@@ -160,13 +159,33 @@ async fn batch_of_large_values_reads_few_at_once() {
         let path = format!("/v1/tables/raw/items/k{key}");
         server.put(&path, &[], vec![b'x'; 900_000]).await.assert_status(204);
     }
-    // Eight read slots are left. They cover 16 gets, but 24 follow the first chunk.
+    server.get("/v1/tables/raw/items/k0").await.assert_status(200);
+    let table = server.cluster.nodes[0].tables()["raw"].id;
     let others = server.limiter.try_acquire().expect("the node is idle");
+    assert!(others.try_reserve_spare_reads(&[table]).is_none());
+    // Eight read slots are left, which cover 16 gets.
+    let _spare_reads = others.try_reserve_spare_reads(&[TableId(1); SPARE_READS]).expect("idle");
     let reads =
         others.reserve_reads(&[TableId(1); (READ_SLOTS - 8) * READS_PER_SLOT], &mut 1).await;
     let _reads = reads.expect("the node is idle");
     let gets = (0..32).map(|key| batch_entry("get", key, json!({})));
     send_batch(&server, gets).await.assert_status(200);
+}
+
+#[tokio::test]
+async fn pages_wait_only_for_other_pages() {
+    let server = serve_large_values().await;
+    let others = server.limiter.try_acquire().expect("the node is idle");
+    let mut pages = Vec::new();
+    while let Ok(page) = others.reserve_page(TableId(1), 1_000, &mut 1).await {
+        pages.push(page);
+    }
+    assert_eq!(pages.len(), 16);
+    server.get("/v1/tables/raw/items?timeout_ms=100").await.assert_problem(503, "overloaded");
+    let _spare_reads = others.try_reserve_spare_reads(&[TableId(1); SPARE_READS]).expect("idle");
+    send_batch(&server, (0..20).map(|key| batch_entry("get", key, json!({}))))
+        .await
+        .assert_status(200);
 }
 
 #[tokio::test]
