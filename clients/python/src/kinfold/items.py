@@ -78,7 +78,7 @@ class Written(str):
     """The warning about the write, or "". It starts with a code that has the prefix `not_`, and a
     colon. Later releases may add codes.
 
-    - `not_indexed`: the write stored a value that the table's indexes omit.
+    - `not_indexed`: an operation's result is not JSON, so the table's indexes omit the item.
     - `not_deleted`: a concurrent operation may have limited a delete or a clear.
     - `not_current`: the write has seen only what the reachable nodes had, during an outage.
     - `not_changed`: a field of a JSON document kept its value because of its policy.
