@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from simulation import GET, OK, REFUSED, ScriptedResult, Simulation
+from simulation import BROKEN, GET, OK, REFUSED, DelayedReply, ScriptedResult, Simulation
 
 from kinfold.messages import Reply
-from kinfold.pages import ChangePages, ListPages
+from kinfold.pages import ChangePages, IndexPages, ListPages
+from kinfold.paging import index_page
 from kinfold.paging import page as one_page
 
 
@@ -41,6 +42,26 @@ def test_page_is_filled_from_short_responses() -> None:
     result = simulation.run(steps, iter([page("a", "1"), page("", "2"), page("bc", "3")]))
     assert [entry.key for entry in result] == ["a", "b", "c"]
     assert result.next
+
+
+def test_index_page_is_filled_from_short_responses() -> None:
+    simulation = Simulation("a")
+    steps = index_page(IndexPages(simulation.delivery, "t", "i", 1, filter="value.a = 1"), 2)
+    script = [page("", "1"), page("a", "2"), page("", "3"), page("b", "4")]
+    result = simulation.run(steps, iter(script))
+    assert ([entry.key for entry in result], result.next) == (["a", "b"], "4")
+
+
+def test_count_adds_each_page_once_despite_retries_and_hedging() -> None:
+    def counted(count: int, cursor: str | None) -> Reply:
+        return Reply(200, {}, json.dumps({"count": count, "cursor": cursor}).encode())
+
+    simulation = Simulation("a", "b", "c")
+    slow = DelayedReply(counted(5, "1"), 2.0)
+    script = [slow, counted(5, "1"), counted(0, "2"), BROKEN, counted(2, None)]
+    assert simulation.run(ListPages(simulation.delivery, "t").count(), iter(script)) == 7
+    cursors = [request.path.partition("cursor=")[2] for request in simulation.requests]
+    assert cursors == ["", "", "1", "2", "2"]
 
 
 def test_change_cursor_advances_only_at_page_boundary() -> None:

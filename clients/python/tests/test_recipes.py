@@ -1,4 +1,4 @@
-"""Runs the manual's code examples for strict tables."""
+"""Runs the manual's code examples."""
 
 from __future__ import annotations
 
@@ -44,6 +44,15 @@ def test_transactions(
     names["change_email"]("user-1", "ada@example.org")
     names["register"]("user-2", "ada@example.com")
     assert names["client"].table("emails").get("ada@example.org").value == "user-1"
+
+
+def test_filters_and_counts(
+    node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KINFOLD_ENDPOINT", ",".join(node.endpoints))
+    node.client.make_table("invoices", reconciler="lww", sort_keys=True, n=1)
+    run("clients.md", "## Filters and counts", {})
+    assert capsys.readouterr().out == "['1', '2']\n3 1\n"
 
 
 class Deposed(Exception):

@@ -12,17 +12,19 @@ from .items import Change, Entry, FieldConflict, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
 from .options import (
-    ListOptions,
+    Bounds,
+    IndexRangeOptions,
     MatchOptions,
     OperateOptions,
     PageOptions,
     PutOptions,
     QueryOptions,
     QuorumOptions,
+    RangeOptions,
     ReadOptions,
     UpdateOptions,
 )
-from .pages import ChangePages, IndexPages, ListPages
+from .pages import ChangePages, IndexPages, ListPages, count_items
 from .paging import Page, index_page, page
 from .times import Expiry
 from .yjs import YjsAccess, create_token, read_document
@@ -131,12 +133,12 @@ class AsyncTable:
         return await self._run(self._calls.conflicts(key, **options))
 
     async def list(
-        self, partition_key: Part | None = None, **options: Unpack[ListOptions]
+        self, partition_key: Part | None = None, *, page: int = 100, **options: Unpack[Bounds]
     ) -> AsyncIterator[Entry]:
         """Iterates over the items of a partition key or table: see `Table.list`."""
         pages = ListPages(self._delivery, self._name, partition_key, **options)
         while pages.more:
-            for entry in await self._run(pages.next()):
+            for entry in await self._run(pages.next(page)):
                 yield entry
 
     async def page(self, partition_key: Part | None = None, **options: Unpack[PageOptions]) -> Page:
@@ -164,6 +166,31 @@ class AsyncTable:
         """See `Table.query_page`."""
         pages = IndexPages(self._delivery, self._name, index, value, cursor, **options)
         return await self._run(index_page(pages, size))
+
+    @overload
+    async def count(
+        self, partition_key: Part | None = None, **options: Unpack[RangeOptions]
+    ) -> int: ...
+    @overload
+    async def count(
+        self,
+        partition_key: Part | None = None,
+        *,
+        index: str,
+        value: Any = None,
+        **options: Unpack[IndexRangeOptions],
+    ) -> int: ...
+    async def count(
+        self,
+        partition_key: Part | None = None,
+        *,
+        index: str | None = None,
+        value: Any = None,
+        **options: Any,
+    ) -> int:
+        """Counts the items of a scan or query: see `Table.count`."""
+        steps = count_items(self._delivery, self._name, partition_key, index, value, **options)
+        return await self._run(steps)
 
     async def changes(
         self, cursor: str | None = None, *, wait: str | None = "30s", page: int | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from .times import Expiry
@@ -70,47 +71,62 @@ class PutOptions(OperateOptions, total=False):
 
 
 class ScanOptions(CallOptions, total=False):
-    keys_only: bool
-    """Omits the values, so that each entry's `.versions` is empty."""
+    """Options of every call that lists or counts items."""
+
+    filter: str | None
+    """A PartiQL condition that the items must meet, such as "value.total > ?". Its paths start at
+    `value`, `partition_key` or `sort_key`."""
+    params: Sequence[Any] | None
+    """One JSON value for each `?` in `filter`. They are sent apart from it and need no escaping."""
     background: bool
     """Gives other requests priority, for exports."""
 
 
-class Bounds(ScanOptions, QuorumOptions, total=False):
-    """Sort key bounds and read options of a range query or scan."""
+class RangeOptions(ScanOptions, QuorumOptions, total=False):
+    """Selects the items of a range query or scan."""
 
     prefix: Part | None
-    """Returns only sort keys with this prefix."""
+    """Selects only sort keys with this prefix."""
     start: Part | None
     """Inclusive lower bound."""
     end: Part | None
     """Exclusive upper bound."""
-    reverse: bool
-    """Returns items in descending order."""
-    siblings: bool
-    """Returns what each sibling reads as, unmerged. Eventual tables only."""
     segment: str | None
     """One part of a parallel table scan: "2/8" is the second of eight."""
 
 
-class QueryOptions(ScanOptions, total=False):
-    """Options of an index query. The bounds are JSON values of the index's sort field."""
+class IndexRangeOptions(ScanOptions, total=False):
+    """Selects the items of an index query. The bounds are JSON values of the index's sort field."""
 
-    partition_key: Part | None
-    """Required for a local index."""
     prefix: Any
-    """Returns only strings with this prefix."""
+    """Selects only strings with this prefix."""
     start: Any
     """Inclusive lower bound."""
     end: Any
     """Exclusive upper bound."""
+
+
+class EntryOptions(TypedDict, total=False):
+    """Options of the calls that return the selected items."""
+
     reverse: bool
     """Returns items in descending order."""
+    keys_only: bool
+    """Omits the values, so that each entry's `.versions` is empty."""
 
 
-class ListOptions(Bounds, total=False):
-    page: int
-    """Items per request, up to 1,000. Defaults to 100."""
+class Bounds(RangeOptions, EntryOptions, total=False):
+    """Options of a range query or scan."""
+
+    siblings: bool
+    """Returns what each sibling reads as, unmerged. Eventual tables only. Excludes `filter`."""
+
+
+class QueryOptions(IndexRangeOptions, EntryOptions, total=False):
+    """Options of an index query."""
+
+    partition_key: Part | None
+    """Required for a local index."""
 
 
 class PageOptions(Bounds, total=False):

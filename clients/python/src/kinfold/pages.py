@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .delivery import Delivery
@@ -10,14 +10,57 @@ from .errors import Rejected, error_from_reply, json_body
 from .items import Change, Entry, HistoryRecord, Item, entry_fields, item_fields
 from .keys import Part, part, table_path, with_query
 from .keys import segment as path_segment
-from .messages import Request, Steps
+from .messages import Reply, Request, Steps
 from .options import Quorum
 from .times import seconds
 from .values import to_json
 
 
-class ListPages:
-    """Fetches the pages of a scan. `more` is false after the last page."""
+class ItemPages:
+    """Fetches or counts the pages of a scan or query. `more` is false after the last page. An
+    earlier page can be short or empty."""
+
+    def __init__(
+        self,
+        delivery: Delivery,
+        table: str,
+        partition_key: bytes | None,
+        path: str,
+        query: Mapping[str, object],
+        cursor: str | None,
+    ) -> None:
+        self._delivery = delivery
+        self._table = table
+        self._key = partition_key
+        self._path = path
+        self._query = query
+        self.cursor = cursor
+        self.more = True
+
+    def next(self, limit: int = 100) -> Steps[list[Entry]]:
+        """Fetches the next page, with at most `limit` items."""
+        body = yield from self._fetch(limit=limit)
+        return [Entry(**entry_fields(item)) for item in body["items"]]
+
+    def count(self) -> Steps[int]:
+        """Counts the items of all remaining pages."""
+        total = 0
+        while self.more:
+            body = yield from self._fetch(count=True)
+            total += body["count"]
+        return total
+
+    def _fetch(self, **limit_or_count: object) -> Steps[Mapping[str, Any]]:
+        path = with_query(self._path, **limit_or_count, **self._query, cursor=self.cursor)
+        request = Request("GET", path, table=self._table, partition_key=self._key)
+        body = yield from _fetch_page(self._delivery, request)
+        self.cursor = body["cursor"]
+        self.more = self.cursor is not None
+        return body
+
+
+class ListPages(ItemPages):
+    """The pages of a scan or range query."""
 
     def __init__(
         self,
@@ -28,9 +71,10 @@ class ListPages:
         start: Part | None = None,
         end: Part | None = None,
         reverse: bool = False,
-        page: int = 100,
         cursor: str | None = None,
         *,
+        filter: str | None = None,
+        params: Sequence[Any] | None = None,
         keys_only: bool = False,
         background: bool = False,
         siblings: bool = False,
@@ -39,19 +83,17 @@ class ListPages:
         quorum: str | None = None,
         timeout_ms: int | None = None,
     ) -> None:
-        self._delivery = delivery
         if partition_key is None and (prefix, start, end, reverse) != (None, None, None, False):
             raise TypeError("prefix, start, end and reverse need a partition key")
-        self._table = table
-        self._key = None if partition_key is None else part(partition_key)
-        suffix = "" if self._key is None else f"/{path_segment(self._key)}"
-        self._path = table_path(table, f"/items{suffix}")
-        self._query: dict[str, object] = {
+        key = None if partition_key is None else part(partition_key)
+        suffix = "" if key is None else f"/{path_segment(key)}"
+        query = {
             "prefix": prefix,
             "start": start,
             "end": end,
             "reverse": "true" if reverse else None,
-            "limit": page,
+            "filter": filter,
+            **_as_json(params=params),
             "keys_only": keys_only or None,
             "background": background or None,
             "siblings": siblings or None,
@@ -60,28 +102,11 @@ class ListPages:
             "quorum": quorum,
             "timeout_ms": timeout_ms,
         }
-        self.cursor = cursor
-        self.more = True
-
-    def next(self, limit: int | None = None) -> Steps[list[Entry]]:
-        """Fetches the next page, with at most `limit` items if given."""
-        if limit is not None:
-            self._query["limit"] = limit
-        path = with_query(self._path, **self._query, cursor=self.cursor)
-        request = Request("GET", path, table=self._table, partition_key=self._key)
-        try:
-            body = yield from _fetch_page(self._delivery, request)
-        except Rejected as error:
-            if self._key is not None and error.code == "bad_request":
-                error.detail += "; range queries are supported in tables with sort keys only"
-            raise
-        self.cursor = body["cursor"]
-        self.more = self.cursor is not None
-        return [Entry(**entry_fields(item)) for item in body["items"]]
+        super().__init__(delivery, table, key, table_path(table, f"/items{suffix}"), query, cursor)
 
 
-class IndexPages:
-    """Fetches the pages of an index query. `more` is false after the last page."""
+class IndexPages(ItemPages):
+    """The pages of an index query."""
 
     def __init__(
         self,
@@ -96,35 +121,47 @@ class IndexPages:
         start: Any = None,
         end: Any = None,
         reverse: bool = False,
+        filter: str | None = None,
+        params: Sequence[Any] | None = None,
         keys_only: bool = False,
         background: bool = False,
         timeout_ms: int | None = None,
     ) -> None:
-        self._delivery = delivery
-        self._table = table
-        self._key = None if partition_key is None else part(partition_key)
+        key = None if partition_key is None else part(partition_key)
         suffix = "" if value is None else f"/{path_segment(to_json(value))}"
-        self._path = table_path(table, f"/indexes/{path_segment(part(index))}{suffix}")
-        bounds = {"prefix": prefix, "start": start, "end": end}
-        self._query: dict[str, object] = {
-            **{name: to_json(bound) for name, bound in bounds.items() if bound is not None},
-            "partition_key": self._key,
+        path = table_path(table, f"/indexes/{path_segment(part(index))}{suffix}")
+        query = {
+            **_as_json(prefix=prefix, start=start, end=end, params=params),
+            "filter": filter,
+            "partition_key": key,
             "reverse": reverse or None,
             "keys_only": keys_only or None,
             "background": background or None,
             "timeout_ms": timeout_ms,
         }
-        self.cursor = cursor
-        self.more = True
+        super().__init__(delivery, table, key, path, query, cursor)
 
-    def next(self, limit: int) -> Steps[list[Entry]]:
-        """Fetches the next page, with at most `limit` items."""
-        path = with_query(self._path, **self._query, limit=limit, cursor=self.cursor)
-        request = Request("GET", path, table=self._table, partition_key=self._key)
-        body = yield from _fetch_page(self._delivery, request)
-        self.cursor = body["cursor"]
-        self.more = self.cursor is not None
-        return [Entry(**entry_fields(item)) for item in body["items"]]
+
+def count_items(
+    delivery: Delivery,
+    table: str,
+    partition_key: Part | None,
+    index: str | None,
+    value: Any,
+    **options: Any,
+) -> Steps[int]:
+    """Counts the items of an index query, or without `index` those of a scan or range query."""
+    if index is not None:
+        pages = IndexPages(delivery, table, index, value, partition_key=partition_key, **options)
+        return pages.count()
+    if value is not None:
+        raise TypeError("value needs an index")
+    return ListPages(delivery, table, partition_key, **options).count()
+
+
+def _as_json(**parameters: object) -> dict[str, bytes]:
+    """Encodes query parameters as JSON, omitting those that are None."""
+    return {name: to_json(value) for name, value in parameters.items() if value is not None}
 
 
 class ChangePages:
@@ -195,5 +232,14 @@ def _fetch_page(delivery: Delivery, request: Request) -> Steps[Mapping[str, Any]
     reply = yield from delivery.send(request)
     body = json_body(reply)
     if reply.status != 200 or "cursor" not in body:
-        raise error_from_reply(reply)
+        raise _page_error(reply)
     return body
+
+
+def _page_error(reply: Reply) -> Rejected:
+    error = error_from_reply(reply)
+    # In a table without sort keys, the server takes a range query for a single-item read, and
+    # rejects its first parameter.
+    if json_body(reply).get("unknown_parameter") in ("limit", "count"):
+        error.detail += "; range queries are supported in tables with sort keys only"
+    return error

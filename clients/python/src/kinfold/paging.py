@@ -11,7 +11,7 @@ from .delivery import Delivery
 from .items import Entry
 from .keys import Part, part
 from .messages import Steps
-from .pages import IndexPages, ListPages
+from .pages import IndexPages, ItemPages, ListPages
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -54,7 +54,7 @@ def page(
         else:
             bounds["end"] = key if is_backward else key + b"\0"
     bounds["reverse"] = reverse is not is_backward
-    pages = ListPages(delivery, table, partition_key, **bounds, page=size, cursor=server_cursor)
+    pages = ListPages(delivery, table, partition_key, **bounds, cursor=server_cursor)
     entries = yield from _fill_page(pages, size)
     previous = None
     if entries and partition_key is not None and (pages.more if is_backward else cursor):
@@ -71,9 +71,9 @@ def index_page(pages: IndexPages, size: int) -> Steps[Page]:
     return Page(entries, pages.cursor, None)
 
 
-def _fill_page(pages: ListPages | IndexPages, size: int) -> Steps[list[Entry]]:
+def _fill_page(pages: ItemPages, size: int) -> Steps[list[Entry]]:
     entries: list[Entry] = []
-    # The server may return a short or empty page before the end, such as after many deletes.
+    # The server may return a short or empty page before the end, as when few items match.
     while pages.more and len(entries) < size:
         entries += yield from pages.next(size - len(entries))
     return entries

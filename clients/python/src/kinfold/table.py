@@ -12,17 +12,19 @@ from .items import Change, Entry, FieldConflict, HistoryRecord, Item, Written
 from .keys import Key, Part
 from .messages import Steps, T
 from .options import (
-    ListOptions,
+    Bounds,
+    IndexRangeOptions,
     MatchOptions,
     OperateOptions,
     PageOptions,
     PutOptions,
     QueryOptions,
     QuorumOptions,
+    RangeOptions,
     ReadOptions,
     UpdateOptions,
 )
-from .pages import ChangePages, IndexPages, ListPages
+from .pages import ChangePages, IndexPages, ListPages, count_items
 from .paging import Page, index_page, page
 from .times import Expiry
 from .yjs import YjsAccess, create_token, read_document
@@ -186,10 +188,13 @@ class Table:
         return self._run(self._calls.conflicts(key, **options))
 
     def list(
-        self, partition_key: Part | None = None, **options: Unpack[ListOptions]
+        self, partition_key: Part | None = None, *, page: int = 100, **options: Unpack[Bounds]
     ) -> Iterator[Entry]:
         """Iterates over the items of a partition key in bytewise sort key order. Without a
         partition key, scans the whole table in unspecified order.
+
+        With `filter`, the server returns only the items that meet a PartiQL condition. `params` has
+        one value for each `?`: `list(filter="value.total > ?", params=[100])`.
 
         Options: `prefix`, `start` (inclusive) and `end` (exclusive) restrict the sort keys,
         `reverse` inverts the order, and `page` sets the items per request (up to 1,000). Also
@@ -197,13 +202,13 @@ class Table:
         """
         pages = ListPages(self._delivery, self._name, partition_key, **options)
         while pages.more:
-            yield from self._run(pages.next())
+            yield from self._run(pages.next(page))
 
     def page(self, partition_key: Part | None = None, **options: Unpack[PageOptions]) -> Page:
         """Returns one page of the items that `list` would return.
 
-        Options: the bounds of `list`, `size` and `cursor`. The cursor is the `.next` or `.previous`
-        of a page that was fetched with otherwise identical arguments.
+        Options: the bounds and filter of `list`, `size` and `cursor`. The cursor is the `.next` or
+        `.previous` of a page that was fetched with otherwise identical arguments.
         """
         return self._run(page(self._delivery, self._name, partition_key, **options))
 
@@ -216,7 +221,8 @@ class Table:
         A local index needs `partition_key`. If it has a single field, `value` is optional.
 
         Options: `prefix`, `start` (inclusive) and `end` (exclusive) restrict the sort field. Also
-        `reverse`, `keys_only`, `background`, `timeout_ms` and `page` (items per request).
+        `filter` and `params` (see `list`), `reverse`, `keys_only`, `background`, `timeout_ms` and
+        `page` (items per request).
         """
         pages = IndexPages(self._delivery, self._name, index, value, **options)
         while pages.more:
@@ -234,6 +240,36 @@ class Table:
         """Returns one page of a `query`. `cursor` is the `.next` of the previous page."""
         pages = IndexPages(self._delivery, self._name, index, value, cursor, **options)
         return self._run(index_page(pages, size))
+
+    @overload
+    def count(self, partition_key: Part | None = None, **options: Unpack[RangeOptions]) -> int: ...
+    @overload
+    def count(
+        self,
+        partition_key: Part | None = None,
+        *,
+        index: str,
+        value: Any = None,
+        **options: Unpack[IndexRangeOptions],
+    ) -> int: ...
+    def count(
+        self,
+        partition_key: Part | None = None,
+        *,
+        index: str | None = None,
+        value: Any = None,
+        **options: Any,
+    ) -> int:
+        """Counts the items that `list` would return, or with `index` those that `query` would.
+
+        The server reads the items page by page, so the time grows with their number, and the result
+        is not a snapshot.
+
+        Options: `filter`, `params`, `prefix`, `start`, `end`, `background` and `timeout_ms`.
+        Without an index, also `segment`, `r` and `quorum`.
+        """
+        steps = count_items(self._delivery, self._name, partition_key, index, value, **options)
+        return self._run(steps)
 
     def changes(
         self, cursor: str | None = None, *, wait: str | None = "30s", page: int | None = None
