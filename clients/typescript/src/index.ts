@@ -9,6 +9,7 @@ export type {
 } from "./batch.js";
 export type { ChangesOptions } from "./changes.js";
 export { Client, type ClientOptions } from "./client.js";
+export type { CountOptions, IndexCountOptions } from "./counts.js";
 export type {
   Cart,
   CartOperation,
@@ -34,7 +35,7 @@ export type { HotKey, HotKeys, HotKeysOptions } from "./hotkeys.js";
 export type { IndexValue, QueryOptions, QueryPageOptions } from "./indexes.js";
 export type { Change, Entry, HistoryRecord, Item } from "./items.js";
 export type { Key, KeyPart } from "./keys.js";
-export type { ListOptions } from "./lists.js";
+export type { FilterOptions, ListOptions } from "./lists.js";
 export type {
   CallOptions,
   ConditionalOperateOptions,

@@ -1,12 +1,12 @@
 // Secondary index queries.
 
 import type { Delivery } from "./delivery.js";
-import { Entry } from "./items.js";
-import { type KeyPart, query, segment, tablePath } from "./keys.js";
-import { FIRST_PAGE_SIZE, type ListOptions, readPage } from "./lists.js";
+import type { Entry } from "./items.js";
+import { type KeyPart, segment, tablePath } from "./keys.js";
+import { FIRST_PAGE_SIZE, fillPage, iterate, type ListOptions, type Selection } from "./lists.js";
 import { checkOptionNames, type OptionNames } from "./options.js";
 import type { Page, PageOptions } from "./pages.js";
-import { toJson } from "./values.js";
+import { toJsonParameter } from "./values.js";
 
 /** The value of an indexed field. An index of a DynamoDB table also takes an attribute value, such
  * as `{ B: "AP8=" }`, or an array for a multi-attribute key. */
@@ -16,7 +16,7 @@ export type IndexValue =
 export interface QueryOptions
   extends Pick<
     ListOptions,
-    "reverse" | "page" | "keysOnly" | "background" | "timeoutMs" | "signal"
+    "filter" | "params" | "reverse" | "page" | "keysOnly" | "background" | "timeoutMs" | "signal"
   > {
   /** Required for a local index. */
   partitionKey?: KeyPart | undefined;
@@ -35,6 +35,8 @@ const OPTIONS: OptionNames<Omit<QueryOptions, "page">> = {
   prefix: true,
   start: true,
   end: true,
+  filter: true,
+  params: true,
   reverse: true,
   keysOnly: true,
   background: true,
@@ -42,24 +44,18 @@ const OPTIONS: OptionNames<Omit<QueryOptions, "page">> = {
   signal: true,
 };
 
-export async function* queryIndex<T>(
+export function queryIndex<T>(
   delivery: Delivery,
   table: string,
   index: string,
   value: IndexValue | undefined,
-  { page: size, ...options }: QueryOptions,
+  options: QueryOptions,
 ): AsyncGenerator<Entry<T>, void, undefined> {
-  checkOptionNames(options, { ...OPTIONS, page: true });
-  let cursor: string | undefined;
-  do {
-    const page: Page<T> = await queryPage(delivery, table, index, value, {
-      ...options,
-      size,
-      cursor,
-    });
-    yield* page.entries;
-    cursor = page.next;
-  } while (cursor !== undefined);
+  const select = () => {
+    checkOptionNames(options, { ...OPTIONS, page: true });
+    return selectIndex(table, index, value, options);
+  };
+  return iterate(delivery, select, options.page ?? FIRST_PAGE_SIZE);
 }
 
 export async function queryPage<T>(
@@ -70,37 +66,34 @@ export async function queryPage<T>(
   options: QueryPageOptions,
 ): Promise<Page<T>> {
   checkOptionNames(options, { ...OPTIONS, size: true, cursor: true });
-  const { partitionKey, reverse, background, signal, size = FIRST_PAGE_SIZE } = options;
-  const [json, prefix, start, end] = [value, options.prefix, options.start, options.end].map(
-    encodeValue,
-  );
+  const selection = selectIndex(table, index, value, options);
+  const { size = FIRST_PAGE_SIZE } = options;
+  const { entries, cursor } = await fillPage<T>(delivery, selection, size, options.cursor);
+  return { entries, next: cursor, previous: undefined };
+}
+
+/** Selects the items that have `value` in an index. */
+export function selectIndex(
+  table: string,
+  index: string,
+  value: IndexValue | undefined,
+  options: Omit<QueryOptions, "page">,
+): Selection {
+  const { partitionKey, filter, reverse, background, signal } = options;
+  const json = toJsonParameter(value);
   const suffix = json === undefined ? "" : `/${segment(json)}`;
-  const indexPath = `${tablePath(table)}/indexes/${segment(index)}${suffix}`;
+  const path = `${tablePath(table)}/indexes/${segment(index)}${suffix}`;
   const parameters = {
     partition_key: partitionKey,
-    prefix,
-    start,
-    end,
+    prefix: toJsonParameter(options.prefix),
+    start: toJsonParameter(options.start),
+    end: toJsonParameter(options.end),
+    filter,
+    params: toJsonParameter(options.params),
     reverse,
     background,
     keys_only: options.keysOnly,
     timeout_ms: options.timeoutMs,
   };
-  const routingKey = partitionKey === undefined ? undefined : ([table, partitionKey] as const);
-  const entries: Entry<T>[] = [];
-  let { cursor } = options;
-  // The server may return a short or empty page before the end.
-  do {
-    const path = indexPath + query({ ...parameters, limit: size - entries.length, cursor });
-    const page = await readPage(delivery, table, { method: "GET", path, routingKey, signal });
-    entries.push(...page.items.map((item) => new Entry<T>(item)));
-    cursor = page.cursor;
-  } while (cursor !== undefined && entries.length < size);
-  return { entries, next: cursor, previous: undefined };
-}
-
-function encodeValue(value: IndexValue | undefined): string | undefined {
-  if (value === undefined) return undefined;
-  if (Array.isArray(value)) return `[${value.map(encodeValue).join(",")}]`;
-  return typeof value === "bigint" ? String(value) : toJson(value);
+  return { table, partition: partitionKey, path, parameters, signal };
 }

@@ -4,7 +4,7 @@ import { toBytes } from "./bytes.js";
 import type { Delivery } from "./delivery.js";
 import type { Entry } from "./items.js";
 import type { KeyPart } from "./keys.js";
-import { type ListOptions, listPage } from "./lists.js";
+import { fillPage, type ListOptions, selectRange } from "./lists.js";
 
 export interface PageOptions extends Omit<ListOptions, "page"> {
   /** Items per page, up to 1,000. Defaults to 100. */
@@ -41,15 +41,13 @@ export async function page<T>(
     if (isBackward === isReverse) bounds.start = isBackward ? after : key;
     else bounds.end = isBackward ? key : after;
   }
-  const entries: Entry<T>[] = [];
-  let nextCursor: string | undefined = serverCursor;
-  // The server may return a short or empty page before the end, such as after many deletes.
-  do {
-    const remaining = size - entries.length;
-    const result = await listPage<T>(delivery, table, partition, bounds, remaining, nextCursor);
-    entries.push(...result.entries);
-    nextCursor = result.cursor;
-  } while (nextCursor !== undefined && entries.length < size);
+  const selection = selectRange(table, partition, bounds);
+  const { entries, cursor: nextCursor } = await fillPage<T>(
+    delivery,
+    selection,
+    size,
+    serverCursor,
+  );
   if (isBackward) entries.reverse();
   const hasPrevious = isBackward ? nextCursor !== undefined : cursor !== undefined;
   const first = partition === undefined ? undefined : entries[0]?.sortKey;

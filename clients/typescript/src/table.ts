@@ -1,6 +1,7 @@
 // The table handle.
 
 import { type ChangesOptions, changes, durationMs, readCursor } from "./changes.js";
+import { type CountOptions, count, type IndexCountOptions } from "./counts.js";
 import { type Delivery, pause, type Request } from "./delivery.js";
 import type { FieldConflict, MergePatch, PatchOperation } from "./documents.js";
 import { Rejected } from "./errors.js";
@@ -327,7 +328,8 @@ export class Table<T = unknown> {
   }
 
   /** Iterates over the items of a partition key in sort key order, or over the whole table if no
-   * key is given. Fetches pages as needed. */
+   * key is given. Fetches pages as needed. With `filter`, the server returns only the items that
+   * meet a PartiQL condition: `list("ada", { filter: "value.total > ?", params: [100] })`. */
   list(partition?: KeyPart, options: ListOptions = {}): AsyncGenerator<Entry<T>, void, undefined> {
     return list(this.#delivery, this.name, partition, options);
   }
@@ -352,6 +354,13 @@ export class Table<T = unknown> {
   /** Returns one page of a `query`. `cursor` is the `next` of the previous page. */
   queryPage(index: string, value?: IndexValue, options: QueryPageOptions = {}): Promise<Page<T>> {
     return queryPage(this.#delivery, this.name, index, value, options);
+  }
+
+  /** Counts the items that `list` would return, or with `index` those that `query` would. A local
+   * index needs `partition`. The server reads the items page by page, so the time grows with their
+   * number, and the result is not a snapshot. */
+  count(partition?: KeyPart, options: CountOptions | IndexCountOptions = {}): Promise<number> {
+    return count(this.#delivery, this.name, partition, options);
   }
 
   /** Iterates over the current state of the items that changed after a cursor, or from now on. To

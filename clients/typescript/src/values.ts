@@ -167,9 +167,18 @@ export function toJson(value: unknown): string {
   return text;
 }
 
-function stringify(value: unknown): string | undefined {
+/** Serializes a query parameter like `toJson`, but writes a BigInt as a number with all its digits.
+ * Returns undefined for an absent parameter. */
+export function toJsonParameter(value: unknown): string | undefined {
+  return stringify(value, function (name, member) {
+    if (typeof member === "bigint") return JSON.rawJSON(String(member));
+    return acceptOnlyJson.call(this, name, member);
+  });
+}
+
+function stringify(value: unknown, replacer = acceptOnlyJson): string | undefined {
   try {
-    return JSON.stringify(value, acceptOnlyJson);
+    return JSON.stringify(value, replacer);
   } catch (error) {
     const isCircular = error instanceof RangeError || /circular|cyclic/i.test(String(error));
     throw isCircular ? new TypeError("the value is circular or nested too deeply for JSON") : error;

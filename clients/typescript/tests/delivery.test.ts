@@ -385,6 +385,54 @@ test("a batch error uses the caller's request index", async () => {
   });
 });
 
+/** Returns a mock table that responds with `pages` in turn, and the cursor of each request. */
+function pagedTable(...pages: (object | Error)[]) {
+  const cursors: (string | null)[] = [];
+  const { table } = mockClient(({ path }) => {
+    const page = pages[cursors.length];
+    cursors.push(new URL(path, "http://a").searchParams.get("cursor"));
+    if (page instanceof Error) throw page;
+    return Response.json(page);
+  });
+  return { table, cursors };
+}
+
+test("iterators and pages continue after an empty page with a cursor", async () => {
+  const pages = ["", "a", "", "b"].map((keys, index) => ({
+    items: [...keys].map((key) => ({ partition_key: key })),
+    cursor: index < 3 ? String(index + 1) : null,
+  }));
+  const options = { filter: "value.a = 1" };
+  type Table = ReturnType<typeof pagedTable>["table"];
+  for (const read of [
+    (table: Table) => Array.fromAsync(table.list(undefined, options)),
+    (table: Table) => Array.fromAsync(table.query("i", 1, options)),
+    async (table: Table) => (await table.page(undefined, options)).entries,
+    async (table: Table) => (await table.queryPage("i", 1, options)).entries,
+  ]) {
+    const { table, cursors } = pagedTable(...pages);
+    const keys = (await read(table)).map(({ key }) => key);
+    assert.deepEqual(keys, ["a", "b"]);
+    assert.deepEqual(cursors, [null, "1", "2", "3"]);
+  }
+
+  // A match is not held back until more are found.
+  const { table, cursors } = pagedTable(...pages);
+  await table.query("i", 1, options).next();
+  assert.deepEqual(cursors, [null, "1"]);
+});
+
+test("a count adds each page once despite a retry", async () => {
+  const { table, cursors } = pagedTable(
+    { count: 5, cursor: "1" },
+    { count: 0, cursor: "2" },
+    new TypeError("fetch failed"),
+    { count: 2, cursor: null },
+  );
+  assert.equal(await table.count(), 7);
+  assert.deepEqual(cursors, [null, "1", "2", "2"]);
+});
+
 test("errors are recognized by their fields", async () => {
   const failing = (fields: object) => mockClient(() => problem(400, "bad_request", fields)).table;
   await assert.rejects(
