@@ -366,8 +366,9 @@ test('items are paginated and can be searched by key prefix', async () => {
   await until('the previous page', async () => (await rows.count()) === 50);
   await page.getByLabel('Key', { exact: true }).fill('rare');
   await page.getByRole('button', { name: 'Search by key prefix' }).click();
-  await page.getByText('3 keys found, 120 scanned.').waitFor();
-  assert.equal(await page.getByRole('list', { name: 'Keys found' }).getByRole('link').count(), 3);
+  await page.getByText('3 items.').first().waitFor();
+  const found = await rows.getByRole('link').allTextContents();
+  assert.deepEqual(found.sort(), ['rare-0', 'rare-40', 'rare-80']);
   await check();
 });
 
@@ -689,9 +690,9 @@ test('global and local indexes can be queried by range', async () => {
     await page.getByRole('button', { name: 'Query' }).click();
   };
 
-  // An index without a sort field has no range.
+  // An index without a sort field has no range, only a value and a filter.
   await page.getByLabel('Value').waitFor();
-  assert.equal(await page.getByRole('textbox').count(), 1);
+  assert.equal(await page.getByRole('textbox').count(), 2);
   await page.locator('#index').selectOption('by_day');
   await query({ Value: MARKUP, From: day(1), To: day(4) });
   await expectItems([1, 2, 3]);

@@ -1,19 +1,16 @@
 /**
  * The Indexes tab, which lists and queries a strict table's secondary indexes.
  */
-import { fetchCapabilities, fetchJson, apiPath } from './api.js';
-import { announce, field, h, replace, table } from './dom.js';
-import { itemsTable } from './items.js';
+import { fetchCapabilities, apiPath } from './api.js';
+import { field, h, replace, table } from './dom.js';
+import { filterField, showSelection } from './items.js';
 import { tableHeading } from './tables.js';
-import { pluralize, renderText, encodeKey } from './text.js';
-import { routeUrl, runOrShowError } from './ui.js';
+import { renderText, encodeKey } from './text.js';
+import { navigate, routeUrl, runOrShowError } from './ui.js';
 
 /** @typedef {import('./types.js').Index} Index */
-/** @typedef {import('./types.js').Page} Page */
+/** @typedef {import('./items.js').Selection} Selection */
 /** @typedef {import('./ui.js').View} View */
-
-/** Items per page, matching the Items tab. */
-const PAGE_SIZE = 50;
 
 /**
  * Expands the shorthand forms of an index definition.
@@ -50,17 +47,18 @@ function queryFields(index) {
 }
 
 /**
- * Returns the API path for the query in the console's URL, or null if the query is incomplete.
+ * Returns the items that the query in the console's URL selects, or null if the query is incomplete.
  * @param {string} name
  * @param {Index} definition
  * @param {URLSearchParams} query
+ * @returns {Selection | null}
  */
-function queryPath(name, definition, query) {
+function selectItems(name, definition, query) {
   const { isLocal, lookup, sort } = queryFields(definition);
   const input = (/** @type {string} */ param) => query.get(param) ?? '';
   if ((isLocal && !input('partition_key')) || (lookup && !input('value'))) return null;
 
-  const params = [`limit=${PAGE_SIZE}`];
+  const params = [];
   if (isLocal) params.push(`partition_key=${encodeKey(input('partition_key'))}`);
   for (const bound of ['start', 'end', 'prefix']) {
     const text = input(bound);
@@ -70,34 +68,8 @@ function queryPath(name, definition, query) {
     params.push(`${bound}=${encodeKey(isBarePrefix ? JSON.stringify(text) : asJson(text, sort))}`);
   }
   if (input('reverse')) params.push('reverse=true');
-  if (input('cursor')) params.push(`cursor=${encodeKey(input('cursor'))}`);
   const value = lookup ? `/${encodeKey(asJson(input('value'), lookup))}` : '';
-  return `${apiPath(name)}/indexes/${encodeKey(input('index'))}${value}?${params.join('&')}`;
-}
-
-/**
- * Runs the index query in the URL and shows one page of results.
- * @param {View} view
- * @param {string} name
- * @param {{ [name: string]: Index }} indexes
- * @param {Element} container
- */
-async function showQueryResults({ path, query, signal }, name, indexes, container) {
-  const definition = indexes[query.get('index') ?? ''];
-  const requestPath = definition && queryPath(name, definition, query);
-  if (!requestPath) return;
-  /** @type {Page} */
-  const page = await fetchJson(requestPath, { signal });
-  const message = `${pluralize(page.items.length, 'item')}${page.cursor ? ' (more available)' : ''}.`;
-  announce(message);
-  const next = routeUrl(path, { ...Object.fromEntries(query), cursor: page.cursor });
-  replace(
-    container,
-    h('p', { class: 'muted' }, message),
-    page.items.length > 0 && itemsTable(name, page.items),
-    page.cursor &&
-      h('nav', { class: 'pages', 'aria-label': 'Pages' }, h('a', { href: next }, 'Next page')),
-  );
+  return { name, path: `${apiPath(name)}/indexes/${encodeKey(input('index'))}${value}`, params };
 }
 
 /**
@@ -105,7 +77,8 @@ async function showQueryResults({ path, query, signal }, name, indexes, containe
  * @param {View} view
  * @param {{ [name: string]: Index }} indexes
  */
-function renderQueryForm({ path, query }, indexes) {
+function renderQueryForm(view, indexes) {
+  const { path, query } = view;
   const options = Object.keys(indexes).map((index) =>
     h('option', { value: index, selected: index === query.get('index') }, index),
   );
@@ -147,10 +120,11 @@ function renderQueryForm({ path, query }, indexes) {
   index.addEventListener('change', showInputsOfIndex);
   showInputsOfIndex();
 
-  const submit = (/** @type {Event} */ event) => {
+  const submit = (/** @type {SubmitEvent} */ event) => {
     event.preventDefault();
-    const inputs = [...new FormData(form)].map(([name, text]) => [name, String(text)]);
-    location.hash = routeUrl(path, Object.fromEntries(inputs));
+    const data = new FormData(form, event.submitter);
+    const inputs = [...data].map(([name, text]) => [name, String(text)]);
+    navigate(routeUrl(path, Object.fromEntries(inputs)));
   };
   const form = h(
     'form',
@@ -158,10 +132,12 @@ function renderQueryForm({ path, query }, indexes) {
     h('div', { class: 'line' }, field('Index', index), partitionKey, value),
     h('div', { class: 'line' }, ...range),
     hint,
+    h('div', { class: 'line' }, filterField(view).element),
     h(
       'div',
       { class: 'buttons' },
       h('button', { type: 'submit' }, 'Query'),
+      h('button', { type: 'submit', name: 'count', value: 'true' }, 'Count'),
       h('label', { class: 'check' }, reverse, 'Descending'),
     ),
   );
@@ -180,7 +156,7 @@ function setAvailable(element, isAvailable) {
 
 /** @param {View} view */
 export function showIndexes(view) {
-  const { main, path, signal } = view;
+  const { main, path, query, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
   const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const results = h('div');
@@ -206,8 +182,8 @@ export function showIndexes(view) {
       { title: 'Sort field', wide: true },
     ];
     replace(container, table('Indexes', columns, rows), renderQueryForm(view, indexes));
-    await runOrShowError(results, 'Failed to load items', () =>
-      showQueryResults(view, name, indexes, results),
-    );
+    const definition = indexes[query.get('index') ?? ''];
+    const selection = definition && selectItems(name, definition, query);
+    if (selection) await showSelection(view, selection, results);
   });
 }

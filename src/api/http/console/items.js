@@ -1,20 +1,20 @@
 /**
- * The Items tab: paginated scans, queries by partition key, and key prefix search.
+ * The Items tab: scans and queries by partition key. The Indexes tab shares their filter, count and
+ * pagination.
  */
-import { fetchCapabilities, fetchJson, isCancelled, streamJsonLines, apiPath } from './api.js';
+import { fetchCapabilities, fetchJson, isCancelled, apiPath } from './api.js';
 import { announce, field, h, replace, statusBadge, table } from './dom.js';
 import { tableHeading } from './tables.js';
 import {
   pluralize,
   renderKeys,
-
   itemKeys,
   keyText,
   formatNumber,
   encodeKey,
   renderTime,
 } from './text.js';
-import { routeUrl, runOrShowError, renderError, itemUrl } from './ui.js';
+import { navigate, routeUrl, runOrShowError, itemUrl } from './ui.js';
 import { preview } from './value.js';
 import { openTransactionDialog, openCreateDialog, writeKind } from './write.js';
 
@@ -25,10 +25,12 @@ import { openTransactionDialog, openCreateDialog, writeKind } from './write.js';
 
 /** Items per page. Kept small for mobile screens and for tables with large values. */
 const PAGE_SIZE = 50;
-/** A prefix search stops after this many matches. */
-const MAX_SEARCH_RESULTS = 200;
-/** The minimum interval between progress updates during a search. */
-const PROGRESS_INTERVAL_MS = 250;
+
+/**
+ * The items of a scan or query. `params` are percent-encoded `name=value` pairs, and `scope` is
+ * the phrase that describes the selection in a caption.
+ * @typedef {{ name: string, path: string, params: string[], scope?: string }} Selection
+ */
 
 /**
  * @param {string} name
@@ -60,7 +62,7 @@ export function renderItemPreview(item) {
  * @param {string} name
  * @param {Item[]} items
  */
-export function itemsTable(name, items) {
+function itemsTable(name, items) {
   // Only the items of a strict table have versions, and they never have siblings.
   const isStrict = items.some((item) => item.version !== undefined);
   const columns = [
@@ -79,168 +81,225 @@ export function itemsTable(name, items) {
 }
 
 /**
- * Returns the caption for a page of items, such as "50 items (more available)."
+ * Fetches pages until the last one, or until `addPage` returns false or the user presses Stop.
+ * Returns the cursor of the first page that is missing, or null.
  * @param {View} view
- * @param {Item[]} items
- * @param {string | null} next
+ * @param {Element} statusLine gets the Stop button once a second page is needed
+ * @param {() => string} nextPath returns the path and query of the next request, without a cursor
+ * @param {(page: any) => boolean} addPage
  */
-function pageCaption({ query }, items, next) {
-  const partitionKey = query.get('of');
-  const scope = partitionKey === null ? '' : ` with partition key ${keyText(partitionKey)}`;
-  if (items.length === 0) return `No items${scope}${query.get('cursor') ? ' on this page' : ''}.`;
-  const rest = next ? ' (more available)' : query.get('cursor') ? ' (last page)' : '';
-  return `${pluralize(items.length, 'item')}${scope}${rest}.`;
+async function followPages({ query, signal }, statusLine, nextPath, addPage) {
+  const controller = new AbortController();
+  const options = { signal: AbortSignal.any([signal, controller.signal]) };
+  const stop = h('button', { onclick: () => controller.abort() }, 'Stop');
+  let cursor = query.get('cursor');
+  try {
+    for (;;) {
+      const cursorParam = cursor ? `&cursor=${encodeKey(cursor)}` : '';
+      const page = await fetchJson(nextPath() + cursorParam, options);
+      cursor = page.cursor;
+      if (!addPage(page) || !cursor) return cursor;
+      if (!stop.isConnected) statusLine.append(stop);
+    }
+  } catch (error) {
+    if (signal.aborted || !isCancelled(error)) throw error;
+    return cursor;
+  } finally {
+    stop.remove();
+  }
 }
 
 /**
- * Shows the page of items that the URL selects.
+ * Returns the caption for a page of items, such as "50 items (more available)."
  * @param {View} view
- * @param {Capabilities} capabilities
+ * @param {number} count
+ * @param {string} scope
+ * @param {string | null} next
+ */
+function pageCaption({ query }, count, scope, next) {
+  if (next) {
+    const state = count < PAGE_SIZE ? 'stopped' : 'more available';
+    return `${pluralize(count, 'item')}${scope} (${state}).`;
+  }
+  if (count === 0) return `No items${scope}${query.get('cursor') ? ' on this page' : ''}.`;
+  return `${pluralize(count, 'item')}${scope}${query.get('cursor') ? ' (last page)' : ''}.`;
+}
+
+/**
+ * Shows the page of items at the URL's cursor.
+ * @param {View} view
+ * @param {Selection} selection
  * @param {Element} container
  */
-async function showPage(view, { name }, container) {
-  const { path, query, signal } = view;
-  const partitionKey = query.get('of');
-  const source = partitionKey === null ? `${apiPath(name)}/items` : apiPath(name, [partitionKey]);
-  // The prefix is already percent-encoded, and a `+` in it is literal.
-  const prefix = query.get('prefix');
-  const prefixParam = partitionKey !== null && prefix ? `&prefix=${prefix}` : '';
+async function showPage(view, { name, path, params, scope = '' }, container) {
   /** @type {Item[]} */
   const items = [];
-  let next = query.get('cursor');
-  const message = h('p', { class: 'muted' }, 'Loading…');
+  const message = h('span', { class: 'muted' }, 'Loading…');
+  const statusLine = h('div', { class: 'buttons' }, message);
   const rows = h('div');
-  replace(container, message, rows);
-  // A node returns a short page if it is busy or skips many tombstones, so keep fetching.
-  do {
-    const cursor = next ? `&cursor=${next}` : '';
-    const limit = PAGE_SIZE - items.length;
-    /** @type {Page} */
-    const page = await fetchJson(`${source}?limit=${limit}${cursor}${prefixParam}`, { signal });
+  replace(container, statusLine, rows);
+  const nextPath = () => `${path}?${[`limit=${PAGE_SIZE - items.length}`, ...params].join('&')}`;
+  // A node returns a short or empty page if it is busy or skips many items, so keep fetching.
+  const next = await followPages(view, statusLine, nextPath, (/** @type {Page} */ page) => {
     items.push(...page.items);
-    next = page.cursor;
     message.textContent = `${pluralize(items.length, 'item')} so far…`;
     if (page.items.length > 0) replace(rows, itemsTable(name, items));
-  } while (next && items.length < PAGE_SIZE);
-  message.textContent = pageCaption(view, items, next);
+    return items.length < PAGE_SIZE;
+  });
+  message.textContent = pageCaption(view, items.length, scope, next);
   announce(message.textContent);
-  const filters = { of: partitionKey, prefix };
-  const route = ['tables', path[1] ?? ''];
+  const pageUrl = (/** @type {string | null} */ cursor) =>
+    routeUrl(view.path, { ...Object.fromEntries(view.query), cursor });
   container.append(
     h(
       'nav',
       { class: 'pages', 'aria-label': 'Pages' },
-      query.get('cursor') && h('a', { href: routeUrl(route, filters) }, 'First page'),
-      next && h('a', { href: routeUrl(route, { ...filters, cursor: next }) }, 'Next page'),
+      view.query.get('cursor') && h('a', { href: pageUrl(null) }, 'First page'),
+      next && h('a', { href: pageUrl(next) }, 'Next page'),
     ),
   );
 }
 
 /**
- * Scans the entire table for partition keys with a prefix, since no index covers them.
+ * Shows the number of items.
  * @param {View} view
- * @param {Capabilities} capabilities
+ * @param {Selection} selection
  * @param {Element} container
- * @param {string} prefix
  */
-async function search({ signal }, { name }, container, prefix) {
-  const controller = new AbortController();
-  signal.addEventListener('abort', () => controller.abort());
-  const status = h('p', { role: 'status' }, 'Scanning keys…');
-  const results = h('ul', { class: 'Matching keys', 'aria-label': 'Keys found' });
-  const stop = h('button', { onclick: () => controller.abort() }, 'Stop');
-  replace(container, h('div', { class: 'line' }, status, stop), results);
-  let scannedCount = 0;
-  let updatedAt = 0;
-  let cursor = /** @type {string | null} */ ('');
-  const progressText = () =>
-    `${pluralize(results.children.length, 'key')} found, ${formatNumber(scannedCount)} scanned`;
-  const finish = (/** @type {string} */ message) => {
-    status.textContent = `${progressText()}${message}`;
-    stop.remove();
-    // The scan returns keys in ring order, so sort them for display.
-    const names = [...results.children].map((element) => ({
-      element,
-      name: element.textContent ?? '',
-    }));
-    names.sort((left, right) => (left.name < right.name ? -1 : 1));
-    results.append(...names.map(({ element }) => element));
-  };
-  try {
-    while (cursor !== null) {
-      const cursorParam = cursor ? `&cursor=${cursor}` : '';
-      const path = `${apiPath(name)}/items?keys_only=true&background=true${cursorParam}`;
-      for await (const line of streamJsonLines(path, { signal: controller.signal })) {
-        if (line.cursor !== undefined) {
-          cursor = line.cursor;
-          continue;
-        }
-        scannedCount += 1;
-        if (line.partition_key?.startsWith(prefix))
-          results.append(h('li', {}, itemLink(name, line)));
-        if (results.children.length >= MAX_SEARCH_RESULTS) {
-          finish('. Result limit reached; use a longer prefix.');
-          return;
-        }
-        if (performance.now() - updatedAt > PROGRESS_INTERVAL_MS) {
-          updatedAt = performance.now();
-          status.textContent = `${progressText()} so far…`;
-        }
-      }
-    }
-    finish('.');
-  } catch (error) {
-    if (signal.aborted) return;
-    finish(isCancelled(error) ? ' (stopped).' : ' (failed).');
-    if (!isCancelled(error)) container.append(renderError(error, 'Search failed'));
-  }
+async function showCount(view, { path, params, scope = '' }, container) {
+  let total = 0;
+  const message = h('span', {}, 'Counting…');
+  const statusLine = h('div', { class: 'buttons' }, message);
+  replace(container, statusLine);
+  const nextPath = () => `${path}?${['count=true', ...params].join('&')}`;
+  const next = await followPages(view, statusLine, nextPath, ({ count }) => {
+    total += count;
+    message.textContent = `${pluralize(total, 'item')} so far…`;
+    return true;
+  });
+  const counted = `${pluralize(total, 'item')}${scope}`;
+  message.textContent = next ? `At least ${counted} (stopped).` : `Counted ${counted}.`;
+  announce(message.textContent);
 }
 
 /**
- * Renders the form for finding items by key or key prefix.
+ * Applies the URL's filter to a selection, and shows a page of the items, their count or an error.
+ * @param {View} view
+ * @param {Selection} selection
+ * @param {Element} container
+ */
+export function showSelection(view, selection, container) {
+  const filter = view.query.get('filter')?.trim();
+  const isCount = view.query.has('count');
+  const params = [...selection.params];
+  if (filter) params.push(`filter=${encodeURIComponent(filter)}`);
+  // Both can read the whole table, which must not slow down applications.
+  if (filter || isCount) params.push('background=true');
+  const show = isCount ? showCount : showPage;
+  return runOrShowError(container, `Failed to ${isCount ? 'count' : 'load'} items`, () =>
+    show(view, { ...selection, params }, container),
+  );
+}
+
+/**
+ * Returns the table's items, or those of the partition key in the URL.
+ * @param {View} view
+ * @param {string} name
+ * @returns {Selection}
+ */
+function selectItems({ query }, name) {
+  const partitionKey = query.get('of');
+  if (partitionKey === null) return { name, path: `${apiPath(name)}/items`, params: [] };
+  // The prefix is already percent-encoded, and a `+` in it is literal.
+  const prefix = query.get('prefix');
+  return {
+    name,
+    path: apiPath(name, [partitionKey]),
+    params: prefix ? [`prefix=${prefix}`] : [],
+    scope: ` with partition key ${keyText(partitionKey)}`,
+  };
+}
+
+/**
+ * Creates an input for text that the browser must not correct.
+ * @param {string} id
+ * @param {string | null} value
+ */
+function literalInput(id, value) {
+  const properties = { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' };
+  return h('input', { id, name: id, value, ...properties });
+}
+
+/**
+ * Creates the input for a filter, and the field that labels it.
+ * @param {View} view
+ */
+export function filterField({ query }) {
+  const input = literalInput('filter', query.get('filter'));
+  input.placeholder = "value.status = 'open' AND value.total > 100";
+  const element = field('Filter', input);
+  element.classList.add('filter');
+  return { input, element };
+}
+
+/**
+ * Renders the forms for finding items by key, key prefix or filter.
  * @param {View} view
  * @param {Capabilities} capabilities
  */
-function renderSearchForm({ query, path }, { name, sort_keys: hasSortKeys }) {
-  const route = ['tables', path[1] ?? ''];
-  const partitionKey = query.get('of');
-  const input = h('input', {
-    id: 'key-input',
-    autocomplete: 'off',
-    autocapitalize: 'off',
-    spellcheck: 'false',
-    value: partitionKey === null ? query.get('begins') : keyText(partitionKey),
-  });
-  const sortInput = h('input', {
-    id: 'prefix-input',
-    autocomplete: 'off',
-    autocapitalize: 'off',
-    spellcheck: 'false',
-    value: keyText(query.get('prefix') ?? '') === 'empty' ? '' : keyText(query.get('prefix') ?? ''),
-  });
-  const open = (/** @type {Event} */ event) => {
+function renderSearchForms(view, { name, sort_keys: hasSortKeys }) {
+  const { path, query } = view;
+  const keyInput = (/** @type {string} */ param) => {
+    const initial = query.get(param);
+    const input = literalInput(param, initial && keyText(initial));
+    // The text of a key with arbitrary bytes does not encode to that key.
+    const encoded = () =>
+      initial && input.value === input.defaultValue ? initial : encodeKey(input.value);
+    return { input, encoded };
+  };
+  const key = keyInput('of');
+  const prefix = keyInput('prefix');
+  const filter = filterField(view);
+  /** @param {{ count?: string }} [extra] */
+  const list = (extra) => {
+    const isRange = hasSortKeys && key.input.value !== '';
+    const range = isRange ? { of: key.encoded(), prefix: prefix.encoded() } : {};
+    navigate(routeUrl(path, { ...range, filter: filter.input.value, ...extra }));
+  };
+  const submitFilter = (/** @type {Event} */ event) => {
     event.preventDefault();
-    const encodedKey = encodeKey(input.value);
-    location.hash = hasSortKeys
-      ? routeUrl(route, { of: encodedKey, prefix: encodeKey(sortInput.value) })
-      : itemUrl(name, [encodedKey]);
+    list();
   };
-  const find = () => {
-    location.hash = routeUrl(route, { begins: input.value });
+  const openItem = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    navigate(itemUrl(name, [key.encoded()]));
   };
-  return h(
+  const searchByPrefix = () => {
+    const literal = `'${key.input.value.replaceAll("'", "''")}'`;
+    const condition = key.input.value && `begins_with(partition_key, ${literal})`;
+    navigate(routeUrl(path, { filter: condition }));
+  };
+  const keyForm = h(
     'form',
-    { class: 'line', role: 'search', onsubmit: open },
-    field(hasSortKeys ? 'Partition key' : 'Key', input),
-    hasSortKeys && field('Sort key prefix', sortInput),
+    { class: 'line', role: 'search', onsubmit: hasSortKeys ? submitFilter : openItem },
+    field(hasSortKeys ? 'Partition key' : 'Key', key.input),
+    hasSortKeys && field('Sort key prefix', prefix.input),
     h('button', { type: 'submit' }, hasSortKeys ? 'Query' : 'Open'),
-    h('button', { type: 'button', onclick: find }, 'Search by key prefix'),
+    h('button', { type: 'button', onclick: searchByPrefix }, 'Search by key prefix'),
   );
+  const filterForm = h(
+    'form',
+    { class: 'line', onsubmit: submitFilter },
+    filter.element,
+    h('button', { type: 'submit' }, 'List'),
+    h('button', { type: 'button', onclick: () => list({ count: 'true' }) }, 'Count'),
+  );
+  return { keyForm, filterForm };
 }
 
 /** @param {View} view */
 export function showItems(view) {
-  const { main, path, query, signal } = view;
+  const { main, path, signal } = view;
   const name = decodeURIComponent(path[1] ?? '');
   const container = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
   const toolbar = h('div');
@@ -257,9 +316,8 @@ export function showItems(view) {
         capabilities.consistency === 'strict' &&
           h('button', { onclick: () => openTransactionDialog(capabilities) }, 'Run transaction…'),
       );
-    replace(toolbar, h('div', { class: 'apart' }, renderSearchForm(view, capabilities), create));
-    const prefix = query.get('begins');
-    if (prefix) await search(view, capabilities, container, prefix);
-    else await showPage(view, capabilities, container);
+    const { keyForm, filterForm } = renderSearchForms(view, capabilities);
+    replace(toolbar, h('div', { class: 'apart' }, keyForm, create), filterForm);
+    await showSelection(view, selectItems(view, name), container);
   });
 }

@@ -44,6 +44,15 @@ export function reloadView() {
 }
 
 /**
+ * Opens a route, or reloads it if it is the current one.
+ * @param {string} url
+ */
+export function navigate(url) {
+  if (url === location.hash) reloadView();
+  else location.hash = url;
+}
+
+/**
  * Creates a view's main heading, which receives the focus after navigation.
  * @param {Child} text
  * @param {...Child} extras
