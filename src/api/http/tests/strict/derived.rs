@@ -369,7 +369,7 @@ async fn item_is_found_in_order_before_its_index_entry_has_moved() {
         save(name, score).await;
     }
     wait_for_index_results(&server, "top/1?keys_only=true", &["c", "b", "a"]).await;
-    // So many updates make the node delay their delivery, and the clock stands still.
+    // So many updates make the node delay their delivery, and the clock is paused.
     for score in 100..400 {
         save("b", score).await;
     }
