@@ -5,8 +5,8 @@
 //! module fails only its own request, and is reflected in the batch's status. Requests in the same
 //! chunk share peer messages and commits. Batches are not atomic.
 //!
-//! A chunk has up to [`CHUNK_SIZE`] requests. It returns at most [`FEW_READS`] values, unless the node has
-//! room for more at that moment. Puts and deletes return none.
+//! A chunk has up to [`CHUNK_SIZE`] requests. It returns at most [`FEW_READS`] values, unless their tables'
+//! last values were small and the node has room for more. Puts and deletes return none.
 
 pub(super) mod request;
 pub(super) mod response;

@@ -45,7 +45,6 @@ use crate::body::RequestBody;
 use crate::held_bytes::{HeldBytes, MEDIUM_BYTES};
 use crate::large_items::{LargeItemBudget, MemoryReservation, max_memory_wait};
 use crate::problem::{ErrorCode, Problem};
-use crate::scans::MAX_LIMIT;
 
 /// Maximum concurrent item requests per CPU core. A core serves a few thousand requests per second,
 /// so this is under 100 ms of work, yet enough to fill a group commit during the previous fsync.
@@ -73,11 +72,13 @@ pub const PAGE_SLOTS: usize = 256;
 pub const PAGE_READS: usize = 4;
 /// How many items of a page's limit share a slot. Long pages take more CPU time, so fewer run at once.
 const ITEMS_PER_PAGE_SLOT: usize = 64;
+/// The slots of a page of 1,000 items, or of a count.
+const MAX_SLOTS_PER_PAGE: usize = 16;
 /// The turns for reading large values. Each value takes milliseconds of a serving thread and of a link to a
 /// peer, so more at once would only delay small requests.
 pub const LARGE_READ_TURNS: usize = 16;
-/// How many tables can be known to have large values. Tables that share an entry evict each other.
-const MAX_LARGE_TABLES: usize = 256;
+/// For how many tables the size of the last value is known. Tables that share an entry evict each other.
+const MAX_SIZED_TABLES: usize = 256;
 
 /// How long a connection defers reading its next request during overload. A rejection costs a
 /// quarter as much as serving a request, so rejecting immediately would consume most of the node's
@@ -87,6 +88,20 @@ pub const MAX_ADMISSION_WAIT: Duration = Duration::from_secs(1);
 /// Returns how many item requests a node with this many cores runs at once.
 pub fn request_slots(cores: usize) -> u64 {
     (ITEM_REQUESTS_PER_CORE * cores as u64).clamp(MIN_CONCURRENCY_LIMIT, MAX_CONCURRENCY_LIMIT)
+}
+
+/// Whether a value is larger than [`MEDIUM_BYTES`].
+#[derive(Clone, Copy)]
+enum ValueSize {
+    Small = 1,
+    Large = 2,
+}
+
+impl ValueSize {
+    /// Packs this size and most bits of a table's id into one word.
+    fn entry_for(self, table: TableId) -> u64 {
+        table.0 << 2 | self as u64
+    }
 }
 
 /// Limits the number of in-flight requests on a node, and the memory for what they read.
@@ -99,8 +114,8 @@ pub struct ConcurrencyLimiter {
     spare_reads: Semaphore,
     page_slots: Semaphore,
     large_read_turns: Semaphore,
-    /// The ids of the tables whose last value read was larger than [`MEDIUM_BYTES`], and otherwise 0.
-    large_tables: [AtomicU64; MAX_LARGE_TABLES],
+    /// The [`ValueSize::entry_for`] of the last value that was read from each table, or 0.
+    last_values: [AtomicU64; MAX_SIZED_TABLES],
     capacity_freed: Arc<Notify>,
     max_requests: u64,
     in_flight_requests: AtomicU64,
@@ -138,7 +153,7 @@ impl ConcurrencyLimiter {
             spare_reads: Semaphore::new(SPARE_READS),
             page_slots: Semaphore::new(PAGE_SLOTS),
             large_read_turns: Semaphore::new(LARGE_READ_TURNS),
-            large_tables: [const { AtomicU64::new(0) }; MAX_LARGE_TABLES],
+            last_values: [const { AtomicU64::new(0) }; MAX_SIZED_TABLES],
             capacity_freed: Arc::default(),
             max_requests: request_slots(cores),
             in_flight_requests: AtomicU64::new(0),
@@ -168,12 +183,16 @@ impl ConcurrencyLimiter {
         self.capacity_freed.notify_last();
     }
 
-    fn has_large_values(&self, table: TableId) -> bool {
-        self.large_table_entry(table).load(Ordering::Relaxed) == table.0
+    fn was_last_value(&self, table: TableId, size: ValueSize) -> bool {
+        self.last_value_entry(table).load(Ordering::Relaxed) == size.entry_for(table)
     }
 
-    fn large_table_entry(&self, table: TableId) -> &AtomicU64 {
-        &self.large_tables[table.0 as usize % MAX_LARGE_TABLES]
+    fn has_large_values(&self, table: TableId) -> bool {
+        self.was_last_value(table, ValueSize::Large)
+    }
+
+    fn last_value_entry(&self, table: TableId) -> &AtomicU64 {
+        &self.last_values[table.0 as usize % MAX_SIZED_TABLES]
     }
 
     /// Acquires a permit for one request. Fails with `overloaded` if a limit is reached.
@@ -215,10 +234,9 @@ impl<'a> RequestPermit<'a> {
 
     /// Records the size of a value that the request has read from a table, or 0 for an absent item.
     pub fn record_value(&self, table: TableId, bytes: usize) {
-        let is_large = bytes as u64 > MEDIUM_BYTES;
-        if is_large != self.limiter.has_large_values(table) {
-            let entry = self.limiter.large_table_entry(table);
-            entry.store(if is_large { table.0 } else { 0 }, Ordering::Relaxed);
+        let size = if bytes as u64 > MEDIUM_BYTES { ValueSize::Large } else { ValueSize::Small };
+        if !self.limiter.was_last_value(table, size) {
+            self.limiter.last_value_entry(table).store(size.entry_for(table), Ordering::Relaxed);
         }
     }
 
@@ -237,9 +255,9 @@ impl<'a> RequestPermit<'a> {
     }
 
     /// Like [`Self::reserve_reads`], but never waits or makes others wait. Returns `None` if the node has no
-    /// room for these values now, or if a table's last value was large.
+    /// room for these values now, or unless each table's last value was small.
     pub fn try_reserve_spare_reads(&self, tables: &[TableId]) -> Option<ReadReservation<'a>> {
-        if tables.iter().any(|table| self.limiter.has_large_values(*table)) {
+        if !tables.iter().all(|table| self.limiter.was_last_value(*table, ValueSize::Small)) {
             return None;
         }
         let reads = self.limiter.spare_reads.try_acquire_many(tables.len() as u32).ok()?;
@@ -254,7 +272,7 @@ impl<'a> RequestPermit<'a> {
         timeout_ms: &mut u64,
     ) -> Result<ReadReservation<'a>, Problem> {
         let turns = if self.limiter.has_large_values(table) { PAGE_READS } else { 0 };
-        let slots = limit.min(MAX_LIMIT as usize).div_ceil(ITEMS_PER_PAGE_SLOT).max(PAGE_READS);
+        let slots = limit.div_ceil(ITEMS_PER_PAGE_SLOT).clamp(PAGE_READS, MAX_SLOTS_PER_PAGE);
         self.reserve_after_turns(turns, (&self.limiter.page_slots, slots), timeout_ms).await
     }
 

@@ -128,6 +128,7 @@ async fn while_waiting<T>(
 async fn batches_that_wait_for_a_replica_do_not_block_other_requests() {
     let server = serve_nodes(&["a", "b", "c"]).await;
     let gets = |count, r| (0..count).map(move |key| batch_entry("get", key, json!({"r": r})));
+    server.get(SMALL_ITEM).await.assert_status(404);
     let clients = join_all((0..24).map(|_| send_batch(&server, gets(100, 3))));
     let others = async {
         send_batch(&server, gets(100, 1)).await.assert_status(200);
@@ -159,12 +160,12 @@ async fn batch_of_large_values_reads_few_at_once() {
         let path = format!("/v1/tables/raw/items/k{key}");
         server.put(&path, &[], vec![b'x'; 900_000]).await.assert_status(204);
     }
-    server.get("/v1/tables/raw/items/k0").await.assert_status(200);
     let table = server.cluster.nodes[0].tables()["raw"].id;
     let others = server.limiter.try_acquire().expect("the node is idle");
-    assert!(others.try_reserve_spare_reads(&[table]).is_none());
+    assert!(others.try_reserve_spare_reads(&[table]).is_none(), "no value has been read yet");
+    server.get("/v1/tables/raw/items/k0").await.assert_status(200);
+    assert!(others.try_reserve_spare_reads(&[table]).is_none(), "the last value was large");
     // Eight read slots are left, which cover 16 gets.
-    let _spare_reads = others.try_reserve_spare_reads(&[TableId(1); SPARE_READS]).expect("idle");
     let reads =
         others.reserve_reads(&[TableId(1); (READ_SLOTS - 8) * READS_PER_SLOT], &mut 1).await;
     let _reads = reads.expect("the node is idle");
@@ -182,6 +183,7 @@ async fn pages_wait_only_for_other_pages() {
     }
     assert_eq!(pages.len(), 16);
     server.get("/v1/tables/raw/items?timeout_ms=100").await.assert_problem(503, "overloaded");
+    others.record_value(TableId(1), 1);
     let _spare_reads = others.try_reserve_spare_reads(&[TableId(1); SPARE_READS]).expect("idle");
     send_batch(&server, (0..20).map(|key| batch_entry("get", key, json!({}))))
         .await
