@@ -13,7 +13,7 @@ import pytest_asyncio
 from callers import AsyncCaller, Caller, SyncCaller
 from cluster import WAIT_TIMEOUT, Cluster
 
-from kinfold import Client, Put, Rejected
+from kinfold import Client, Page, Put, Rejected
 
 pytestmark = pytest.mark.asyncio
 
@@ -149,3 +149,17 @@ async def test_count_of_partition_key_needs_sort_keys(caller: Caller) -> None:
     assert await caller.call("plain", "count") == 0
     with pytest.raises(Rejected, match="in tables with sort keys only"):
         await caller.call("plain", "count", "ada", **LARGE)
+
+
+@both_types
+async def test_empty_last_page_leads_back(cluster: Cluster, table: str) -> None:
+    with Client(cluster.endpoints) as client:
+
+        def page(cursor: str | None) -> Page:
+            return client.table(table).page("ada", size=2, cursor=cursor, filter="value.total < 4")
+
+        empty = page(page(page(None).next).next)
+        assert not empty.entries
+        last = page(empty.previous)
+        assert (sort_keys(last), last.next) == (["02", "03"], None)
+        assert sort_keys(page(last.previous)) == ["00", "01"]

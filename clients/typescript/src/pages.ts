@@ -36,7 +36,7 @@ export async function page<T>(
   const isReverse = options.reverse ?? false;
   const bounds: ListOptions = { ...options, reverse: isReverse !== isBackward || undefined };
   // `start` is inclusive and `end` is exclusive, regardless of the scan direction.
-  if (mode !== "on") {
+  if (mode !== "on" && key.length > 0) {
     const after = new Uint8Array([...key, 0]);
     if (isBackward === isReverse) bounds.start = isBackward ? after : key;
     else bounds.end = isBackward ? key : after;
@@ -50,10 +50,13 @@ export async function page<T>(
   );
   if (isBackward) entries.reverse();
   const hasPrevious = isBackward ? nextCursor !== undefined : cursor !== undefined;
-  const first = partition === undefined ? undefined : entries[0]?.sortKey;
+  // An empty page follows all items. The empty key stands for the end of the range.
+  const first = partition === undefined ? undefined : (entries[0]?.sortKey ?? "");
   const previous =
     hasPrevious && first !== undefined ? encodeCursor("before", toBytes(first)) : undefined;
-  if (isBackward) return { entries, next: encodeCursor("from", key), previous };
+  if (isBackward) {
+    return { entries, next: key.length > 0 ? encodeCursor("from", key) : undefined, previous };
+  }
   return {
     entries,
     next: nextCursor === undefined ? undefined : encodeCursor(mode, key, nextCursor),

@@ -56,6 +56,17 @@ for (const table of [eventual, strict]) {
     assert.deepEqual(await sortKeys(table.list(undefined, { filter: "sort_key = '07'" })), ["07"]);
   });
 
+  test(`${table.name}: an empty last page leads back`, async () => {
+    const page = (cursor?: string) => {
+      return table.page("ada", { filter: "value.total < 4", size: 2, cursor });
+    };
+    const empty = await page((await page((await page()).next)).next);
+    assert.deepEqual(empty.entries, []);
+    const last = await page(empty.previous);
+    assert.deepEqual([await sortKeys(last.entries), last.next], [["02", "03"], undefined]);
+    assert.deepEqual(await sortKeys((await page(last.previous)).entries), ["00", "01"]);
+  });
+
   test(`${table.name}: pages have only matches in both directions`, async () => {
     const page = (cursor?: string) => table.page("ada", { ...LARGE, size: 3, cursor });
     const first = await page();

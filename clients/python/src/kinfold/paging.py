@@ -48,7 +48,7 @@ def page(
     mode, key, server_cursor = _decode_cursor(cursor)
     is_backward, reverse = mode == BEFORE, bounds.get("reverse", False)
     # `start` is inclusive and `end` is exclusive, regardless of the scan direction.
-    if mode != CONTINUE:
+    if mode != CONTINUE and key:
         if is_backward is reverse:
             bounds["start"] = key + b"\0" if is_backward else key
         else:
@@ -60,8 +60,11 @@ def page(
     if entries and partition_key is not None and (pages.more if is_backward else cursor):
         first = entries[-1 if is_backward else 0].sort_key
         previous = _encode_cursor(BEFORE, part(first))
+    elif partition_key is not None and cursor and not is_backward:
+        # An empty page follows all items. The empty key stands for the end of the range.
+        previous = _encode_cursor(BEFORE, b"")
     if is_backward:
-        return Page(entries[::-1], _encode_cursor(FROM, key), previous)
+        return Page(entries[::-1], _encode_cursor(FROM, key) if key else None, previous)
     return Page(entries, _encode_cursor(mode, key, pages.cursor) if pages.more else None, previous)
 
 
