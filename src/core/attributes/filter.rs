@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
-use crate::condition::Condition;
+use crate::condition::{Comparison, Condition, Operand};
 use crate::expression::{ExpressionError, MAX_EXPRESSION_BYTES, Parser, ValueSource};
 use crate::path::PathSegment;
 use crate::{Attributes, Number, Value};
@@ -27,8 +27,15 @@ pub enum FilterError {
     TooLong(usize),
     #[error("params must be a JSON array with one value for each ? in the filter: {0}")]
     InvalidParams(String),
-    #[error("the filter is invalid: {0}")]
+    #[error(
+        "the filter is invalid: {0}. It can use =, <>, <, >, BETWEEN, IN [up to 100 values], IS NULL, \
+         begins_with, contains, size, NOT, AND and OR; write a name with symbols like value['a-b']"
+    )]
     Invalid(String),
+    #[error(
+        "IN takes single values, not an array; to look in an array parameter, write contains(?, value.name)"
+    )]
+    ArrayInList,
     #[error("a number in the filter is malformed, or has too many digits; pass it in params")]
     InvalidNumber,
     #[error(
@@ -93,6 +100,44 @@ impl Selection {
     }
 }
 
+/// Adapts a DynamoDB condition to JSON documents, where a patch sets a field to null by removing it:
+/// a missing path equals null. An object also `contains` the names of its members.
+fn for_documents(condition: Condition) -> Result<Condition, FilterError> {
+    use Operand::{Path, Value as Literal};
+    let each = |children: Vec<Condition>| {
+        children.into_iter().map(for_documents).collect::<Result<_, _>>()
+    };
+    let alternative = match &condition {
+        Condition::Compare(Path(path), Comparison::Equal, Literal(Value::Null))
+        | Condition::Compare(Literal(Value::Null), Comparison::Equal, Path(path)) => {
+            Some(Condition::Exists(path.clone()).negated())
+        }
+        Condition::Compare(Path(path), Comparison::Contains, Literal(Value::String(name))) => {
+            let mut member = path.clone();
+            member.segments.push(PathSegment::MapKey(name.clone()));
+            Some(Condition::Exists(member))
+        }
+        _ => None,
+    };
+    Ok(match condition {
+        Condition::Not(inner) => for_documents(*inner)?.negated(),
+        Condition::All(children) => Condition::All(each(children)?),
+        Condition::Any(children) => Condition::Any(each(children)?),
+        Condition::Compare(left, Comparison::NotEqual, right) => {
+            for_documents(Condition::Compare(left, Comparison::Equal, right))?.negated()
+        }
+        Condition::In(subject, candidates) => {
+            if candidates.iter().any(|candidate| matches!(candidate, Literal(Value::List(_)))) {
+                return Err(FilterError::ArrayInList);
+            }
+            let equals =
+                |candidate| Condition::Compare(subject.clone(), Comparison::Equal, candidate);
+            Condition::Any(each(candidates.into_iter().map(equals).collect())?)
+        }
+        condition => Condition::Any([condition].into_iter().chain(alternative).collect()),
+    })
+}
+
 /// A parsed filter, with its parameters.
 #[derive(Clone, Debug)]
 pub struct Filter {
@@ -118,6 +163,7 @@ impl Filter {
                 ExpressionError::Invalid(message) => FilterError::Invalid(message),
                 ExpressionError::Value(_) => FilterError::InvalidNumber,
             })?;
+        let condition = for_documents(condition)?;
         let mut value_selection: Option<Selection> = None;
         for path in condition.paths() {
             match &*path.attribute {
@@ -177,6 +223,10 @@ mod tests {
             ("value.other <> 1 AND NOT value.other < 1", true),
             ("partition_key = 'ada' AND begins_with(sort_key, '2026')", true),
             ("size(value) = 5", true),
+            ("value.other IS NULL AND null = value.other AND value.other IN [1, null]", true),
+            ("value.other IS NOT NULL OR value.other <> null OR value['a b'] IS NOT NULL", false),
+            ("value.status IS NOT NULL AND value.status NOT IN ['paid', null]", true),
+            ("contains(value, 'tags') AND NOT contains(value, 'open')", true),
         ] {
             assert_eq!(matches(text, "[]", order), expected, "{text}");
         }
@@ -220,6 +270,8 @@ mod tests {
             ("value = 1", "[1]", "Number of parameters"),
             ("value = ?", "1", "JSON array"),
             ("value < ?", "[true]", "operand type"),
+            ("value[?] = 1", "[0]", "operand type"),
+            ("value IN (?)", "[[1, 2]]", "contains(?, value.name)"),
             ("value < 1e200", "[]", "pass it in params"),
             (&many_operators, "[]", "too many operators"),
             (&" ".repeat(5_000), "[]", "the limit is 4096"),
@@ -255,6 +307,8 @@ mod tests {
         fn parameter_is_never_syntax(text in "[a'\"?=1 ()ORND/*-]{0,12}", other in "[a'1]{0,2}") {
             let params = json!([text]).to_string();
             prop_assert!(matches("value = ?", &params, &json!(text).to_string()));
+            let cart = json!({&other: 1}).to_string();
+            prop_assert_eq!(matches("value[?] = 1", &params, &cart), text == other);
             prop_assert_eq!(matches("value = ?", &params, &json!(other).to_string()), text == other);
         }
 

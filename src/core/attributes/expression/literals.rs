@@ -21,12 +21,7 @@ impl Parser<'_> {
             _ if self.eat("TRUE") => Value::Boolean(true),
             _ if self.eat("FALSE") => Value::Boolean(false),
             _ if self.eat("NULL") => Value::Null,
-            _ if self.eat("?") => match &mut self.source {
-                ValueSource::Parameters(remaining) => {
-                    remaining.next().ok_or_else(error::parameter_count)?
-                }
-                ValueSource::Placeholders(_) => return Err(self.syntax_error()),
-            },
+            _ if self.eat("?") => self.next_parameter()?,
             _ if self.eat("[") => Value::List(self.parse_list_until("]", Self::expect_literal)?),
             _ if self.eat("<<") => build_set(self.parse_list_until(">>", Self::expect_literal)?)
                 .ok_or_else(error::bad_set)?,
@@ -36,6 +31,16 @@ impl Parser<'_> {
             _ => return Ok(None),
         };
         Ok(Some(value))
+    }
+
+    /// Takes the value for a `?`.
+    pub(super) fn next_parameter(&mut self) -> Result<Value> {
+        match &mut self.source {
+            ValueSource::Parameters(remaining) => {
+                remaining.next().ok_or_else(error::parameter_count)
+            }
+            ValueSource::Placeholders(_) => Err(self.syntax_error()),
+        }
     }
 
     fn expect_literal(&mut self) -> Result<Value> {

@@ -279,6 +279,10 @@ impl<'t> Parser<'t> {
             } else if self.eat("[") {
                 let token = self.peek();
                 path.segments.push(match (token.kind, token.text.parse::<u32>()) {
+                    _ if token.text == "?" => match self.next_parameter()? {
+                        Value::String(name) => PathSegment::MapKey(name),
+                        other => return Err(error::operand_type("[?]", other.type_name())),
+                    },
                     (TokenKind::Number, Ok(index)) => PathSegment::ListIndex(index as usize),
                     (TokenKind::StringLiteral, _) => PathSegment::MapKey(token.unquoted()),
                     _ => return Err(self.syntax_error()),
