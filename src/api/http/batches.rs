@@ -26,7 +26,7 @@ use kinfold_node::{KeyAccess, Node};
 use kinfold_protocol::editing::removal_scope::Removal;
 use kinfold_protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
 use kinfold_protocol::strict_tables::StrictItemRequest;
-use kinfold_strict::request::{RequestKind as StrictRequestKind, Response as StrictResponse};
+use kinfold_strict::request::RequestKind as StrictRequestKind;
 use serde_json::json;
 
 use self::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
@@ -558,13 +558,9 @@ impl BatchUsage {
     ) {
         for (entry, result) in result.filter(|(entry, _)| entry.kind == EntryKind::Get) {
             let (scope, _) = &self.tables[&entry.table.id];
-            let value = match result {
-                EntryResult::Eventual(NodeResponse::Value(value)) => &value.value,
-                EntryResult::Strict(StrictResponse::Item(Some(item)), _) => &item.value,
-                _ => continue,
-            };
+            let Some(value_bytes) = result.value_bytes() else { continue };
             if !(scope.is_unlimited() && self.access_key_scope.is_unlimited()) {
-                let cost = usage::for_page(1, value.len());
+                let cost = usage::for_page(1, value_bytes);
                 scope.charge(node, cost);
                 self.access_key_scope.charge(node, cost);
             }
@@ -623,6 +619,14 @@ impl BatchResponseBuilder {
         warning: Option<&'static str>,
         timed_out: bool,
     ) -> usize {
+        // Serializing a chunk of large values that are then omitted would block the thread for long.
+        let value_bytes = result.value_bytes().unwrap_or(0);
+        if entry.kind == EntryKind::Get && (self.text.len() + value_bytes) as u64 > MAX_BATCH_BYTES
+        {
+            self.is_full = true;
+            self.push(&EntryResponse::too_large(entry));
+            return value_bytes;
+        }
         let response =
             EntryResponse::new(entry, result, timed_out).with_warning(warning.map(Into::into));
         let text = response.to_json();

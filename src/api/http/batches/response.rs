@@ -32,6 +32,15 @@ impl EntryResult {
         )
     }
 
+    /// Returns the size of the single value in this result, or `None` if it has none.
+    pub fn value_bytes(&self) -> Option<usize> {
+        match self {
+            EntryResult::Eventual(Response::Value(value)) => Some(value.value.len()),
+            EntryResult::Strict(StrictResponse::Item(Some(item)), _) => Some(item.value.len()),
+            _ => None,
+        }
+    }
+
     /// Strips the resulting value from the result of a successful write. Returns `None` if the
     /// result has no value to strip.
     pub fn without_value(&self) -> Option<Self> {
