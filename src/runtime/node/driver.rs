@@ -30,6 +30,15 @@ use crate::{AdminError, NodeServices};
 /// Larger buffers are freed.
 const MAX_REUSED_BUFFER_CAPACITY: usize = 256;
 
+/// The size of a row after which a step leaves its other reads to the store's threads. A batch of such
+/// reads would block a serving thread for long enough to look like a process pause.
+const MAX_INLINE_ROW_BYTES: usize = 64 << 10;
+
+fn has_large_row(reply: &Input) -> bool {
+    matches!(reply, Input::StoreResult { reply: Ok(StoreReply::Row(Some((row, _)))), .. }
+        if row.set.max_encoded_bytes() > MAX_INLINE_ROW_BYTES)
+}
+
 /// Per-thread buffers for the state machine's effects and follow-up inputs, empty between calls.
 /// Reusing the buffers avoids allocating several kilobytes per input.
 #[derive(Default)]
@@ -262,6 +271,9 @@ impl Driver {
         handler: &dyn EffectHandler,
     ) {
         match effect {
+            Effect::Store { job, request } if inline_replies.last().is_some_and(has_large_row) => {
+                self.submit_to_store(job, request);
+            }
             Effect::Store { job, request } => match self.services.store.try_read_inline(&request) {
                 Some(reply) => inline_replies.push(self.store_result(job, reply)),
                 None => self.submit_to_store(job, request),
