@@ -69,7 +69,8 @@ fn run_round(cluster: &Cluster, round: u64) {
         |request, label| with_header(request, "idempotency-key", &format!("{label}-{round}"));
 
     let path = item_url("accounts", "register");
-    let put = Request::put(&path, round.to_string());
+    let put =
+        with_header(Request::put(&path, round.to_string()), "content-type", "application/json");
     let put = if round == 1 {
         with_header(put, "if-none-match", "*")
     } else {
