@@ -16,7 +16,7 @@ use kinfold_node::{EntryKeys, Node};
 use kinfold_protocol::effect::{PageItem, ScanPageRequest, ScanPosition};
 use kinfold_protocol::message::Response;
 
-use super::{MAX_LIMIT, Scan};
+use super::{DEFAULT_LIMIT, MAX_LIMIT, Scan};
 use crate::access::rate_limits::usage;
 use crate::limiter::RequestPermit;
 use crate::problem::Problem;
@@ -127,6 +127,15 @@ struct PageBuilder {
 }
 
 impl Scan {
+    /// Returns whether each page must be a single read. A range query or local index query of a strict
+    /// table never shows part of a transaction.
+    fn has_snapshot_pages(&self) -> bool {
+        let ScanPageRequest { position, last_partition, .. } = &self.page_request;
+        self.table.definition.is_strict()
+            && position.partition == *last_partition
+            && self.index.as_ref().is_none_or(|index| index.is_local)
+    }
+
     /// Reads items until the page is full, the scan is complete or a second has passed. A failed read
     /// ends a page that has advanced, and the next page starts with it.
     pub(super) async fn select_page(
@@ -140,6 +149,8 @@ impl Scan {
         let max_limit = if request.hash_only { MAX_COUNTED_KEYS } else { MAX_LIMIT };
         if self.selection.is_count {
             request.limit = max_limit;
+        } else if self.selection.filter.is_some() && self.has_snapshot_pages() {
+            request.limit = request.limit.max(DEFAULT_LIMIT);
         }
         let mut next_position =
             self.read_into(&mut page, node, permit, &request, timeout_ms).await?;
@@ -147,6 +158,7 @@ impl Scan {
             let elapsed_ms = stopwatch.elapsed_ms();
             let is_late = elapsed_ms >= MAX_PAGE_MS.min(self.page_request.timeout_ms / 2);
             if !self.selection.reads_repeatedly()
+                || self.has_snapshot_pages()
                 || page.is_full
                 || is_late
                 || self.rate_limits.admit(node, usage::SINGLE_READ).is_err()

@@ -175,3 +175,17 @@ async fn rate_limit_charges_the_items_that_are_not_returned() {
         server.get("/v1/tables/orders/items/c1/01").await.assert_problem(429, "throttled");
     }
 }
+
+#[tokio::test]
+async fn filtered_page_of_a_strict_range_query_is_one_read() {
+    let server = serve().await;
+    let settings = json!({"consistency": "strict", "sort_keys": true}).to_string();
+    server.put("/v1/tables/orders", &[], settings).await.assert_status(201);
+    let put = |number: u32| json!({"put": {"table": "orders", "partition_key": "a", "sort_key": format!("{number:03}"), "value": number}});
+    let batch = json!({"requests": Vec::from_iter((0..150).map(put))}).to_string();
+    server.post("/v1/batch", batch).await.assert_status(200);
+    // The two matches lie in different reads, between which a transaction could change both.
+    let pages = pages(&server, "/v1/tables/orders/items/a?filter=value+IN+(0,149)").await;
+    let sizes = pages.iter().map(|page| page["items"].as_array().expect("items").len());
+    assert_eq!(Vec::from_iter(sizes), [1, 1]);
+}
