@@ -112,7 +112,7 @@ async def test_count_of_table_or_range(caller: Caller, table: str) -> None:
     assert await caller.call(table, "count", **LARGE) == 5
     assert await caller.call(table, "count", "ada", prefix="1") == 10
     assert await caller.call(table, "count", "ada", start="22", end="28", **LARGE) == 3
-    assert await caller.call(table, "count", "nobody") == 0
+    assert await caller.call(table, "count", "absent") == 0
 
 
 async def test_count_of_index(caller: Caller) -> None:

@@ -95,7 +95,7 @@ for (const table of [eventual, strict]) {
     assert.equal(await table.count(undefined, LARGE), 5);
     assert.equal(await table.count("ada", { prefix: "1" }), 10);
     assert.equal(await table.count("ada", { ...LARGE, start: "22", end: "28" }), 3);
-    assert.equal(await table.count("nobody"), 0);
+    assert.equal(await table.count("absent"), 0);
     await assert.rejects(table.count("ada", { signal: AbortSignal.abort() }), /abort/);
   });
 
